@@ -6,11 +6,11 @@ import asyncio
 import threading
 from collections.abc import Callable
 from functools import partial
+from typing import Final
 
 import msgspec
 
 from raylite.actors.platform.machine import boottime
-from raylite.actors.sqlite.authorizer import changes_rows
 from raylite.policies.errors import (
     BookmarkError,
     DatabaseNotFound,
@@ -21,6 +21,7 @@ from raylite.policies.errors import (
 )
 from raylite.policies.query import Answer, Dialect, Failure, Mode, Query, Statement, from_failure
 from raylite.policies.session import FIRST_PRIMARY, SessionState
+from raylite.policies.sql.tokens import first_word
 from raylite.router.execution.askers import PrimaryAsker
 from raylite.router.execution.parameters import seconds_of
 from raylite.router.execution.results import (
@@ -32,6 +33,9 @@ from raylite.router.query.ports import Reply
 from raylite.router.query.request import Request
 from raylite.router.query.router import Router
 from raylite.router.query.write import WritePermit
+
+_ROW_WRITES: Final = frozenset({"INSERT", "UPDATE", "DELETE", "REPLACE", "WITH"})
+"""The first words of the statements that set `changes()`."""
 
 
 class SessionAsker:
@@ -249,6 +253,6 @@ def recalled(query: Query, answer: Answer, before: tuple[int, int]) -> tuple[int
     for statement, rows in zip(query.statements, answer.results, strict=False):
         row_id = rows.meta.last_row_id
         reads = rows.columns and statement.sql.lstrip()[:4].upper() == "WITH"
-        if rows.meta.own_changes or (changes_rows(statement.sql) and not reads):
+        if rows.meta.own_changes or (first_word(statement.sql) in _ROW_WRITES and not reads):
             changes = rows.meta.own_changes
     return row_id, changes

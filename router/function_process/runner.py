@@ -24,7 +24,7 @@ from raylite.actors.features.calls.protocol import (
 from raylite.actors.platform.machine import boottime
 from raylite.policies import limits
 from raylite.policies.config import Config
-from raylite.policies.query import Answer, Failure, Mode
+from raylite.policies.query import Answer, Failure, Mode, Statement
 from raylite.router.client.sessions import AsyncTransaction
 from raylite.router.client.sync.transaction import Transaction
 from raylite.router.features.calls.asker import FunctionAsker, run_unsuspended
@@ -93,7 +93,9 @@ class Runner:
 
     def run(self, invoke: Invoke) -> Finished:
         """Run a function. Return the message that tells the primary how it ended."""
-        asker = FunctionAsker(invoke, self._config, self._exchange)
+        asker = FunctionAsker(
+            invoke.database, invoke.database_id, invoke.recalls, self._config, self._exchange
+        )
         self._output_room = limits.CALL_OUTPUT_BYTES
         try:
             try:
@@ -119,7 +121,10 @@ class Runner:
                 self._channel.send(Printed(data[: self._output_room + 1], is_stderr))
                 self._output_room -= len(data)
 
-    def _exchange(self, asker: FunctionAsker, step: Step) -> Answer | Failure:
+    def _exchange(
+        self, asker: FunctionAsker, mode: Mode, statements: tuple[Statement, ...], seconds: float
+    ) -> Answer | Failure:
+        step = Step(mode, statements, seconds, asker.recalls)
         with self._lock:
             asker.check_open()
             self._channel.send(step)

@@ -8,9 +8,9 @@ from typing import Protocol
 
 import msgspec
 
-from raylite.actors.replica.in_process import InProcessReplica
+from raylite.policies.bookmark import Bookmark
 from raylite.policies.features.transfer import TransferReply, TransferRequest
-from raylite.policies.query import Answer, Failure, Query
+from raylite.policies.query import Answer, Failure, Query, Rows
 from raylite.policies.routing import Candidate, RoutingPolicy
 
 
@@ -87,6 +87,26 @@ class Transport(Protocol):
         ...
 
 
+class ReadResult(Protocol):
+    """The rows that an in-process read returned."""
+
+    @property
+    def results(self) -> list[Rows]:
+        """One result for each statement."""
+        ...
+
+
+class ReplicaFile(Protocol):
+    """The database file of a replica on this node, which the client reads in its own process."""
+
+    def read(self, query: Query, seen: Bookmark | None) -> tuple[ReadResult, Bookmark] | None:
+        """Run a read, and return its rows with a bookmark that covers them.
+
+        Return None if the file may be older than `seen`, or if the query must go to an actor for another reason.
+        """
+        ...
+
+
 class Directory(Protocol):
     """Maps database names to routes."""
 
@@ -98,7 +118,7 @@ class Directory(Protocol):
         """Return the cached route, or look it up. Raise `DatabaseNotFound` or `Unreachable` if there is none."""
         ...
 
-    def near(self, route: Route) -> InProcessReplica | None:
+    def near(self, route: Route) -> ReplicaFile | None:
         """Return the nearest replica's file if this process can read it directly. Any thread may call this method."""
         ...
 

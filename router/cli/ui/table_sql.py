@@ -9,9 +9,9 @@ from typing import Final, NamedTuple
 from raylite.policies.errors import StatementError
 from raylite.policies.features.vectors import NOT_INTERNAL
 from raylite.policies.query import OwnSql, Value
+from raylite.policies.sql.tokens import quoted
 from raylite.router.cli.ui.values import SHOWN_LENGTH, parse
 from raylite.router.client.sync import Database, Past
-from raylite.router.features.files.transfer.dump import quoted
 
 Source = Database | Past
 PageRow = Sequence[Value]

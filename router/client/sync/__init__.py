@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 else:
 
     def __getattr__(name: str) -> object:
-        # `Database` imports NumPy. A process that runs functions needs only `Transaction`, and must start quickly.
+        # `Database` imports the file formats. A function process needs only `Transaction`, and must start quickly.
         if name != "Database":
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         return import_module(f"{__name__}.database").Database

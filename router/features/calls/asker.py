@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine
 from typing import TypeVar, cast
 
-from raylite.actors.features.calls.protocol import Invoke, Step
 from raylite.policies.config import Config
 from raylite.policies.errors import ParameterError
 from raylite.policies.query import Answer, Failure, Mode, Query, Statement, from_failure
@@ -17,6 +16,8 @@ from raylite.router.query.router import Router
 from raylite.router.query.write import WritePermit
 
 T = TypeVar("T")
+Exchange = Callable[["FunctionAsker", Mode, tuple[Statement, ...], float], Answer | Failure]
+"""Sends a query with its timeout to the primary, and blocks until the response arrives."""
 
 
 class FunctionAsker(TransactionAsker):
@@ -28,17 +29,22 @@ class FunctionAsker(TransactionAsker):
     """
 
     def __init__(
-        self, invoke: Invoke, config: Config, exchange: Callable[[FunctionAsker, Step], Answer | Failure]
+        self,
+        database_name: str,
+        database_id: str,
+        recalls: tuple[int, int],
+        config: Config,
+        exchange: Exchange,
     ) -> None:
-        self.database_name, self.database_id, self.config = invoke.database, invoke.database_id, config
+        self.database_name, self.database_id, self.config = database_name, database_id, config
         self.router = cast("Router", None)  # only cursors need one, and a function gets all rows at once
-        self.recalls, self._exchange = invoke.recalls, exchange
+        self.recalls, self._exchange = recalls, exchange
         self.ending: Mode | None = None
         self.is_over = False
 
     def read(self, mode: Mode, statements: tuple[Statement, ...], seconds: float) -> Asked:
         """Run any query, even a write."""
-        answer = self._exchange(self, Step(mode, statements, seconds, self.recalls))
+        answer = self._exchange(self, mode, statements, seconds)
         if isinstance(answer, Failure):
             raise from_failure(answer)
         if answer.wrote:

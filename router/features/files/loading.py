@@ -5,7 +5,6 @@
 from __future__ import annotations
 
 import os
-import tempfile
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
@@ -16,6 +15,7 @@ from raylite.policies.features.table_load import ColumnType, TableLoad
 from raylite.policies.features.transfer import Imported, Kind
 from raylite.policies.query import Mode, OwnSql
 from raylite.policies.session import FIRST_PRIMARY, begin
+from raylite.policies.sql.tokens import quoted
 from raylite.router.execution.askers import PrimaryAsker, select
 from raylite.router.execution.cursors import open_stream
 from raylite.router.execution.parameters import checked, seconds_of
@@ -26,9 +26,8 @@ from raylite.router.features.files.tables.options import Loaded, ReadOptions
 from raylite.router.features.files.tables.output import Output
 from raylite.router.features.files.tables.target import COLUMNS_SQL, Target, check_table_name
 from raylite.router.features.files.tables.upload import write_chunks, write_trailer
-from raylite.router.features.files.transfer import pipes
-from raylite.router.features.files.transfer.dump import quoted
 from raylite.router.features.files.transfer.importing import Importer
+from raylite.router.features.files.transfer.local_files import regular_input, temporary_folder
 from raylite.router.features.files.transfer.moving import Exported, Step, Watch, on_thread
 
 
@@ -45,8 +44,8 @@ async def load(
     stop = _deadline(asker, timeout)
     target = await describe(asker, table, stop.seconds_left)
     encoder, report = Encoder(target, options), partial(_report, stop, progress)
-    with tempfile.TemporaryDirectory(prefix="raylite-") as folder:
-        upload = Path(folder) / "rows"
+    with temporary_folder() as folder:
+        upload = folder / "rows"
         notes = await on_thread(partial(_convert, source, options, encoder, upload, stop, report), stop)
         columns = encoder.column_types()
         imported = await _apply(asker, upload, TableLoad(table, columns), stop, progress)
@@ -55,8 +54,8 @@ async def load(
 
 async def load_staged(asker: PrimaryAsker, staged: TableLoad, timeout: float | None) -> Imported:
     """Move the rows of a staging table to their table. Repeating the call changes nothing."""
-    with tempfile.TemporaryDirectory(prefix="raylite-") as folder:
-        return await _apply(asker, Path(folder) / "rows", staged, _deadline(asker, timeout), None)
+    with temporary_folder() as folder:
+        return await _apply(asker, folder / "rows", staged, _deadline(asker, timeout), None)
 
 
 async def describe(asker: PrimaryAsker, table: str, seconds: float) -> Target:
@@ -124,10 +123,7 @@ def _convert(
     reading = Reading(encoder.target, options, report)
     if isinstance(source, str | os.PathLike):
         name = os.fsdecode(source)
-        path = Path(name)
-        if pipes.is_stream(path) or pipes.descriptor_of(path) == 0:
-            stream, path = path, upload.with_name("input")
-            pipes.receive(stream, path, stop, report)
+        path = regular_input(Path(name), upload.parent, stop, report)
         batches = reading.from_file(path, name, upload.with_name("cells"))
     else:
         batches = reading.from_object(source)

@@ -11,8 +11,6 @@ from typing import Any, Final
 
 import msgspec
 
-from raylite.actors.features.vectors import vec1
-from raylite.actors.features.vectors.catalog import column_key
 from raylite.actors.platform import machine
 from raylite.actors.platform.stop import Stop
 from raylite.policies import limits
@@ -20,11 +18,11 @@ from raylite.policies.backoff import Backoff
 from raylite.policies.errors import (
     Interrupted,
     LimitExceeded,
-    NotAllowed,
     OutcomeUnknown,
     ParameterError,
     Unavailable,
 )
+from raylite.policies.features.feed import folded
 from raylite.policies.features.vector_guard import check_table
 from raylite.policies.features.vectors import (
     CREATE_REQUESTS,
@@ -73,8 +71,10 @@ async def create_index(
     check_names(table, column)
     check_metric(metric)
     check_table(table)
-    if vec1.PATH is None:
-        raise NotAllowed("creating a vector index without vec1", "Install a wheel of APSW from PyPI.")
+    # Programs without vector indexes import neither NumPy nor SQLite.
+    from raylite.router.features.vectors import training  # noqa: PLC0415
+
+    training.check_available()
     work = _Work(asker, table, column, timeout)
     await work.check_column()
     existing = await work.settled()
@@ -213,9 +213,9 @@ class _Work:
 
     async def index(self) -> VectorIndex | None:
         """Return the column's index."""
-        key = column_key(IndexRequest(self._table, self._column))
+        key = folded(self._table), folded(self._column)
         found = await list_indexes(self._primary, self._seconds())
-        return next((one for one in found if column_key(one) == key), None)
+        return next((one for one in found if (folded(one.table), folded(one.column)) == key), None)
 
     async def _select(self, sql: str, *params: Value) -> list[tuple[Any, ...]]:
         return await select(self._session, sql, params, self._seconds())

@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 from raylite.actors.features.vectors import vec1
 from raylite.actors.sqlite.errors import translate
 from raylite.policies import limits
+from raylite.policies.errors import NotAllowed
 from raylite.policies.features.vectors import MIN_OVERSAMPLING, TUNED_K, IndexRequest
 
 _RECALL: Final = 0.98
@@ -29,6 +30,12 @@ _QUERIES_AT_ONCE: Final = 50
 _ELEMENTS_PER_CODE: Final = 8
 _MIN_ROWS_PER_BUCKET: Final = 32
 _MAX_THREADS: Final = 8
+
+
+def check_available() -> None:
+    """Raise `NotAllowed` if this installation of APSW lacks the vec1 extension."""
+    if vec1.PATH is None:
+        raise NotAllowed("creating a vector index without vec1", "Install a wheel of APSW from PyPI.")
 
 
 def train(

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import contextlib
-import gzip
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path
-from typing import BinaryIO, Final, Self, cast
+from typing import BinaryIO, Self
 
 from raylite.actors.platform.stop import Stop
 from raylite.actors.storage.spool import translated
@@ -15,11 +14,7 @@ from raylite.policies.features.table_load import ColumnType
 from raylite.router.features.files.tables.formats import Format
 from raylite.router.features.files.tables.target import Target
 from raylite.router.features.files.tables.writers import CsvWriter, JsonWriter, ParquetWriter, Rows, Writer
-from raylite.router.features.files.transfer import pipes
-from raylite.router.features.files.transfer.exporting import regular_target
-from raylite.router.features.files.transfer.moving import beside, publish
-
-_GZIP_LEVEL: Final = 6
+from raylite.router.features.files.transfer.local_files import Destination, compressing
 
 
 class Output:
@@ -30,21 +25,17 @@ class Output:
 
     def __init__(self, path: Path, table_format: Format, stop: Stop) -> None:
         self._path, self._format, self._stop = path, table_format, stop
-        self._is_stream = pipes.is_stream(path) or pipes.descriptor_of(path) is not None
-        self._names, self._files = contextlib.ExitStack(), contextlib.ExitStack()
+        self._files = contextlib.ExitStack()
 
     def __enter__(self) -> Self:
-        if self._is_stream:
-            self._temporary = Path(
-                self._names.enter_context(tempfile.TemporaryDirectory(prefix="raylite-")), "rows"
-            )
-        else:
-            self._target = regular_target(self._path)
-            self._temporary = self._names.enter_context(beside(self._target))
+        with contextlib.ExitStack() as undo:
+            self._destination = undo.enter_context(Destination(self._path, self._stop))
+            self._temporary = self._destination.temporary()
+            self._cleanup = undo.pop_all()
         return self
 
     def __exit__(self, *_: object) -> None:
-        with self._names, contextlib.suppress(OSError):  # files are open here only after an earlier error
+        with self._cleanup, contextlib.suppress(OSError):  # files are open here only after an earlier error
             self._files.close()
 
     def start(self, table: Target, columns: Sequence[str], escape_formulas: bool) -> None:
@@ -53,7 +44,7 @@ class Output:
             self._raw = self._files.enter_context(self._temporary.open("xb"))
             file: BinaryIO = self._raw
             if self._path.suffix.lower() == ".gz":
-                file = cast("BinaryIO", self._files.enter_context(gzip.GzipFile("", "wb", _GZIP_LEVEL, file)))
+                file = self._files.enter_context(compressing(file))
             if self._format is Format.PARQUET:
                 found = {name: table.column(name) for name in columns}
                 declared = {name: (one and one.affinity) or ColumnType.ANY for name, one in found.items()}
@@ -77,7 +68,4 @@ class Output:
         with translated(self._path):
             self._writer.finish(self._stop.check)
             self._files.close()
-        if not self._is_stream:
-            return publish(self._temporary, self._target)
-        pipes.send(self._temporary, self._path, self._stop)
-        return self._temporary.stat().st_size
+        return self._destination.deliver(self._temporary)

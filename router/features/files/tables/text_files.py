@@ -4,22 +4,20 @@ from __future__ import annotations
 
 import codecs
 import contextlib
-import gzip
 import io
 import re
-import zlib
 from collections.abc import Callable, Generator
 from pathlib import Path
-from typing import BinaryIO, Final, TextIO, cast
+from typing import BinaryIO, Final, TextIO
 
 from raylite.policies.errors import LimitExceeded, ParameterError
 from raylite.router.features.files.tables.options import shown
+from raylite.router.features.files.transfer.local_files import GZIP_ERRORS, decompressing
 
 _BLOCK_BYTES: Final = 1 << 20
 _HEAD_BYTES: Final = 4096
 _EMPTY_ROWS: Final = 1 << 21
 """Twice the rows of an Excel sheet, which can all be saved as empty rows."""
-_GZIP: Final = b"\x1f\x8b"
 _MARKS: Final = (
     (codecs.BOM_UTF32_LE, "utf-32"),
     (codecs.BOM_UTF32_BE, "utf-32"),
@@ -93,8 +91,8 @@ class TextFile:
         try:
             with self.path.open("rb") as raw:
                 self._raw = raw
-                yield cast("BinaryIO", gzip.GzipFile(fileobj=raw)) if raw.peek(2)[:2] == _GZIP else raw
-        except (gzip.BadGzipFile, EOFError, zlib.error) as error:
+                yield decompressing(raw)
+        except GZIP_ERRORS as error:
             raise ParameterError(f"the gzip file {self.name} is truncated or corrupt: {error}") from error
         except OSError as error:
             raise ParameterError(f"cannot read {self.name}: {error.strerror}") from error

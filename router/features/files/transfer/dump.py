@@ -25,9 +25,8 @@ from raylite.policies.errors import Interrupted, NotAllowed, ParameterError
 from raylite.policies.features.vectors import CREATE_REQUESTS, REQUESTS, IndexRequest
 from raylite.policies.query import Value
 from raylite.policies.sql.tokens import TokenKind, quoted, tokens_of
+from raylite.router.features.files.transfer.formats import Selection
 from raylite.router.features.files.transfer.literals import literal, text_literal
-
-__all__ = ["Selection", "dump", "literal", "quoted"]
 
 _TABLES: Final = "SELECT name, sql FROM sqlite_schema WHERE type = 'table' AND sql NOT NULL ORDER BY rowid"
 _TABLE_KINDS: Final = "SELECT name, type, wr FROM pragma_table_list WHERE schema = 'main'"
@@ -41,24 +40,6 @@ _STATISTICS: Final = "sqlite_stat1"
 _UNIQUE: Final = "CREATE UNIQUE INDEX"
 _ROWID_NAMES: Final = ("rowid", "_rowid_", "oid")
 _PROGRESS_STEPS: Final = 100_000
-
-
-class Selection(msgspec.Struct, frozen=True):
-    """The parts of a database to dump.
-
-    Attributes:
-        tables: Only these tables, with their indexes and triggers. If it is empty, all tables and views.
-        schema: Whether to write the CREATE statements.
-        data: Whether to write the rows.
-    """
-
-    tables: tuple[str, ...] = ()
-    schema: bool = True
-    data: bool = True
-
-    def has(self, table: str) -> bool:
-        """Return whether the table is selected. Names are case-insensitive."""
-        return not self.tables or table.lower() in [one.lower() for one in self.tables]
 
 
 class _Table(NamedTuple):

@@ -6,49 +6,33 @@ that is asked for. SQL is made from it here. So nobody's snapshot waits for a sl
 
 from __future__ import annotations
 
-import contextlib
-import gzip
-import os
-import tempfile
 from functools import partial
 from itertools import chain
 from pathlib import Path
 from typing import Final
 
-import apsw
-import msgspec
-
-from raylite.actors.features.feed.store import remove_feed
 from raylite.actors.platform.stop import Stop
-from raylite.actors.sqlite.apsw_types import viewed
-from raylite.actors.sqlite.errors import translate
 from raylite.actors.sqlite.sql_text import EXPORT_END, EXPORT_START
-from raylite.actors.storage.files import write_all
 from raylite.actors.storage.spool import digest_of, translated
 from raylite.policies import limits
-from raylite.policies.errors import Error, ParameterError, Unavailable, Unreachable
+from raylite.policies.errors import Error, Unavailable, Unreachable
 from raylite.policies.features.transfer import Kind, Opened, OpenExport, Part, ReadExport
-from raylite.router.features.files.transfer import pipes
-from raylite.router.features.files.transfer.dump import Selection, dump
-from raylite.router.features.files.transfer.formats import is_gzip_name
+from raylite.router.features.files.transfer.formats import Selection, is_gzip_name
+from raylite.router.features.files.transfer.local_files import Destination, compressing
 from raylite.router.features.files.transfer.moving import (
     Exported,
     Step,
     Watch,
     Way,
-    beside,
     closing,
     in_parallel,
     on_thread,
-    publish,
     restarting,
 )
-from raylite.router.features.files.transfer.sqlite_files import make_portable
 from raylite.router.query.router import Router
 
 _TELL_BYTES: Final = 1 << 20
 _BUFFER_BYTES: Final = 1 << 20
-_GZIP_LEVEL: Final = 6
 
 
 class Exporter:
@@ -60,33 +44,21 @@ class Exporter:
 
     async def run(self, path: Path, kind: Kind, selection: Selection) -> Exported:
         """Export to a file or a stream. Nothing is written there until the whole export is on this machine."""
-        compress = is_gzip_name(path)
-        if pipes.is_stream(path) or pipes.descriptor_of(path) is not None:
-            with tempfile.TemporaryDirectory(prefix="raylite-") as folder:
-                copy = Path(folder) / "output"
-                exported = await self._to_file(copy, kind, selection, compress=compress)
-                await on_thread(partial(pipes.send, copy, path, self._stop), self._stop)
-        else:
-            exported = await self._to_file(regular_target(path), kind, selection, compress=compress)
-        return msgspec.structs.replace(exported, path=str(path))
-
-    async def _to_file(self, path: Path, kind: Kind, selection: Selection, *, compress: bool) -> Exported:
-        """The file at `path`, which replaces what was there; after an error that stands as it was."""
-        with beside(path) as image, beside(path) as text, beside(path) as packed:
+        with Destination(path, self._stop) as destination:
+            ready = image = destination.temporary()
             actor, bookmark = await restarting(
                 self._router, self._database_id, self._stop, partial(self._fetch, image)
             )
             if kind is Kind.SQL:
-                await on_thread(partial(self._write, image, text, selection), self._stop)
+                ready = destination.temporary()
+                await on_thread(partial(self._write, image, ready, selection), self._stop)
             else:
-                await on_thread(partial(_remove_feed, image), self._stop)
-                await on_thread(partial(make_portable, image, self._stop), self._stop)
-            ready = text if kind is Kind.SQL else image
-            if compress:
-                await on_thread(partial(self._compress, ready, packed), self._stop)
-                ready = packed
-            size = await on_thread(partial(publish, ready, path), self._stop)
-            return Exported(str(path), size, bookmark, actor)
+                await on_thread(partial(self._finish_sqlite_file, image), self._stop)
+            if is_gzip_name(path):
+                plain, ready = ready, destination.temporary()
+                await on_thread(partial(self._compress, plain, ready), self._stop)
+            size = await on_thread(partial(destination.deliver, ready), self._stop)
+        return Exported(str(path), size, bookmark, actor)
 
     async def _fetch(self, image: Path) -> tuple[str, str]:
         """Copies the database here, from the nearest copy that can; its actor and the bookmark."""
@@ -140,6 +112,8 @@ class Exporter:
             raise Unreachable(actor, "the exported data failed its checksum after the download")
 
     def _write(self, image: Path, text: Path, selection: Selection) -> None:
+        from raylite.router.features.files.transfer.dump import dump  # noqa: PLC0415 - it imports SQLite
+
         done = told = 0
         with translated(text), text.open("xb", buffering=_BUFFER_BYTES) as file:
             statements = dump(image, selection, lambda: self._stop.is_due)
@@ -150,12 +124,18 @@ class Exporter:
                     self._stop.check()
                     self._watch(Step("writing SQL", done, 0))
 
+    def _finish_sqlite_file(self, image: Path) -> None:
+        from raylite.router.features.files.transfer import sqlite_files  # noqa: PLC0415 - it imports SQLite
+
+        sqlite_files.drop_feed(image)
+        sqlite_files.make_portable(image, self._stop)
+
     def _compress(self, source: Path, target: Path) -> None:
         with (
             translated(target),
             source.open("rb") as plain,
             target.open("xb") as file,
-            gzip.GzipFile("", "wb", _GZIP_LEVEL, file, mtime=0) as packed,
+            compressing(file) as packed,
         ):
             size = source.stat().st_size
             while block := plain.read(_BUFFER_BYTES):
@@ -164,31 +144,12 @@ class Exporter:
                 self._watch(Step("compressing", plain.tell(), size))
 
 
-def regular_target(path: Path) -> Path:
-    """Return the file that an export replaces. Symbolic links are followed, so that they stay links."""
-    target = Path(os.path.realpath(path))
-    if not os.path.isdir(target.parent):
-        raise ParameterError(f"cannot export to {path}: there is no directory {target.parent}")
-    if os.path.lexists(target) and not os.path.isfile(target):
-        raise ParameterError(f"cannot export to {path}: it is not a regular file or a pipe")
-    return target
-
-
-def _remove_feed(image: Path) -> None:
-    """Leave the change feed out of an export, as a SQL dump does. It holds rows that were deleted."""
-    try:
-        with contextlib.closing(apsw.Connection(str(image))) as connection:
-            connection.pragma("journal_mode", "OFF")
-            remove_feed(viewed(connection))
-    except apsw.Error as error:
-        raise translate(error, str(image)) from error
-
-
 def _make(path: Path) -> None:
     with translated(path):
         path.write_bytes(b"")
 
 
 def _put(path: Path, data: bytes, offset: int) -> None:
-    with translated(path), path.open("r+b", buffering=0) as file:
-        write_all(file.fileno(), data, offset, str(path))
+    with translated(path), path.open("r+b") as file:
+        file.seek(offset)
+        file.write(data)

@@ -6,6 +6,8 @@ import re
 from pathlib import Path
 from typing import Final
 
+import msgspec
+
 from raylite.policies.errors import ParameterError
 from raylite.policies.features.transfer import Kind
 from raylite.policies.sql.tokens import first_word, is_empty
@@ -42,6 +44,24 @@ _STATEMENT_KEYWORDS: Final = {
     "PRAGMA", "REINDEX", "RELEASE", "REPLACE", "ROLLBACK", "SAVEPOINT", "SELECT", "UPDATE", "VACUUM", "VALUES", "WITH",
 }  # fmt: skip
 _SNIFFED_BYTES: Final = 64 << 10
+
+
+class Selection(msgspec.Struct, frozen=True):
+    """The parts of a database to dump.
+
+    Attributes:
+        tables: Only these tables, with their indexes and triggers. If it is empty, all tables and views.
+        schema: Whether to write the CREATE statements.
+        data: Whether to write the rows.
+    """
+
+    tables: tuple[str, ...] = ()
+    schema: bool = True
+    data: bool = True
+
+    def has(self, table: str) -> bool:
+        """Return whether the table is selected. Names are case-insensitive."""
+        return not self.tables or table.lower() in [one.lower() for one in self.tables]
 
 
 def is_gzip_name(path: Path) -> bool:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import tempfile
 from functools import partial
 from pathlib import Path
 
@@ -34,6 +33,7 @@ from raylite.policies.features.transfer import (
 )
 from raylite.router.features.files.transfer import pipes
 from raylite.router.features.files.transfer.input_files import prepare
+from raylite.router.features.files.transfer.local_files import regular_input, temporary_folder
 from raylite.router.features.files.transfer.moving import (
     ImportedFile,
     Step,
@@ -44,7 +44,6 @@ from raylite.router.features.files.transfer.moving import (
     on_thread,
     restarting,
 )
-from raylite.router.features.files.transfer.sqlite_files import copy_database
 from raylite.router.query.router import Router
 
 
@@ -73,14 +72,11 @@ class Importer:
     async def _import(self, path: Path, name: str, *, keeps_results: bool) -> tuple[int, Imported]:
         """Return the size of the decompressed input, and the primary's response."""
         stop = self._stop
-        with tempfile.TemporaryDirectory(prefix="raylite-") as temporary:
-            folder = Path(temporary)
-            if pipes.is_stream(path) or pipes.descriptor_of(path) == 0:
-                await on_thread(partial(pipes.receive, path, folder / "input", stop, self._watch), stop)
-                path = folder / "input"
+        with temporary_folder() as folder:
+            path = await on_thread(partial(regular_input, path, folder, stop, self._watch), stop)
             path, kind, size = await on_thread(partial(prepare, path, name, folder, stop.check), stop)
             if kind is Kind.SQLITE:
-                await on_thread(partial(copy_database, path, name, folder / "database", stop), stop)
+                await on_thread(partial(_copy_database, path, name, folder / "database", stop), stop)
                 path = folder / "database"
             return size, await self.send(path, kind, name, keeps_results=keeps_results)
 
@@ -159,3 +155,9 @@ class Importer:
 def _read(path: Path, offset: int) -> bytes:
     with translated(path), path.open("rb", buffering=0) as file:
         return os.pread(file.fileno(), limits.TRANSFER_PART_BYTES, offset)
+
+
+def _copy_database(path: Path, name: str, target: Path, stop: Stop) -> None:
+    from raylite.router.features.files.transfer import sqlite_files  # noqa: PLC0415 - it imports SQLite
+
+    sqlite_files.copy_database(path, name, target, stop)

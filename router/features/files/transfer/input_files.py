@@ -6,15 +6,13 @@ This module turns an input into UTF-8. `actors.sqlite.sql_text` then splits it i
 from __future__ import annotations
 
 import codecs
-import gzip
 import io
 import json
 import os
-import zlib
 from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import BinaryIO, Final, NamedTuple
 
 from raylite.actors.sqlite.sql_text import file_statements
 from raylite.actors.storage.spool import translated
@@ -23,8 +21,8 @@ from raylite.policies.errors import LimitExceeded, ParameterError
 from raylite.policies.features.transfer import Kind
 from raylite.router.features.files.transfer import pipes
 from raylite.router.features.files.transfer.formats import import_kind
+from raylite.router.features.files.transfer.local_files import GZIP_ERRORS, decompressing
 
-_GZIP: Final = b"\x1f\x8b"
 _BLOCK_BYTES: Final = 1 << 20
 
 
@@ -114,17 +112,15 @@ class _Content:
         is_verbatim: Whether `blocks` would yield the file's own bytes.
     """
 
-    def __init__(self, file: io.BufferedIOBase, name: str) -> None:
+    def __init__(self, file: BinaryIO, name: str) -> None:
         self._name = name
         with _reading(name):
-            is_gzip = file.read(len(_GZIP)) == _GZIP
-            file.seek(0)
-            self._file = gzip.GzipFile(fileobj=file, mode="rb") if is_gzip else file
+            self._file = decompressing(file)
             self._head = self._file.read(_BLOCK_BYTES)
         # SQL starts with an ASCII character, as JSON does, so the same rule finds UTF-16 without a byte order mark.
         self._encoding = json.detect_encoding(self._head)
         self.kind = import_kind(name, self._head, self._encoding)
-        self.is_verbatim = not is_gzip and self._encoding.startswith("utf-8")
+        self.is_verbatim = self._file is file and self._encoding.startswith("utf-8")
 
     def blocks(self) -> Iterator[bytes]:
         """Yield the content, with text converted to UTF-8."""
@@ -151,7 +147,7 @@ class _Content:
 def _reading(name: str) -> Generator[None]:
     try:
         yield
-    except (gzip.BadGzipFile, EOFError, zlib.error) as error:
+    except GZIP_ERRORS as error:
         raise ParameterError(
             f"{name} is a damaged or truncated gzip file: {error}", "Use a complete copy of the file."
         ) from error

@@ -4,20 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
-from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Iterable
-from pathlib import Path
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable
 from typing import Final, TypeVar
 
 import msgspec
 
 from raylite.actors.platform import machine, threads
-from raylite.actors.platform.machine import token_hex
 from raylite.actors.platform.stop import Stop
-from raylite.actors.storage.spool import translated
 from raylite.policies import limits
 from raylite.policies.backoff import Backoff
-from raylite.policies.errors import Error, NoQuorum, NoReply, NotPrimary, ParameterError, Unreachable
+from raylite.policies.errors import Error, NoQuorum, NoReply, NotPrimary, Unreachable
 from raylite.policies.features.transfer import CloseTransfer, TransferReply, TransferRequest
 from raylite.policies.query import Failure, Mode, Query, Statement, from_failure
 from raylite.router.query.router import Router
@@ -193,39 +189,3 @@ async def on_thread(work: Callable[[], T], stop: Stop | None = None) -> T:
             stop.cancel()
         await asyncio.gather(task, return_exceptions=True)
         raise
-
-
-@contextlib.contextmanager
-def beside(path: Path) -> Generator[Path]:
-    """The name of a file in the same folder, which is removed at the end.
-
-    Raises `ParameterError` if SQLite has left something beside `path` that it would put into whatever comes there.
-    """
-    for end in ("-wal", "-journal"):
-        left = path.with_name(f"{path.name}{end}")
-        if left.exists() and left.stat().st_size:
-            raise ParameterError(
-                f"cannot export to {path}: the SQLite database at that path is in use or was not closed cleanly, "
-                f"because {left.name} exists",
-                "Close that database, or export to another path.",
-            )
-    temporary = path.with_name(f".{path.name}.{token_hex(4)}")
-    try:
-        yield temporary
-    finally:
-        temporary.unlink(missing_ok=True)
-
-
-def publish(temporary: Path, path: Path) -> int:
-    """Gives the file, which is synced first, its name, in one step; returns its size. Blocks."""
-    with translated(path):
-        with temporary.open("rb") as file:
-            machine.here.sync(file.fileno())
-            size = os.fstat(file.fileno()).st_size
-        os.replace(temporary, path)
-        folder = os.open(path.parent, os.O_RDONLY)
-        try:
-            machine.here.sync(folder)
-        finally:
-            os.close(folder)
-    return size

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 from pathlib import Path
 from typing import Final
 
 import apsw
 
+from raylite.actors.features.feed.store import remove_feed
 from raylite.actors.features.files.functions import add_file_functions
 from raylite.actors.features.files.sqlite_file import IMPORT_INTACT
 from raylite.actors.features.vectors.files import reduce_indexes
@@ -17,7 +19,7 @@ from raylite.actors.sqlite.snapshot import Snapshot
 from raylite.actors.storage.spool import translated
 from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.policies.errors import Corrupt, Interrupted, ParameterError, StatementError
-from raylite.router.features.files.transfer.moving import beside
+from raylite.router.features.files.transfer.local_files import temporary_beside
 
 _PROGRESS_STEPS: Final = 100_000
 _PAGE_SIZE: Final = slice(16, 18)
@@ -49,6 +51,16 @@ def copy_database(path: Path, name: str, target: Path, stop: Stop) -> None:
         ) from error
 
 
+def drop_feed(path: Path) -> None:
+    """Remove the change feed from an exported file, as a SQL dump does. The feed holds deleted rows. Blocks."""
+    try:
+        with contextlib.closing(apsw.Connection(str(path))) as connection:
+            connection.pragma("journal_mode", "OFF")
+            remove_feed(viewed(connection))
+    except apsw.Error as error:
+        raise translate(error, str(path)) from error
+
+
 def make_portable(path: Path, stop: Stop) -> None:
     """Reduce the vector indexes of an exported file to their requests, so that any SQLite can use the file. Blocks."""
     opened = apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READWRITE)
@@ -58,7 +70,7 @@ def make_portable(path: Path, stop: Stop) -> None:
         add_file_functions(opened)
         if reduce_indexes(connection):
             # The indexes took about half of the file. Unlike VACUUM, this keeps all rowids.
-            with beside(path) as compact:
+            with temporary_beside(path) as compact:
                 connection.execute("VACUUM INTO ?", (str(compact.absolute()),))
                 connection.close()
                 with translated(path):

@@ -20,7 +20,7 @@ from raylite.actors.platform import machine
 from raylite.actors.platform.kernel import macos
 from raylite.actors.startup.data_directory import DataDirectory
 from raylite.actors.storage.files import RealFiles
-from raylite.router.features.files.transfer.moving import publish
+from raylite.router.features.files.transfer.local_files import publish
 from raylite.router.features.files.transfer.pipes import descriptor_of
 
 F_PREALLOCATE, F_FULLFSYNC = 42, 51

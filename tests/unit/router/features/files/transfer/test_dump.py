@@ -12,7 +12,10 @@ from hypothesis import strategies as st
 from raylite.actors.sqlite.apsw_types import viewed
 from raylite.policies.errors import NotAllowed, ParameterError
 from raylite.policies.query import Value
-from raylite.router.features.files.transfer.dump import Selection, dump, literal, quoted
+from raylite.policies.sql.tokens import quoted
+from raylite.router.features.files.transfer.dump import dump
+from raylite.router.features.files.transfer.formats import Selection
+from raylite.router.features.files.transfer.literals import literal
 
 VALUES = st.one_of(
     st.none(),

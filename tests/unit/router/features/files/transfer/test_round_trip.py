@@ -11,7 +11,8 @@ from tests.unit.actors.features.files.test_load import Loading
 from raylite.actors.features.files.load_state import Load
 from raylite.policies.features.transfer import Kind
 from raylite.policies.sql.tokens import quoted
-from raylite.router.features.files.transfer.dump import Selection, dump
+from raylite.router.features.files.transfer.dump import dump
+from raylite.router.features.files.transfer.formats import Selection
 from raylite.router.features.files.transfer.input_files import prepare
 
 FRAGMENTS = [

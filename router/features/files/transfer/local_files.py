@@ -1,0 +1,131 @@
+"""The files on the client's machine that exports, imports and loads use: temporary files, gzip and destinations."""
+
+from __future__ import annotations
+
+import contextlib
+import gzip
+import os
+import tempfile
+import zlib
+from collections.abc import Generator
+from pathlib import Path
+from typing import BinaryIO, Final, Self, cast
+
+from raylite.actors.platform import machine
+from raylite.actors.platform.machine import token_hex
+from raylite.actors.platform.stop import Stop
+from raylite.actors.storage.spool import translated
+from raylite.policies.errors import ParameterError
+from raylite.router.features.files.transfer import pipes
+from raylite.router.features.files.transfer.moving import Watch
+
+GZIP_ERRORS: Final = (gzip.BadGzipFile, EOFError, zlib.error)
+"""The errors from reading a corrupt or truncated gzip file."""
+_GZIP_MAGIC: Final = b"\x1f\x8b"
+_GZIP_LEVEL: Final = 6
+
+
+def compressing(file: BinaryIO) -> BinaryIO:
+    """Return a writer that compresses into `file` with gzip. Closing the writer leaves `file` open."""
+    return cast("BinaryIO", gzip.GzipFile("", "wb", _GZIP_LEVEL, file, mtime=0))
+
+
+def decompressing(file: BinaryIO) -> BinaryIO:
+    """Return a reader of the content of a gzip file, or `file` itself if it is not compressed. Blocks."""
+    is_gzip = file.read(len(_GZIP_MAGIC)) == _GZIP_MAGIC
+    file.seek(0)
+    return cast("BinaryIO", gzip.GzipFile(fileobj=file, mode="rb")) if is_gzip else file
+
+
+@contextlib.contextmanager
+def temporary_folder() -> Generator[Path]:
+    """Yield a new folder, and delete it with its files at the end."""
+    with tempfile.TemporaryDirectory(prefix="raylite-") as folder:
+        yield Path(folder)
+
+
+def regular_input(path: Path, folder: Path, stop: Stop, watch: Watch) -> Path:
+    """Return a regular file with an input's content. A pipe or standard input is first copied into `folder`. Blocks."""
+    if not (pipes.is_stream(path) or pipes.descriptor_of(path) == 0):
+        return path
+    pipes.receive(path, folder / "input", stop, watch)
+    return folder / "input"
+
+
+class Destination:
+    """The file or pipe that an export goes to. Nothing is written there until the whole export is on this machine.
+
+    The end of the `with` block deletes the temporary files. After an error, an existing file is unchanged.
+    """
+
+    def __init__(self, path: Path, stop: Stop) -> None:
+        self._path, self._stop = path, stop
+        self._is_stream = pipes.is_stream(path) or pipes.descriptor_of(path) is not None
+        self._temporaries = contextlib.ExitStack()
+
+    def __enter__(self) -> Self:
+        if self._is_stream:
+            self._target = self._temporaries.enter_context(temporary_folder()) / "output"
+        else:
+            self._target = _regular_target(self._path)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._temporaries.close()
+
+    def temporary(self) -> Path:
+        """Return an unused path for a temporary file, on the destination's file system. See `temporary_beside`."""
+        return self._temporaries.enter_context(temporary_beside(self._target))
+
+    def deliver(self, temporary: Path) -> int:
+        """Move a complete temporary file to the destination, or copy it to the pipe. Return its size. Blocks."""
+        if not self._is_stream:
+            return publish(temporary, self._target)
+        pipes.send(temporary, self._path, self._stop)
+        return temporary.stat().st_size
+
+
+@contextlib.contextmanager
+def temporary_beside(path: Path) -> Generator[Path]:
+    """The name of a file in the same folder, which is removed at the end.
+
+    Raises `ParameterError` if SQLite has left something beside `path` that it would put into whatever comes there.
+    """
+    for end in ("-wal", "-journal"):
+        left = path.with_name(f"{path.name}{end}")
+        if left.exists() and left.stat().st_size:
+            raise ParameterError(
+                f"cannot export to {path}: the SQLite database at that path is in use or was not closed cleanly, "
+                f"because {left.name} exists",
+                "Close that database, or export to another path.",
+            )
+    temporary = path.with_name(f".{path.name}.{token_hex(4)}")
+    try:
+        yield temporary
+    finally:
+        temporary.unlink(missing_ok=True)
+
+
+def publish(temporary: Path, path: Path) -> int:
+    """Gives the file, which is synced first, its name, in one step; returns its size. Blocks."""
+    with translated(path):
+        with temporary.open("rb") as file:
+            machine.here.sync(file.fileno())
+            size = os.fstat(file.fileno()).st_size
+        os.replace(temporary, path)
+        folder = os.open(path.parent, os.O_RDONLY)
+        try:
+            machine.here.sync(folder)
+        finally:
+            os.close(folder)
+    return size
+
+
+def _regular_target(path: Path) -> Path:
+    """Return the file that an export replaces. Symbolic links are followed, so that they stay links."""
+    target = Path(os.path.realpath(path))
+    if not os.path.isdir(target.parent):
+        raise ParameterError(f"cannot export to {path}: there is no directory {target.parent}")
+    if os.path.lexists(target) and not os.path.isfile(target):
+        raise ParameterError(f"cannot export to {path}: it is not a regular file or a pipe")
+    return target
