@@ -8,19 +8,12 @@ This module uses real processes and the real clock, so it cannot run in the simu
 
 from __future__ import annotations
 
-import os
-import socket
-import subprocess
-import sys
 import threading
 import time
-from contextlib import suppress
-from pathlib import Path
 from typing import Final
 
-import msgspec
-
-from raylite.actors.scheduler.isolated_protocol import HEADER, RESPONSE_DECODER, File, Request, Setup, frame
+from raylite.actors.platform.child import Channel, ChildProcess
+from raylite.actors.scheduler.isolated_protocol import FROM_CHILD, File, Request, Setup
 from raylite.actors.sqlite.cancellation import cancelled_queries
 from raylite.actors.sqlite.deadline import timeout_error
 from raylite.actors.sqlite.execution import Execution
@@ -33,22 +26,8 @@ IDLE_SECONDS: Final = 60.0
 """Time without a query after which the child exits, to free its memory."""
 _GRACE_SECONDS: Final = 0.2
 """Time after a query's deadline for the child to report the timeout itself. Clients wait 0.5 s past the deadline."""
-_POLL_SECONDS: Final = 0.02
-"""Interval between checks for a timeout, a cancellation or an interrupt."""
-_REAP_SECONDS: Final = 1.0
-"""Maximum wait for a killed child. A process that is blocked on a disk cannot exit until the disk responds."""
-
 _CHILD: Final = "the process that runs read-only queries"
-_BOOTSTRAP: Final = """\
-import sys
-_, setup, directory, *sys.path = sys.argv
-package = sys.modules["raylite"] = type(sys)("raylite")
-package.__path__ = [directory]
-from raylite.actors.scheduler.isolated_child import main
-main(setup)
-"""
-"""Replaces the `raylite` package with an empty one, because its `__init__` imports Ray."""
-_PACKAGE_DIRECTORY: Final = str(Path(__file__).absolute().parents[2])
+_CHILD_MODULE: Final = "raylite.actors.scheduler.isolated_child"
 
 
 class IsolatedReader:
@@ -64,14 +43,14 @@ class IsolatedReader:
         self._config, self._keeps_file_open = config, keeps_file_open
         self._open_file: File | None = None
         self._lock = threading.Lock()
-        self._child: _Child | None = None
+        self._child: ChildProcess | None = None
         self._interrupted = self._closed = False
 
     @property
     def pid(self) -> int | None:
         """The child's process id, or None if no child was started or the last one was reaped."""
         child = self._child
-        return None if child is None else child.process.pid
+        return None if child is None else child.pid
 
     def execute(self, query: Query, seconds: float, counters: tuple[int, int, int], file: File) -> Execution:
         """Run a query, and block until it ends. `seconds` includes the time to start the child.
@@ -111,32 +90,32 @@ class IsolatedReader:
 
     def _execute(self, request: Request, seconds: float) -> Execution:
         self._check_stopped(request.query)
-        if self._child is not None and self._child.process.poll() is not None:
+        if self._child is not None and not self._child.is_alive():
             self._kill()
         while True:
             reused = self._child is not None
             child = self._child = self._child or self._start()
             try:
-                return self._exchange(child.channel, request, seconds)
+                return self._exchange(child, request, seconds)
             except (OSError, EOFError):
                 self._kill()
             except BaseException:
                 self._kill()  # its response must not be taken for that of the next query
                 raise
             # Status 0 means that the child reached its idle timeout just as the query was sent.
-            status = child.process.returncode
+            status = child.kill()
             if not reused or status != 0:
                 how = f"signal {-status}" if status and status < 0 else f"status {status}"
                 raise Unreachable(_CHILD, f"the process ended unexpectedly with {how}")
 
-    def _start(self) -> _Child:
-        setup = Setup(self._config, self._keeps_file_open, os.getpid(), IDLE_SECONDS)
+    def _start(self) -> ChildProcess:
+        setup = Setup(self._config, self._keeps_file_open, IDLE_SECONDS)
         try:
-            return _Child(setup)
+            return ChildProcess(_CHILD_MODULE, setup, runs_user_code=False)
         except OSError as error:
             raise Unreachable(_CHILD, f"the process could not be started: {error}") from error
 
-    def _exchange(self, channel: socket.socket, request: Request, seconds: float) -> Execution:
+    def _exchange(self, child: ChildProcess, request: Request, seconds: float) -> Execution:
         """Send a request and receive its response. Raise `OSError` or `EOFError` if the child has exited."""
         kill_at = request.deadline + _GRACE_SECONDS
 
@@ -146,28 +125,9 @@ class IsolatedReader:
             if now > kill_at:
                 raise timeout_error(now - request.deadline + seconds, seconds)
 
-        def receive(size: int) -> bytearray:
-            data = bytearray(size)
-            rest = memoryview(data)
-            while rest:
-                try:
-                    count = channel.recv_into(rest)
-                except TimeoutError:
-                    check_wait()
-                    continue
-                if not count:
-                    raise EOFError
-                rest = rest[count:]
-            return data
-
-        unsent = memoryview(frame(request))
-        while unsent:
-            try:
-                unsent = unsent[channel.send(unsent) :]
-            except TimeoutError:
-                check_wait()
-        (size,) = HEADER.unpack(receive(HEADER.size))
-        return RESPONSE_DECODER.decode(receive(size))
+        channel = Channel(child, FROM_CHILD)
+        channel.send(request, check=check_wait)
+        return channel.receive(check_wait)
 
     def _check_stopped(self, query: Query) -> None:
         if self._interrupted or self._closed:
@@ -179,28 +139,3 @@ class IsolatedReader:
         child, self._child = self._child, None
         if child is not None:
             child.kill()
-
-
-class _Child:
-    """A child process and the parent's end of its socket."""
-
-    def __init__(self, setup: Setup) -> None:
-        # The child gets this process's module path, which a Ray runtime environment may have changed. So it can skip
-        # `site` (-S), and with it any `.pth` file that imports other packages.
-        command = [sys.executable, "-S", "-c", _BOOTSTRAP, msgspec.json.encode(setup).decode()]
-        command += [_PACKAGE_DIRECTORY, *map(str, sys.path)]
-        self.channel, theirs = socket.socketpair()
-        with theirs:
-            try:
-                theirs.setblocking(True)  # whatever `socket.setdefaulttimeout` says
-                self.process = subprocess.Popen(command, stdin=theirs.fileno(), stdout=subprocess.DEVNULL)
-            except BaseException:
-                self.channel.close()
-                raise
-        self.channel.settimeout(_POLL_SECONDS)
-
-    def kill(self) -> None:
-        self.process.kill()
-        self.channel.close()
-        with suppress(subprocess.TimeoutExpired):  # `subprocess` then reaps it when it starts another process
-            self.process.wait(_REAP_SECONDS)

@@ -8,9 +8,10 @@ from collections.abc import Callable
 from typing import Final
 
 from raylite.actors.features.calls import process
-from raylite.actors.features.calls.process import POLL_SECONDS, Child, describe_exit
-from raylite.actors.features.calls.protocol import FROM_PROCESS, Channel
+from raylite.actors.features.calls.process import Child, describe_exit
+from raylite.actors.features.calls.protocol import FROM_PROCESS
 from raylite.actors.platform import machine
+from raylite.actors.platform.child import POLL_SECONDS, Channel
 from raylite.actors.platform.machine import boottime, describe_cause
 from raylite.policies import limits
 from raylite.policies.config import Config

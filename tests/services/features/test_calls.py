@@ -452,9 +452,9 @@ def test_process_ends_with_its_parent():
     program = (
         "import os, sys; from raylite.actors.features.calls import process\n"
         "from raylite.policies.config import Config\n"
-        "child = process.ChildProcess(Config())\n"
-        "while not child.receive(): pass\n"
-        "print(child._process.pid, flush=True)\n"
+        "child = process.start(Config())\n"
+        "while not child.receive(1): pass\n"
+        "print(child.pid, flush=True)\n"
         "if os.fork(): os._exit(0)\n"
         "sys.stdin.read(); os._exit(0)"
     )

@@ -6,9 +6,9 @@ import pickle
 import signal
 from collections import Counter
 
-from raylite.actors.features.calls.process import POLL_SECONDS
-from raylite.actors.features.calls.protocol import TO_PROCESS, Channel, Ready
+from raylite.actors.features.calls.protocol import TO_PROCESS, Ready
 from raylite.actors.platform import machine
+from raylite.actors.platform.child import POLL_SECONDS, Channel
 from raylite.router.function_process.runner import Runner
 
 START_SECONDS = 0.3
@@ -42,11 +42,11 @@ class SimulatedChild:
             raise BrokenPipeError
         return self._put(self._to_child, data)
 
-    def receive(self):
+    def receive(self, size):
         self._changed.wait_for(lambda: self._to_parent or self.status is not None, POLL_SECONDS)
         if self.status is not None and not self._to_parent:
             raise EOFError
-        return _take(self._to_parent)
+        return _take(self._to_parent, size)
 
     def is_alive(self):
         return self.status is None
@@ -91,16 +91,16 @@ class _Inside:
         child._changed.wait_for(child.is_alive)
         return child._put(child._to_parent, data)
 
-    def receive(self):
+    def receive(self, size):
         child = self._child
         child._changed.wait_for(lambda: child._to_child and child.is_alive())
         if seconds := lateness(child.is_idle):
             machine.here.sleep(seconds)
             child._changed.wait_for(child.is_alive)
-        return _take(child._to_child)
+        return _take(child._to_child, size)
 
 
-def _take(buffer):
-    data = bytes(buffer)
-    buffer.clear()
+def _take(buffer, size):
+    data = bytes(buffer[:size])
+    del buffer[:size]
     return data

@@ -1,0 +1,274 @@
+"""Child processes: how one starts, exchanges messages with its parent, and ends with it.
+
+The two processes share a socket pair. A message is MessagePack, preceded by its length.
+This module uses real processes and the real clock. The simulator can replace a `Pipe`, and keep the `Channel` over it.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+import struct
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final, Generic, NoReturn, Protocol, TypeVar
+
+import msgspec
+
+from raylite.actors.platform import machine
+from raylite.policies.errors import LimitExceeded
+
+M = TypeVar("M")
+
+POLL_SECONDS: Final = 0.02
+"""The longest time for which the parent blocks in one send or receive, before it checks its limits."""
+WATCH_THREAD: Final = "raylite"
+"""The name of the thread with which a child watches its parent."""
+_PARENT_CHECK_SECONDS: Final = 0.25
+"""How long a child can outlive its parent, unless another thread holds the GIL."""
+_ALARM_SECONDS: Final = 2.0
+"""Time after a deadline at which the kernel ends a child, in case the parent is paused or gone."""
+_REAP_SECONDS: Final = 1.0
+"""Maximum wait for a killed child. A process that is blocked on a disk cannot exit until the disk responds."""
+_RECEIVE_BYTES: Final = 64 << 10
+_LARGE_RECEIVE_BYTES: Final = 1 << 20
+"""The most that one receive takes of a message that is known to be large."""
+_HEADER: Final = struct.Struct("<Q")
+
+_BOOTSTRAP: Final = """\
+import sys
+_, module, setup, descriptor, parent_pid, directory, *sys.path = sys.argv
+if directory:
+    package = sys.modules["raylite"] = type(sys)("raylite")
+    package.__path__ = [directory]
+from importlib import import_module
+from raylite.actors.platform.child import Parent
+import_module(module).main(setup, Parent(int(descriptor), int(parent_pid)))
+"""
+"""The child's program. It gets the parent's module path, which a Ray runtime environment may have changed.
+
+With a `directory`, an empty package stands in for `raylite`, so that the child does not import the client.
+"""
+_PACKAGE_DIRECTORY: Final = str(Path(__file__).absolute().parents[2])
+
+
+class Pipe(Protocol):
+    """One end of a byte stream. Both methods block, at the parent's end for at most `POLL_SECONDS`.
+
+    Both raise `EOFError` or `OSError` if the other process has exited.
+    """
+
+    def send(self, data: bytes | bytearray | memoryview) -> int:
+        """Send some of the data, and return the number of bytes."""
+        ...
+
+    def receive(self, size: int) -> bytes:
+        """Return up to `size` of the bytes that have arrived, if any."""
+        ...
+
+
+@dataclass(frozen=True, slots=True)
+class Codec(Generic[M]):
+    """How one end of a `Channel` encodes the messages that it sends, and decodes those of type `M` that it receives.
+
+    Attributes:
+        max_bytes: The size of the largest message that this end accepts.
+        description: How an error describes a larger message.
+    """
+
+    encoder: msgspec.msgpack.Encoder
+    decoder: msgspec.msgpack.Decoder[M]
+    max_bytes: int = sys.maxsize
+    description: str = "a message"
+
+
+class Channel(Generic[M]):
+    """Sends messages over a pipe, and receives messages of type `M`. One thread at a time may use it.
+
+    `check` is called whenever a message is incomplete, and raises to end the wait. The channel is unusable after that.
+    """
+
+    def __init__(self, pipe: Pipe, codec: Codec[M]) -> None:
+        self._pipe, self._codec = pipe, codec
+        self._received = bytearray()
+
+    def send(self, *messages: object, check: Callable[[], None] | None = None) -> None:
+        """Send messages in one write, so that the other process wakes once."""
+        data = bytearray()
+        for message in messages:
+            start = len(data)
+            self._codec.encoder.encode_into(message, data, start + _HEADER.size)
+            _HEADER.pack_into(data, start, len(data) - start - _HEADER.size)
+        sent = self._pipe.send(data)
+        while sent < len(data):
+            if check is not None:
+                check()
+            sent += self._pipe.send(memoryview(data)[sent:])
+
+    def receive(self, check: Callable[[], None] | None = None) -> M:
+        """Return the next message. Raise `ValueError` if it is invalid, and `LimitExceeded` if it is too large."""
+        received, codec, wanted = self._received, self._codec, _RECEIVE_BYTES
+        if not received:
+            received += self._pipe.receive(wanted)
+        while True:
+            if len(received) >= _HEADER.size:
+                (size,) = _HEADER.unpack_from(received)
+                if size > codec.max_bytes:
+                    raise LimitExceeded(codec.description, size, codec.max_bytes, "bytes")
+                if len(received) >= (end := _HEADER.size + size):
+                    message = codec.decoder.decode(memoryview(received)[_HEADER.size : end])
+                    del received[:end]
+                    return message
+                wanted = min(end - len(received), _LARGE_RECEIVE_BYTES)
+            if check is not None:
+                check()
+            received += self._pipe.receive(wanted)
+
+
+class ChildProcess:
+    """A Python process, and the parent's end of its `Pipe`. Raises `OSError` if the process cannot be started.
+
+    Args:
+        module: The module whose `main(setup_json, parent)` the child runs. `parent` is a `Parent`.
+        setup: What the child needs to know at its start. It is passed on the command line, as JSON.
+        runs_user_code: If set, the child is a complete Python that keeps the parent's standard output. It leads its own
+            process group, so that `kill` also ends the processes that it starts. Otherwise the child skips `site`, and
+            with it any `.pth` file that imports other packages, so that it is small and starts quickly.
+        environment: The child's environment variables. By default it inherits them.
+    """
+
+    def __init__(
+        self,
+        module: str,
+        setup: msgspec.Struct,
+        *,
+        runs_user_code: bool,
+        environment: Mapping[str, str] | None = None,
+    ) -> None:
+        self._leads_group, self._is_killed = runs_user_code, False
+        options, directory = ([], "") if runs_user_code else (["-S"], _PACKAGE_DIRECTORY)
+        command = [sys.executable, *options, "-c", _BOOTSTRAP, module, msgspec.json.encode(setup).decode()]
+        self._socket, theirs = socket.socketpair()
+        with theirs:
+            try:
+                # The kernel's timeouts need one system call for each message, whereas Python's need two.
+                timeout = struct.pack("ll", 0, int(POLL_SECONDS * 1e6))
+                self._socket.setblocking(True)  # whatever `socket.setdefaulttimeout` says
+                self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, timeout)
+                self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, timeout)
+                self._process = subprocess.Popen(
+                    [*command, str(theirs.fileno()), str(os.getpid()), directory, *map(str, sys.path)],
+                    stdin=subprocess.DEVNULL,
+                    stdout=None if runs_user_code else subprocess.DEVNULL,
+                    pass_fds=[theirs.fileno()],
+                    env=environment,
+                    start_new_session=runs_user_code,
+                )
+            except BaseException:
+                self._socket.close()
+                raise
+
+    @property
+    def pid(self) -> int:
+        """The child's process id."""
+        return self._process.pid
+
+    def send(self, data: bytes | bytearray | memoryview) -> int:
+        """See `Pipe`."""
+        try:
+            return self._socket.send(data)
+        except BlockingIOError:
+            return 0
+
+    def receive(self, size: int) -> bytes:
+        """See `Pipe`."""
+        try:
+            if data := self._socket.recv(size):
+                return data
+        except BlockingIOError:
+            if self.is_alive():  # a fork of the child can keep the socket open
+                return b""
+        raise EOFError
+
+    def is_alive(self) -> bool:
+        """Return whether the child is still running."""
+        return self._process.poll() is None
+
+    def resident_bytes(self) -> int:
+        """Return the child's physical memory."""
+        return machine.here.resident_bytes(self.pid)
+
+    def kill(self) -> int | None:
+        """End and reap the child. Return its `Popen.returncode`. Safe to repeat."""
+        if not self._is_killed:
+            self._is_killed = True
+            if self._leads_group:
+                # macOS reports a group of zombies as `PermissionError`.
+                with suppress(ProcessLookupError, PermissionError):
+                    os.killpg(self.pid, signal.SIGKILL)
+            else:
+                self._process.kill()
+            self._socket.close()
+            # After a timeout, `subprocess` reaps the child when it starts another process.
+            with suppress(subprocess.TimeoutExpired):
+                self._process.wait(_REAP_SECONDS)
+        return self._process.returncode
+
+
+class Parent:
+    """A child's end of its `Pipe`. Once this object exists, the child exits if its parent is gone."""
+
+    def __init__(self, descriptor: int, pid: int) -> None:
+        self._socket = socket.socket(fileno=descriptor)
+        self._socket.setblocking(True)
+        self._socket.set_inheritable(False)
+        os.register_at_fork(after_in_child=self._socket.close)
+        signal.signal(signal.SIGALRM, signal.SIG_DFL)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGALRM])
+        threading.Thread(target=_exit_with_parent, args=(pid,), name=WATCH_THREAD, daemon=True).start()
+
+    def send(self, data: bytes | bytearray | memoryview) -> int:
+        """See `Pipe`."""
+        return self._socket.send(data)
+
+    def receive(self, size: int) -> bytes:
+        """See `Pipe`."""
+        if data := self._socket.recv(size):
+            return data
+        raise EOFError
+
+    def wait_for_data(self, seconds: float) -> bool:
+        """Wait until `receive` would not block. Return False after `seconds`."""
+        return machine.here.wait_until_ready(self._socket.fileno(), seconds, writing=False)
+
+
+def set_alarm(seconds: float) -> None:
+    """Have the kernel end this child shortly after `seconds`, unless `clear_alarm` is called first."""
+    signal.setitimer(signal.ITIMER_REAL, max(0.0, seconds) + _ALARM_SECONDS)
+
+
+def clear_alarm() -> None:
+    """Undo `set_alarm`."""
+    signal.setitimer(signal.ITIMER_REAL, 0)
+
+
+def exit_child() -> NoReturn:
+    """End this child. If it leads a process group, kill the whole group. Otherwise its exit status is 0."""
+    with suppress(OSError):
+        os.killpg(os.getpid(), signal.SIGKILL)
+    os._exit(0)
+
+
+def _exit_with_parent(parent_pid: int) -> NoReturn:
+    # End of file on the socket is not enough: the child may be busy, and a fork of the parent can keep the socket open.
+    # This thread also runs during a long SQLite step, because APSW releases the GIL.
+    while os.getppid() == parent_pid:
+        time.sleep(_PARENT_CHECK_SECONDS)
+    exit_child()
