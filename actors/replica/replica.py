@@ -78,10 +78,10 @@ class Replica(Service):
         self._following: Following | None = None
         self._exports: Exports | None = None
         self._cursors: Cursors | None = None
-        self._past: ReplicaPast | None = None
+        self._past: ReplicaTimeTravel | None = None
         self.watchers: Watchers | None = None
         self.idleness = IdleTimer()
-        self._decided, self._shutdown = asyncio.Event(), Shutdown()
+        self._open_finished, self._shutdown = asyncio.Event(), Shutdown()
         self.hold(self._start())
 
     async def up(self) -> None:
@@ -89,7 +89,7 @@ class Replica(Service):
         if self.is_guest:
             with suppress(TimeoutError):
                 async with asyncio.timeout(limits.START_SECONDS):
-                    await self._decided.wait()
+                    await self._open_finished.wait()
 
     async def _start(self) -> None:
         config = self.config
@@ -97,15 +97,15 @@ class Replica(Service):
         self._shown.position = certain
         log = core.ReplicaLog(config.database_id, certain)
         if self.settings.cold:
-            self._past = ReplicaPast(self.settings, config.database_id, self.path("past"))
+            self._past = ReplicaTimeTravel(self.settings, config.database_id, self.path("past"))
         self._exports = Exports(self.name, await threads.run(Spool, self._copy.spool), self._snapshot)
         self._cursors = Cursors(
-            config.database, self._copy.spool, self.settings.config, self.served, self._damaged
+            config.database, self._copy.spool, self.settings.config, self.served, self._on_corrupt_cursor
         )
         self.idleness.holds += self._exports.any_open, self._cursors.any_open
         if not self.is_fenced:
             self._following = Following(self, config.database, log, self._copy, self._shown)
-        self._decided.set()
+        self._open_finished.set()
 
     async def _check_history(self, position: Bookmark) -> Bookmark | None:
         """See `CheckHistory`. Without an answer the replica trusts cold storage, so that a cut-off region can read."""
@@ -130,7 +130,7 @@ class Replica(Service):
         if isinstance(payload, Query) and payload.database == self.config.database_id:
             if payload.watch is not None:
                 return self._watch(payload, payload.watch)
-            return self._read(payload) or self._query(payload)
+            return self._try_read(payload) or self._wait_or_forward(payload)
         if isinstance(payload, CursorRequest) and self._cursors is not None:
             return self._cursors.handle(payload)
         if isinstance(payload, OpenExport | ReadExport | CloseTransfer) and self._exports is not None:
@@ -155,7 +155,7 @@ class Replica(Service):
         if self.is_fenced:
             raise Unreachable(self.name, "the replica has stopped")
 
-    def _read(
+    def _try_read(
         self, query: Query, waited: float = 0.0
     ) -> Answer | Failure | Coroutine[object, object, Payload | None] | None:
         """The answer, or that to come, if this copy shows what the query must see; None if not yet, or never.
@@ -184,17 +184,17 @@ class Replica(Service):
         query, request.cursor = request.query, self._cursor(request.query)
         try:
             with self.idleness.ended(query):
-                execution, mark = found or await self._reads.run(self._copy.reads, request)
+                execution, position = found or await self._reads.run(self._copy.reads, request)
             self._check_running()
             if isinstance(execution.error, Corrupt):
-                return await self._replace_copy(query, request.deadline, execution.error)
+                return await self._forward_and_rebuild(query, request.deadline, execution.error)
             if execution.forward:
                 return await self._forward(query, request.deadline)
         except Error as failed:
             return self.served.fail(failed)
-        return self.served.answer(query, execution, mark, request.arrived)
+        return self.served.answer(query, execution, position, request.arrived)
 
-    async def _query(self, query: Query) -> Payload | None:
+    async def _wait_or_forward(self, query: Query) -> Payload | None:
         """What must wait first, is of the past, or is the primary's."""
         with self.idleness.ended(query):
             began = boottime()
@@ -204,7 +204,7 @@ class Replica(Service):
                 if found is not None:
                     return self.served.answer(query, *found, deadline - query.seconds)
             if not (query.at or query.primary) and await self._has_reached(query.bookmark):
-                answer = self._read(query, boottime() - began)
+                answer = self._try_read(query, boottime() - began)
                 if answer is not None:
                     return answer if isinstance(answer, Answer | Failure) else await answer
             try:
@@ -212,7 +212,7 @@ class Replica(Service):
             except Error as failed:
                 return self.served.fail(failed)
 
-    async def _replace_copy(self, query: Query, deadline: float, error: Corrupt) -> Payload | None:
+    async def _forward_and_rebuild(self, query: Query, deadline: float, error: Corrupt) -> Payload | None:
         """The primary's answer; unless that is damaged as well, this actor's next process begins with an empty copy."""
         answer = await self._forward(query, deadline)
         if not self.is_fenced and not (isinstance(answer, Failure) and answer.error == Corrupt.__name__):
@@ -223,7 +223,7 @@ class Replica(Service):
     def _cursor(self, query: Query) -> Cursor | None:
         return self._cursors.prepare(query) if self._cursors else None
 
-    def _damaged(self, error: Corrupt) -> None:
+    def _on_corrupt_cursor(self, error: Corrupt) -> None:
         """Restart with an empty copy. The statement that found the damage has sent rows, so it cannot be forwarded."""
         if not self.is_fenced:
             self._copy.forget()
@@ -238,13 +238,13 @@ class Replica(Service):
         self._check_running()
         return Taken(*await self._copy.snapshot())
 
-    async def _has_reached(self, text: str) -> bool:
+    async def _has_reached(self, bookmark_text: str) -> bool:
         """Whether this copy shows the bookmark, waiting for it a while; raises `BookmarkError` if it never can."""
         if self._following is None:
             return False
-        if not text:
+        if not bookmark_text:
             return self._copy.serves
-        bookmark, history = Bookmark.parse(text), self._following.log.history
+        bookmark, history = Bookmark.parse(bookmark_text), self._following.log.history
         history.check_database(bookmark)
         if not await self._shown.reaches(bookmark, lambda: self._copy.serves):
             return False
@@ -259,11 +259,11 @@ class Replica(Service):
                 primary_name(self.config.database),
                 f"this primary is not connected to {self.name}, so that replica cannot forward the query",
             )
-        left = max(0.0, deadline - boottime())
+        remaining = max(0.0, deadline - boottime())
         try:
             # The grace lets the primary's own timeout error arrive first.
-            forwarded = msgspec.structs.replace(query, seconds=left)
-            return await connection.ask(forwarded, left + limits.ANSWER_GRACE_SECONDS / 2)
+            forwarded = msgspec.structs.replace(query, seconds=remaining)
+            return await connection.ask(forwarded, remaining + limits.ANSWER_GRACE_SECONDS / 2)
         except NoReply as error:
             if query.expect_read or query.only_reads:
                 raise Unreachable(self.name, f"a forwarded read got no response: {error.summary}") from error
@@ -289,7 +289,7 @@ class Replica(Service):
             self._cursors.stop()
         if self.watchers is not None:
             self.watchers.stop()
-        self._decided.set()
+        self._open_finished.set()
         if self._following is not None:
             self._following.close()
         super().fence()
@@ -341,10 +341,10 @@ class Replica(Service):
         )  # fmt: skip
 
 
-_PRIMARY_JUDGES = (BookmarkError, Corrupt, ForeignDirectory, StorageFull, Unreachable)
+_FORWARDED_ERRORS = (BookmarkError, Corrupt, ForeignDirectory, StorageFull, Unreachable)
 
 
-class ReplicaPast:
+class ReplicaTimeTravel:
     """Earlier states of a replica's database, which it builds on its own node from cold storage alone.
 
     So many readers of one state need not all ask the primary. Only what is confirmed comes to cold storage, so what is
@@ -370,15 +370,15 @@ class ReplicaPast:
         try:
             async with asyncio.timeout(deadline - boottime()):
                 path = await asyncio.shield(building)  # it is of use also to who asks again
-        except (TimeoutError, *_PRIMARY_JUDGES):
+        except (TimeoutError, *_FORWARDED_ERRORS):
             return None
         try:
-            ran = await asyncio.to_thread(
+            execution = await asyncio.to_thread(
                 lambda: read_past(path, query, deadline - boottime(), self._settings.config, cursor)
             )
         except Unreachable:  # others needed its room
             return None
-        return None if ran.forward else (ran, goal)
+        return None if execution.forward else (execution, goal)
 
     async def _build(self, goal: Bookmark) -> Path:
         async with self._building:

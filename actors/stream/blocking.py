@@ -19,7 +19,7 @@ from raylite.actors.stream.codec import (
     decode_payload,
 )
 from raylite.actors.stream.hello import Dialling, Endpoint, Identity, Tls
-from raylite.actors.stream.server import Distance, end_when_silent
+from raylite.actors.stream.server import Distance, set_silence_timeout
 from raylite.policies import limits
 from raylite.policies.errors import LimitExceeded, NoReply, Unreachable
 from raylite.policies.query import Answer, Failure, Query
@@ -42,27 +42,27 @@ class BlockingConnection:
         seconds: float,
     ) -> None:
         """Connect within `seconds`. Raises as `server.connect`."""
-        self._actor, self._process, self._number = endpoint.actor, os.getpid(), 0
+        self._actor, self._pid, self._last_request = endpoint.actor, os.getpid(), 0
         self._delay = distance(identity.region, endpoint.region) if distance else 0.0
         self._frames = Frames(limits.HELLO_BYTES)
         self._deadline = boottime() + seconds
         try:
-            beside = machine.here.dial_beside(endpoint.host, endpoint.port) if tls is None else None
-            self._socket = beside or socket.create_connection((endpoint.host, endpoint.port), seconds)
+            unix_socket = machine.here.dial_beside(endpoint.host, endpoint.port) if tls is None else None
+            self._socket = unix_socket or socket.create_connection((endpoint.host, endpoint.port), seconds)
             self._socket.settimeout(seconds)
         except OSError as error:
             raise Unreachable(str(endpoint), f"could not connect: {describe_cause(error)}") from error
         with contextlib.ExitStack() as undo:
             undo.callback(self.close)
             try:
-                end_when_silent(self._socket)
-                if beside is None:
+                set_silence_timeout(self._socket)
+                if unix_socket is None:
                     self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 if tls is not None:
                     self._socket = tls.client.wrap_socket(self._socket, server_hostname=endpoint.host)
-                dialling = Dialling(identity, endpoint)
-                self._socket.sendall(dialling.hello())
-                _, proof = dialling.take(self._next())
+                handshake = Dialling(identity, endpoint)
+                self._socket.sendall(handshake.hello())
+                _, proof = handshake.take(self._read_frame())
                 self._socket.sendall(proof)
             except (OSError, Violation) as error:
                 raise Unreachable(str(endpoint), f"could not connect: {describe_cause(error)}") from error
@@ -71,16 +71,16 @@ class BlockingConnection:
 
     def ask(self, query: Query, seconds: float) -> Answer | Failure:
         """Send a query and return its response. Raise `NoReply` after `seconds`, and as `append_payload`."""
-        if os.getpid() != self._process:
+        if os.getpid() != self._pid:
             raise Unreachable(
                 self._actor, "the connection cannot be used, because it was opened before this process forked"
             )
-        self._number += 1
+        self._last_request += 1
         self._deadline = boottime() + seconds
         with contextlib.ExitStack() as undo:
             undo.callback(self.close)
             request = bytearray()
-            size = append_payload(request, REQUEST, self._number, query)
+            size = append_payload(request, REQUEST, self._last_request, query)
             if size + HEADER.size > limits.FRAME_BYTES:
                 raise LimitExceeded("the encoded request", size, limits.FRAME_BYTES - HEADER.size, "bytes")
             if self._delay:
@@ -88,10 +88,10 @@ class BlockingConnection:
             try:
                 self._socket.settimeout(seconds)
                 self._socket.sendall(request)
-                frame = self._next()
-                answer = decode_payload(frame.payload)
-                if (frame.kind, frame.number) != (REPLY, self._number) or not isinstance(
-                    answer, Answer | Failure
+                frame = self._read_frame()
+                response = decode_payload(frame.payload)
+                if (frame.kind, frame.number) != (REPLY, self._last_request) or not isinstance(
+                    response, Answer | Failure
                 ):
                     raise Violation(
                         f"expected the response to the query, received a frame of kind {frame.kind}"
@@ -101,13 +101,13 @@ class BlockingConnection:
                     self._actor, f"no reply to the query arrived ({describe_cause(error)})"
                 ) from error
             undo.pop_all()
-        return answer
+        return response
 
     def close(self) -> None:
         """Close the socket. The call is idempotent."""
         self._socket.close()
 
-    def _next(self) -> Frame:
+    def _read_frame(self) -> Frame:
         """Read the next frame before the deadline."""
         while (frame := self._frames.next()) is None:
             self._socket.settimeout(max(0.001, self._deadline - boottime()))

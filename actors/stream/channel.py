@@ -25,23 +25,34 @@ class Channel(asyncio.Transport):
 
     Attributes:
         connection: The protocol. The trunk sets it before any data arrives.
-        held_bytes: The size of the writes that are not completely sent, plus what arrived while reading was paused.
+        buffered_bytes: The size of the writes that are not completely sent, plus what arrived while reading was paused.
     """
 
     __slots__ = (
-        "_backlog", "_credit", "_is_closing", "_is_ended", "_is_full", "_is_reading", "_offset", "_owed", "_trunk",
-        "_unread_bytes", "connection", "held_bytes", "number",
+        "_backlog",
+        "_credit",
+        "_is_closing",
+        "_is_ended",
+        "_is_full",
+        "_is_reading",
+        "_offset",
+        "_owed_credit",
+        "_trunk",
+        "_unread_bytes",
+        "buffered_bytes",
+        "connection",
+        "number",
     )  # fmt: skip
 
     connection: Connection
 
     def __init__(self, trunk: Trunk, number: int) -> None:
         super().__init__()
-        self.number, self.held_bytes = number, 0
+        self.number, self.buffered_bytes = number, 0
         self._trunk = trunk
         self._backlog: deque[memoryview] | None = None  # an empty deque is larger than the rest of a channel
         self._offset = 0
-        self._credit, self._owed, self._unread_bytes = WINDOW_BYTES, 0, 0
+        self._credit, self._owed_credit, self._unread_bytes = WINDOW_BYTES, 0, 0
         self._is_reading = True
         self._is_full = self._is_closing = self._is_ended = False
 
@@ -60,14 +71,14 @@ class Channel(asyncio.Transport):
             self._backlog = deque()
         self._backlog.append(memoryview(data))
         trunk.schedule(self)
-        self._hold(size)
+        self._add_buffered(size)
         if not self._is_full and self.get_write_buffer_size() > limits.WRITE_BUFFER_BYTES:
             self._is_full = True
             self.connection.pause_writing()
 
     def get_write_buffer_size(self) -> int:
         """Return the number of bytes that the trunk has not taken yet."""
-        return self.held_bytes - self._unread_bytes - self._offset
+        return self.buffered_bytes - self._unread_bytes - self._offset
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
         """Do nothing, because every connection has the limit WRITE_BUFFER_BYTES."""
@@ -80,7 +91,7 @@ class Channel(asyncio.Transport):
         """Return credit again."""
         if not self._is_ended:
             self._is_reading = True
-            self._hold(-self._unread_bytes)
+            self._add_buffered(-self._unread_bytes)
             self._unread_bytes = 0
             self._return_credit()
 
@@ -102,8 +113,8 @@ class Channel(asyncio.Transport):
 
     def receive(self, data: memoryview) -> None:
         """Pass bytes to the connection. Raise `Violation` if the peer had no credit for them."""
-        self._owed += len(data)
-        if self._owed > WINDOW_BYTES:
+        self._owed_credit += len(data)
+        if self._owed_credit > WINDOW_BYTES:
             raise Violation("the peer sent more than the channel's window")
         if self._is_closing:
             return
@@ -111,7 +122,7 @@ class Channel(asyncio.Transport):
             self._return_credit()
         else:
             self._unread_bytes += len(data)
-            self._hold(len(data))
+            self._add_buffered(len(data))
         self.connection.data_received(bytes(data))
 
     def add_credit(self, size: int) -> None:
@@ -122,7 +133,7 @@ class Channel(asyncio.Transport):
         if self._backlog is not None:
             self._trunk.schedule(self)
 
-    def send_chunk(self) -> int:
+    def send_data_frame(self) -> int:
         """Send the next part of the backlog and return its size. The channel asks for another turn if it needs one."""
         if self._backlog is None or not self._credit:
             return 0
@@ -134,7 +145,7 @@ class Channel(asyncio.Transport):
         if self._offset == len(first):
             self._backlog.popleft()
             self._offset = 0
-            self._hold(-len(first))
+            self._add_buffered(-len(first))
         if self._backlog:
             self._trunk.schedule(self)
         else:
@@ -156,15 +167,15 @@ class Channel(asyncio.Transport):
         """End this side of the channel. The connection learns of it in the next turn of the loop."""
         if not self._is_ended:
             self._is_ended = self._is_closing = True
-            self._hold(-self.held_bytes)
+            self._add_buffered(-self.buffered_bytes)
             self._backlog, self._offset, self._unread_bytes = None, 0, 0
             self._trunk.remove(self, reason)
 
-    def _hold(self, size: int) -> None:
-        self.held_bytes += size
-        self._trunk.account(size)
+    def _add_buffered(self, size: int) -> None:
+        self.buffered_bytes += size
+        self._trunk.add_buffered(size)
 
     def _return_credit(self) -> None:
-        if self._owed >= _CREDIT_BYTES:
-            self._trunk.send(CREDIT, self.number, encode_credit(self._owed))
-            self._owed = 0
+        if self._owed_credit >= _CREDIT_BYTES:
+            self._trunk.send(CREDIT, self.number, encode_credit(self._owed_credit))
+            self._owed_credit = 0

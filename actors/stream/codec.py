@@ -38,8 +38,8 @@ REFUSAL: Final = 19
 HEADER: Final = struct.Struct(">IBQ")
 _LENGTH: Final = struct.Struct(">I")
 _LENGTH_BYTES: Final = 4
-_BLANK: Final = bytes(HEADER.size)
-_LEAST: Final = HEADER.size - _LENGTH_BYTES
+_BLANK_HEADER: Final = bytes(HEADER.size)
+_MIN_FRAME_LENGTH: Final = HEADER.size - _LENGTH_BYTES
 
 
 class Violation(Exception):
@@ -61,37 +61,39 @@ class Frames:
     `ProtocolViolation` as soon as its four bytes have arrived, so no memory is allocated for such a frame.
     """
 
-    __slots__ = ("_at", "_data", "limit")
+    __slots__ = ("_data", "_offset", "limit")
 
     def __init__(self, limit: int) -> None:
         self.limit = limit
         self._data: bytes | bytearray = b""
-        self._at = 0
+        self._offset = 0
 
     def feed(self, data: bytes) -> None:
         """Add received bytes to the buffer."""
-        if self._at == len(self._data):
-            self._data, self._at = data, 0
+        if self._offset == len(self._data):
+            self._data, self._offset = data, 0
             return
-        if self._at or not isinstance(self._data, bytearray):
-            self._data, self._at = bytearray(memoryview(self._data)[self._at :]), 0
+        if self._offset or not isinstance(self._data, bytearray):
+            self._data, self._offset = bytearray(memoryview(self._data)[self._offset :]), 0
         self._data += data
 
     def next(self) -> Frame | None:
         """Return the next complete frame, or None if more bytes are needed. Raises `ProtocolViolation`."""
-        data, at = self._data, self._at
-        held = len(data) - at
-        if held < _LENGTH_BYTES:
-            if not held:
-                self._data, self._at = b"", 0
+        data, at = self._data, self._offset
+        available = len(data) - at
+        if available < _LENGTH_BYTES:
+            if not available:
+                self._data, self._offset = b"", 0
             return None
         (length,) = _LENGTH.unpack_from(data, at)
-        if not _LEAST <= length <= self.limit:
-            raise Violation(f"invalid frame length: {length} bytes (allowed: {_LEAST} to {self.limit})")
-        if held < _LENGTH_BYTES + length:
+        if not _MIN_FRAME_LENGTH <= length <= self.limit:
+            raise Violation(
+                f"invalid frame length: {length} bytes (allowed: {_MIN_FRAME_LENGTH} to {self.limit})"
+            )
+        if available < _LENGTH_BYTES + length:
             return None
         _, kind, number = HEADER.unpack_from(data, at)
-        self._at = end = at + _LENGTH_BYTES + length
+        self._offset = end = at + _LENGTH_BYTES + length
         return Frame(kind, number, memoryview(data)[at + HEADER.size : end])
 
 
@@ -99,7 +101,7 @@ def append_frame(
     buffer: bytearray, kind: int, number: int, payload: bytes | bytearray | memoryview = b""
 ) -> None:
     """Append a frame with an already encoded payload to `buffer`."""
-    buffer += HEADER.pack(_LEAST + len(payload), kind, number)
+    buffer += HEADER.pack(_MIN_FRAME_LENGTH + len(payload), kind, number)
     buffer += payload
 
 
@@ -111,7 +113,7 @@ def append_payload(buffer: bytearray, kind: int, number: int, payload: Payload) 
     leaves the buffer unchanged.
     """
     start = len(buffer)
-    buffer += _BLANK
+    buffer += _BLANK_HEADER
     try:
         if isinstance(payload, Query):
             check_values([one.params for one in payload.statements])
@@ -125,7 +127,7 @@ def append_payload(buffer: bytearray, kind: int, number: int, payload: Payload) 
             raise ParameterError(f"the query cannot be sent: {cause}") from error
         raise
     size = len(buffer) - start - HEADER.size
-    HEADER.pack_into(buffer, start, _LEAST + size, kind, number)
+    HEADER.pack_into(buffer, start, _MIN_FRAME_LENGTH + size, kind, number)
     return size
 
 
@@ -139,21 +141,21 @@ def encode_payload(payload: Payload) -> bytes:
 def decode_payload(encoded: bytes | memoryview) -> Payload:
     """Decode and validate a payload. Raise `ProtocolViolation` if it is invalid."""
     try:
-        found = _DECODER.decode(encoded)
-        if isinstance(found, Answer):
-            for one in found.results:
+        payload = _DECODER.decode(encoded)
+        if isinstance(payload, Answer):
+            for one in payload.results:
                 check_values(one.rows)
-        elif isinstance(found, Query):
-            check_values([one.params for one in found.statements])
-            if found.mode is Mode.MANY:
-                check_values(chain.from_iterable([one.rows for one in found.statements]))
-            if len(found.key) not in (0, KEY_BYTES):
-                raise ValueError(f"idempotency key has {len(found.key)} bytes, expected {KEY_BYTES}")
-        if isinstance(found, Query | OpenExport | RunImport) and math.isnan(found.seconds):
+        elif isinstance(payload, Query):
+            check_values([one.params for one in payload.statements])
+            if payload.mode is Mode.MANY:
+                check_values(chain.from_iterable([one.rows for one in payload.statements]))
+            if len(payload.key) not in (0, KEY_BYTES):
+                raise ValueError(f"idempotency key has {len(payload.key)} bytes, expected {KEY_BYTES}")
+        if isinstance(payload, Query | OpenExport | RunImport) and math.isnan(payload.seconds):
             raise ValueError("timeout is NaN")
     except (ValueError, TypeError, RecursionError) as error:
         raise Violation(f"invalid message: {error}") from error
-    return found
+    return payload
 
 
 _ENCODER: Final = msgspec.msgpack.Encoder()

@@ -81,9 +81,9 @@ class Cork:
         self.holds_trunks = False
         self._trunks: deque[Flushable] = deque()
         self._loop = loop
-        self._queued: list[Outgoing] = []
+        self._queued: list[SendBuffer] = []
 
-    def add(self, outgoing: Outgoing) -> None:
+    def add(self, outgoing: SendBuffer) -> None:
         """Schedule a flush of a connection's send buffer."""
         if not self._queued:
             self._loop.call_soon(self.flush)
@@ -114,7 +114,7 @@ class Cork:
                     self._loop.call_soon(self.flush)
 
 
-class Outgoing:
+class SendBuffer:
     """The outgoing frames of one socket or channel, with an optional simulated one-way `delay` in seconds.
 
     Attributes:
@@ -127,21 +127,23 @@ class Outgoing:
         self, loop: asyncio.AbstractEventLoop, transport: asyncio.Transport, cork: Cork, delay: float = 0.0
     ) -> None:
         self.paused = False
-        self.sent = 0
+        self.last_sent = 0
         self._loop, self._transport, self._cork, self._delay = loop, transport, cork, delay
         self._buffer = bytearray()
-        self._last = 0
-        self._distant: deque[tuple[float, int, bytearray]] = deque()
-        self.distant_bytes = 0
+        self._last_queued = 0
+        self._delayed: deque[tuple[float, int, bytearray]] = deque()
+        self.delayed_bytes = 0
         self._timer: asyncio.TimerHandle | None = None
         transport.set_write_buffer_limits(high=limits.WRITE_BUFFER_BYTES)
 
     @property
-    def bytes(self) -> int:
+    def unsent_bytes(self) -> int:
         """The number of bytes that the operating system has not accepted yet."""
-        return len(self._buffer) + self.distant_bytes + self._transport.get_write_buffer_size()
+        return len(self._buffer) + self.delayed_bytes + self._transport.get_write_buffer_size()
 
-    def queue(self, kind: int, number: int, payload: Payload | None = None, *, mine: bool = False) -> None:
+    def queue(
+        self, kind: int, number: int, payload: Payload | None = None, *, is_request: bool = False
+    ) -> None:
         """Queue a frame for the cork's next flush. `is_request` makes its number count towards `last_sent`.
 
         Raises as `append_payload`, and `LimitExceeded` above FRAME_BYTES. After an error nothing is queued.
@@ -156,8 +158,8 @@ class Outgoing:
             if size + HEADER.size > limits.FRAME_BYTES:
                 del self._buffer[start:]
                 raise LimitExceeded("the encoded request", size, limits.FRAME_BYTES - HEADER.size, "bytes")
-        if mine:
-            self._last = number
+        if is_request:
+            self._last_queued = number
         if len(self._buffer) > limits.WRITE_BUFFER_BYTES:
             self.flush()
 
@@ -173,11 +175,11 @@ class Outgoing:
             return
         data, self._buffer = self._buffer, bytearray()
         if self._delay:
-            self._distant.append((self._loop.time() + self._delay, self._last, data))
-            self.distant_bytes += len(data)
-            self._arm()
+            self._delayed.append((self._loop.time() + self._delay, self._last_queued, data))
+            self.delayed_bytes += len(data)
+            self._start_timer()
         else:
-            self.sent = self._last
+            self.last_sent = self._last_queued
             try:
                 self._transport.write(data)
             except RuntimeError:  # uvloop raises this on a closed transport, and `connection_lost` follows
@@ -185,32 +187,32 @@ class Outgoing:
 
     def flush_now(self) -> None:
         """Hand all queued and delayed frames to the transport at once."""
-        self._buffer = bytearray().join([*(data for _, _, data in self._distant), self._buffer])
-        self._distant.clear()
-        self._delay, self.distant_bytes = 0.0, 0
+        self._buffer = bytearray().join([*(data for _, _, data in self._delayed), self._buffer])
+        self._delayed.clear()
+        self._delay, self.delayed_bytes = 0.0, 0
         self.flush()
 
     def stop(self) -> None:
         """Discard all queued and delayed frames."""
         self._buffer.clear()
-        self._distant.clear()
-        self.distant_bytes = 0
+        self._delayed.clear()
+        self.delayed_bytes = 0
         if self._timer is not None:
             self._timer.cancel()
 
-    def _arm(self) -> None:
+    def _start_timer(self) -> None:
         if self._timer is None:
-            self._timer = self._loop.call_at(self._distant[0][0], self._arrive)
+            self._timer = self._loop.call_at(self._delayed[0][0], self._send_due)
 
-    def _arrive(self) -> None:
+    def _send_due(self) -> None:
         self._timer = None
         now = self._loop.time() + _TICK_SECONDS
-        while self._distant and self._distant[0][0] <= now:
-            _, self.sent, data = self._distant.popleft()
-            self.distant_bytes -= len(data)
+        while self._delayed and self._delayed[0][0] <= now:
+            _, self.last_sent, data = self._delayed.popleft()
+            self.delayed_bytes -= len(data)
             self._transport.write(data)
-        if self._distant:
-            self._arm()
+        if self._delayed:
+            self._start_timer()
 
 
 class Later(asyncio.Future[_T]):
@@ -222,15 +224,15 @@ class Later(asyncio.Future[_T]):
 
     send: Callable[[_T], None] | None = None
 
-    def give(self, answer: _T) -> None:
+    def give(self, reply: _T) -> None:
         """Set the reply and send it, unless the future is already done."""
         if not self.done():
-            self.set_result(answer)
+            self.set_result(reply)
             if self.send is not None:
-                self.send(answer)
+                self.send(reply)
 
 
-_Waiting = OnReply | asyncio.Future[Payload | None]
+_ReplyReceiver = OnReply | asyncio.Future[Payload | None]
 
 
 class Connection(asyncio.Protocol):
@@ -251,39 +253,39 @@ class Connection(asyncio.Protocol):
         self, transport: asyncio.Transport, frames: Frames, peer: Peer, handler: Handler, on_crash: OnCrash,
         *, cork: Cork, delay: float = 0.0,
     ) -> None:  # fmt: skip
-        self.peer, self.under_way, self.lingers = peer, 0, False
+        self.peer, self.unanswered_requests, self.lingers = peer, 0, False
         loop = self._loop = asyncio.get_running_loop()
         self._transport, self._frames, self._handler, self._on_crash = transport, frames, handler, on_crash
-        self._cork, self._outgoing = cork, Outgoing(loop, transport, cork, delay)
-        self._number = self._last_handled = 0
-        self._replies: dict[int, _Waiting] = {}
+        self._cork, self._outgoing = cork, SendBuffer(loop, transport, cork, delay)
+        self._last_request = self._last_handled = 0
+        self._replies: dict[int, _ReplyReceiver] = {}
         self._pongs: dict[int, asyncio.Future[None]] = {}
         self._unsent: deque[tuple[int, Payload | None, int]] = deque()
         self._tasks: dict[asyncio.Future[Payload | None], None] = {}
         self._reading, self._is_fenced = True, False
         self._writable = asyncio.Event()
         self._writable.set()
-        self._reason: str | None = None
+        self._close_reason: str | None = None
         self._closed: asyncio.Future[str] = loop.create_future()
-        self._gone = asyncio.Event()
+        self._transport_closed = asyncio.Event()
         self._linger: asyncio.TimerHandle | None = None
 
     def __repr__(self) -> str:
-        return f"<connection to {self.peer.actor}{'' if self.is_open else f', {self._reason}'}>"
+        return f"<connection to {self.peer.actor}{'' if self.is_open else f', {self._close_reason}'}>"
 
     # Sending requests
 
-    def post(self, message: Payload, on_reply: _Waiting) -> None:
+    def post(self, message: Payload, on_reply: _ReplyReceiver) -> None:
         """Send a request. `on_reply` gets the reply, an error or None exactly once, and never during this call."""
-        refusal = self._refusal()
+        refusal = self._send_error()
         if refusal is None:
             try:
-                self._outgoing.queue(REQUEST, self._number + 1, message, mine=True)
+                self._outgoing.queue(REQUEST, self._last_request + 1, message, is_request=True)
             except Error as error:
                 refusal = error
             else:
-                self._number += 1
-                self._replies[self._number] = on_reply
+                self._last_request += 1
+                self._replies[self._last_request] = on_reply
                 return
         self._loop.call_soon(self._deliver_error, on_reply, refusal)
 
@@ -302,32 +304,32 @@ class Connection(asyncio.Protocol):
 
     async def ask(self, message: Payload, seconds: float = limits.CALL_SECONDS) -> Payload | None:
         """Like `call`, but return a `Failure`, with its bookmark, instead of raising it."""
-        return await self._within(self.start(message), seconds)
+        return await self._wait_with_timeout(self.start(message), seconds)
 
     async def ping(self, seconds: float = limits.CALL_SECONDS) -> float:
         """Return the round-trip time to the peer's event loop, in seconds. Raise `NoReply` after `seconds`."""
-        if (refusal := self._refusal()) is not None:
+        if (refusal := self._send_error()) is not None:
             raise refusal
         waiting: asyncio.Future[None] = self._loop.create_future()
-        self._number += 1
-        self._pongs[self._number] = waiting
+        self._last_request += 1
+        self._pongs[self._last_request] = waiting
         begin = boottime()  # uvloop's own clock counts in milliseconds
-        self._outgoing.queue(PING, self._number, mine=True)
+        self._outgoing.queue(PING, self._last_request, is_request=True)
         self._outgoing.flush()
-        await self._within(waiting, seconds)
+        await self._wait_with_timeout(waiting, seconds)
         return boottime() - begin
 
     async def drain(self) -> None:
         """Wait until at most WRITE_BUFFER_BYTES are unsent. Raise `Unreachable` if the connection ends."""
         self._outgoing.flush()
         await self._writable.wait()
-        if self._reason is not None:
-            raise Unreachable(self.peer.actor, self._reason)
+        if self._close_reason is not None:
+            raise Unreachable(self.peer.actor, self._close_reason)
 
     @property
     def buffered_bytes(self) -> int:
         """The number of queued bytes that the operating system has not accepted yet."""
-        return self._outgoing.bytes
+        return self._outgoing.unsent_bytes
 
     @property
     def waiting(self) -> int:
@@ -344,7 +346,7 @@ class Connection(asyncio.Protocol):
     @property
     def is_open(self) -> bool:
         """Whether requests can still be sent."""
-        return self._reason is None
+        return self._close_reason is None
 
     @property
     def closed(self) -> asyncio.Future[str]:
@@ -380,14 +382,14 @@ class Connection(asyncio.Protocol):
                 self._send_reply(*self._unsent.popleft())
         self._handler, self._is_fenced = reject, True
 
-    def refused(self, reason: str) -> None:
+    def abort_refused(self, reason: str) -> None:
         """End a connection whose peer has received nothing. Pending requests fail with `Unreachable`."""
-        self._outgoing.sent = 0
+        self._outgoing.last_sent = 0
         self.abort(reason)
 
     def close(self, reason: str = "the connection was closed by the calling process") -> None:
         """Close the connection and fail pending requests. Queued bytes may still be sent, and handlers keep running."""
-        if self._reason is None:
+        if self._close_reason is None:
             self._outgoing.flush()
             self._end(reason)
             self._transport.close()
@@ -395,7 +397,7 @@ class Connection(asyncio.Protocol):
 
     def abort(self, reason: str) -> None:
         """Close the connection at once, and discard its queued bytes."""
-        if self._reason is None:
+        if self._close_reason is None:
             self._end(reason)
         self._transport.abort()
 
@@ -406,7 +408,7 @@ class Connection(asyncio.Protocol):
 
     def shut_down(self) -> None:
         """Send GOAWAY, close the connection, and cancel the coroutines of its handlers except the calling one."""
-        if self._reason is None:
+        if self._close_reason is None:
             self._outgoing.queue(GOAWAY, self._last_handled)
             self._outgoing.flush_now()
             self._end("the connection was closed for a shutdown")
@@ -421,13 +423,13 @@ class Connection(asyncio.Protocol):
     async def wait_stopped(self) -> None:
         """Wait until the transport has closed and the handlers that `shut_down` cancelled have ended."""
         await asyncio.gather(*self._other_tasks(), return_exceptions=True)
-        await self._gone.wait()
+        await self._transport_closed.wait()
 
     # Called by the transport
 
     def data_received(self, data: bytes) -> None:
         """Handle the frames that these bytes complete."""
-        if self._reason is None:
+        if self._close_reason is None:
             self._frames.feed(data)
             self.read()
 
@@ -446,37 +448,37 @@ class Connection(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Fail pending requests, because the transport has closed."""
-        if self._reason is None:
+        if self._close_reason is None:
             self._end(f"connection lost: {describe_cause(exc)}" if exc else "the peer closed the connection")
         if self._linger is not None:
             self._linger.cancel()
-        self._gone.set()
+        self._transport_closed.set()
 
     # Internals
 
     def read(self) -> None:
         """Handle the frames that have arrived, within the limit on unanswered requests, and flush the replies."""
         try:
-            while self._reading and self._reason is None and (frame := self._frames.next()) is not None:
+            while self._reading and self._close_reason is None and (frame := self._frames.next()) is not None:
                 kind, number, payload = frame
                 if kind == REPLY:
                     self._deliver(self._replies.pop(number, None), decode_payload(payload))
                 elif kind == REQUEST:
-                    self._serve(number, decode_payload(payload))
+                    self._handle_request(number, decode_payload(payload))
                 elif kind == EMPTY:
                     self._deliver(self._replies.pop(number, None), None)
                 elif kind == PONG:
                     self._deliver(self._pongs.pop(number, None), None)
                 elif kind == PING:
-                    self.under_way += 1
+                    self.unanswered_requests += 1
                     self._reply(number, None, PONG)
                 elif kind == GOAWAY:
-                    self._outgoing.sent = min(self._outgoing.sent, number)
+                    self._outgoing.last_sent = min(self._outgoing.last_sent, number)
                     self.abort(STOPPED)
                     break
                 else:
                     raise Violation(f"unexpected frame kind {kind}")
-                if self.under_way > limits.CONNECTION_REQUESTS:
+                if self.unanswered_requests > limits.CONNECTION_REQUESTS:
                     self._reading = False
                     self._transport.pause_reading()
         except Violation as violation:
@@ -489,18 +491,18 @@ class Connection(asyncio.Protocol):
     def _other_tasks(self) -> list[asyncio.Future[Payload | None]]:
         return [task for task in self._tasks if task is not asyncio.current_task()]
 
-    def _refusal(self) -> Error | None:
+    def _send_error(self) -> Error | None:
         """Return the error that prevents sending a request now, or None. Bytes are counted only under a backlog."""
-        if self._reason is not None:
-            return Unreachable(self.peer.actor, self._reason)
+        if self._close_reason is not None:
+            return Unreachable(self.peer.actor, self._close_reason)
         if len(self._replies) + len(self._pongs) >= limits.CONNECTION_REQUESTS:
             return Overloaded(
                 f"the connection to {self.peer.actor} has reached its limit of "
                 f"{limits.CONNECTION_REQUESTS:,} requests in flight",
                 limits.CONNECTION_REQUESTS,
             )
-        lags = self._outgoing.paused or self._outgoing.distant_bytes
-        if lags and self._outgoing.bytes > limits.OUTGOING_BYTES:
+        has_backlog = self._outgoing.paused or self._outgoing.delayed_bytes
+        if has_backlog and self._outgoing.unsent_bytes > limits.OUTGOING_BYTES:
             return Overloaded(
                 f"the send buffer of the connection to {self.peer.actor} is full ({limits.OUTGOING_BYTES:,} "
                 "bytes)",
@@ -509,7 +511,7 @@ class Connection(asyncio.Protocol):
         return None
 
     def _deliver(
-        self, waiting: _Waiting | asyncio.Future[None] | None, result: Payload | Error | None
+        self, waiting: _ReplyReceiver | asyncio.Future[None] | None, result: Payload | Error | None
     ) -> None:
         """Pass a reply or an error to the request's callback or future. A callback's exception propagates."""
         if waiting is None:
@@ -523,13 +525,13 @@ class Connection(asyncio.Protocol):
         else:
             waiting.set_result(result)  # type: ignore[arg-type]  # a pong has none
 
-    def _deliver_error(self, waiting: _Waiting | asyncio.Future[None], error: Error) -> None:
+    def _deliver_error(self, waiting: _ReplyReceiver | asyncio.Future[None], error: Error) -> None:
         try:
             self._deliver(waiting, error)
         except Exception as raised:  # noqa: BLE001 - a callback's bug goes to on_crash, not into the event loop
             self._crash(raised)
 
-    async def _within(self, waiting: asyncio.Future[_T], seconds: float) -> _T:
+    async def _wait_with_timeout(self, waiting: asyncio.Future[_T], seconds: float) -> _T:
         late = NoReply(self.peer.actor, f"no reply within {seconds:g} s")
         timer = self._loop.call_later(seconds, _expire, waiting, late)
         try:
@@ -537,44 +539,44 @@ class Connection(asyncio.Protocol):
         finally:
             timer.cancel()
 
-    def _serve(self, number: int, message: Payload) -> None:
-        self.under_way += 1
+    def _handle_request(self, number: int, message: Payload) -> None:
+        self.unanswered_requests += 1
         if not self._is_fenced:
             self._last_handled = number
         try:
-            answer = self._handler(self, message)
+            reply = self._handler(self, message)
         except Error as error:
-            answer = to_failure(error)
-        if isinstance(answer, Later) and not answer.done():
-            answer.send = partial(self._reply, number)
+            reply = to_failure(error)
+        if isinstance(reply, Later) and not reply.done():
+            reply.send = partial(self._reply, number)
             return
-        if answer is None or isinstance(answer, msgspec.Struct):
-            self._reply(number, answer)
+        if reply is None or isinstance(reply, msgspec.Struct):
+            self._reply(number, reply)
             return
-        future = asyncio.ensure_future(answer)
-        if future is not answer:
+        future = asyncio.ensure_future(reply)
+        if future is not reply:
             self._tasks[future] = None
             future.add_done_callback(self._tasks.pop)
-        future.add_done_callback(partial(self._served, number))
+        future.add_done_callback(partial(self._handler_finished, number))
 
-    def _served(self, number: int, future: asyncio.Future[Payload | None]) -> None:
+    def _handler_finished(self, number: int, future: asyncio.Future[Payload | None]) -> None:
         """Send the reply of an asynchronous handler that has finished."""
         if future.cancelled():
-            answer: Payload | None = to_failure(
+            reply: Payload | None = to_failure(
                 NoReply("the request was cancelled", "the server had already started to run it")
             )
         elif (error := future.exception()) is None:
-            answer = future.result()
+            reply = future.result()
         elif isinstance(error, Error):
-            answer = to_failure(error)
+            reply = to_failure(error)
         else:
             self._crash(error)
             return
-        self._reply(number, answer)
+        self._reply(number, reply)
 
     def _reply(self, number: int, reply: Payload | None, kind: int = REPLY) -> None:
         """Send a reply, or hold it back while the peer does not read."""
-        if self._reason is not None:
+        if self._close_reason is not None:
             return
         if self._outgoing.paused:
             self._unsent.append((number, reply, kind))
@@ -596,12 +598,12 @@ class Connection(asyncio.Protocol):
         except (ValueError, TypeError, OverflowError) as error:
             self._crash(error)
             return
-        self.under_way -= 1
-        if not self._reading and self.under_way == limits.CONNECTION_REQUESTS // 2:
-            self._loop.call_soon(self._read_on)
+        self.unanswered_requests -= 1
+        if not self._reading and self.unanswered_requests == limits.CONNECTION_REQUESTS // 2:
+            self._loop.call_soon(self._resume_reading)
 
-    def _read_on(self) -> None:
-        if self._reason is None and not self._reading:
+    def _resume_reading(self) -> None:
+        if self._close_reason is None and not self._reading:
             self._reading = True
             self._transport.resume_reading()
             self.read()
@@ -612,15 +614,15 @@ class Connection(asyncio.Protocol):
 
     def _end(self, reason: str) -> None:
         """Fail every pending request: with `Unreachable` if the peer cannot have run it, and otherwise `NoReply`."""
-        self._reason, sent = reason, self._outgoing.sent
+        self._close_reason, last_sent = reason, self._outgoing.last_sent
         self._frames = Frames(0)
         self._outgoing.stop()
         self._unsent.clear()
-        lost: dict[int, _Waiting | asyncio.Future[None]] = {**self._replies, **self._pongs}
+        lost: dict[int, _ReplyReceiver | asyncio.Future[None]] = {**self._replies, **self._pongs}
         self._replies.clear()
         self._pongs.clear()
         for number, waiting in lost.items():
-            kind = NoReply if number <= sent else Unreachable
+            kind = NoReply if number <= last_sent else Unreachable
             self._loop.call_soon(self._deliver_error, waiting, kind(self.peer.actor, reason))
         self._writable.set()
         self._closed.set_result(reason)

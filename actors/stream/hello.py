@@ -30,7 +30,7 @@ from raylite.policies.errors import Error, Unauthorized, Unreachable
 from raylite.policies.versions import PROTOCOL
 
 _MAGIC: Final = int.from_bytes(b"raylite", "big")
-_NUMBER: Final = _MAGIC << 8 | PROTOCOL
+_PROTOCOL_NUMBER: Final = _MAGIC << 8 | PROTOCOL
 _MAC_BYTES: Final = 32
 _NONCE_BYTES: Final = 32
 STOPPED: Final = "the actor has stopped"
@@ -109,31 +109,31 @@ class _Greeting(msgspec.Struct, frozen=True, array_like=True):
 _GREETING: Final = msgspec.msgpack.Decoder(_Greeting)
 
 
-def _greet(identity: Identity, expects: str = "", *, is_trunk: bool = False) -> bytes:
+def _encode_greeting(identity: Identity, expects: str = "", *, is_trunk: bool = False) -> bytes:
     nonce = machine.here.token(_NONCE_BYTES)
     return msgspec.msgpack.encode(
         _Greeting(identity.actor, identity.region, identity.process, nonce, expects, is_trunk)
     )
 
 
-def _greeting(encoded: bytes) -> _Greeting:
+def _decode_greeting(encoded: bytes) -> _Greeting:
     try:
-        found = _GREETING.decode(encoded)
+        greeting = _GREETING.decode(encoded)
     except (ValueError, RecursionError) as error:
         raise Violation(f"invalid handshake message: {error}") from error
-    if len(found.nonce) != _NONCE_BYTES:
-        raise Violation(f"handshake nonce has {len(found.nonce)} bytes, expected {_NONCE_BYTES}")
-    return found
+    if len(greeting.nonce) != _NONCE_BYTES:
+        raise Violation(f"handshake nonce has {len(greeting.nonce)} bytes, expected {_NONCE_BYTES}")
+    return greeting
 
 
-def _mac(key: bytes, side: bytes, hello: bytes, welcome: bytes) -> bytes:
-    sizes = struct.pack(">QII", _NUMBER, len(hello), len(welcome))
-    return hmac.digest(key, b"".join((b"raylite ", side, sizes, hello, welcome)), "sha256")
+def _mac(key: bytes, role: bytes, hello: bytes, welcome: bytes) -> bytes:
+    sizes = struct.pack(">QII", _PROTOCOL_NUMBER, len(hello), len(welcome))
+    return hmac.digest(key, b"".join((b"raylite ", role, sizes, hello, welcome)), "sha256")
 
 
 def _frame(kind: int, payload: bytes) -> bytes:
     buffer = bytearray()
-    append_frame(buffer, kind, _NUMBER, payload)
+    append_frame(buffer, kind, _PROTOCOL_NUMBER, payload)
     return bytes(buffer)
 
 
@@ -154,7 +154,7 @@ class Dialling:
 
     def __init__(self, identity: Identity, endpoint: Endpoint, *, is_trunk: bool = False) -> None:
         self._identity, self._endpoint = identity, endpoint
-        self._hello = _greet(identity, endpoint.actor, is_trunk=is_trunk)
+        self._hello = _encode_greeting(identity, endpoint.actor, is_trunk=is_trunk)
 
     def hello(self) -> bytes:
         """Return the HELLO frame, which starts the handshake."""
@@ -175,7 +175,7 @@ class Dialling:
         if frame.kind != WELCOME:
             raise Violation(f"handshake failed: expected WELCOME, received frame kind {frame.kind}")
         mac, welcome = bytes(frame.payload[:_MAC_BYTES]), bytes(frame.payload[_MAC_BYTES:])
-        greeting = _greeting(welcome)
+        greeting = _decode_greeting(welcome)
         key = self._identity.key
         if not hmac.compare_digest(mac, _mac(key, b"listener", self._hello, welcome)):
             raise Unauthorized(str(self._endpoint))
@@ -215,34 +215,34 @@ class Listening:
 
         Raises `HandshakeRefused` or `ProtocolViolation`.
         """
-        return self._check(frame) if self._hello else self._answer(frame)
+        return self._handle_proof(frame) if self._hello else self._handle_hello(frame)
 
-    def _answer(self, frame: Frame) -> bytes:
+    def _handle_hello(self, frame: Frame) -> bytes:
         version = _version(frame)
         if version != PROTOCOL:
             raise _refusal(_version_mismatch(PROTOCOL, version))
         if frame.kind != HELLO:
             raise Violation(f"handshake failed: expected HELLO, received frame kind {frame.kind}")
         hello = bytes(frame.payload)
-        greeting = _greeting(hello)
+        greeting = _decode_greeting(hello)
         self.expected, self.is_trunk = greeting.expects, greeting.is_trunk
         identity = self._find(self.expected)
         if identity is None and self.expected == self._identity.actor:
             raise _refusal(STOPPED)
         if identity is None:
             raise _refusal(f"the address now belongs to {self._identity.actor}")
-        self._hello, self._welcome, self._peer = hello, _greet(identity), greeting.peer()
+        self._hello, self._welcome, self._peer = hello, _encode_greeting(identity), greeting.peer()
         return _frame(WELCOME, self._own_mac(b"listener") + self._welcome)
 
-    def _check(self, frame: Frame) -> Peer:
-        if frame.kind != PROOF or frame.number != _NUMBER:
+    def _handle_proof(self, frame: Frame) -> Peer:
+        if frame.kind != PROOF or frame.number != _PROTOCOL_NUMBER:
             raise Violation(f"handshake failed: expected PROOF, received frame kind {frame.kind}")
         if not hmac.compare_digest(bytes(frame.payload), self._own_mac(b"dialler")):
             raise Refused(f"{self._peer.actor} failed authentication")
         return self._peer
 
-    def _own_mac(self, side: bytes) -> bytes:
-        return _mac(self._identity.key, side, self._hello, self._welcome)
+    def _own_mac(self, role: bytes) -> bytes:
+        return _mac(self._identity.key, role, self._hello, self._welcome)
 
 
 def _refusal(reason: str) -> Refused:

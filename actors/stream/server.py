@@ -35,7 +35,7 @@ from raylite.actors.stream.hello import (
     tls_from_environment,
 )
 from raylite.actors.stream.ports import listen
-from raylite.actors.stream.trunk import FindParty, Trunk
+from raylite.actors.stream.trunk import FindActor, Trunk
 from raylite.policies import limits
 from raylite.policies.backoff import Backoff
 from raylite.policies.errors import Error, Unreachable
@@ -48,7 +48,7 @@ __all__ = [
 ]  # fmt: skip
 
 _PORT_RETRY = Backoff(0.1, 5.0)
-_P = TypeVar("_P", Connection, Trunk)
+_ProtocolT = TypeVar("_ProtocolT", Connection, Trunk)
 Distance = Callable[[str, str], float]
 """Returns the simulated one-way delay between two regions, in seconds. Each write of a connection is delayed by it."""
 
@@ -61,30 +61,38 @@ def report_crash(error: BaseException) -> None:
 
 
 @dataclass(frozen=True, slots=True)
-class _Local:
+class _ConnectionFactory:
     """Turns a socket that has completed its handshake into a `Connection` or a `Trunk`."""
 
     region: str
     distance: Distance | None
     cork: Cork
 
-    def open(self, party: Party, transport: asyncio.Transport, frames: Frames, peer: Peer) -> Connection:
+    def open(
+        self, local_actor: Party, transport: asyncio.Transport, frames: Frames, peer: Peer
+    ) -> Connection:
         """Create a connection. Once it has an owner, the caller must `read` any bytes that followed the handshake."""
         connection = Connection(
-            transport, frames, peer, party.handler, party.on_crash, cork=self.cork, delay=self._delay(peer)
+            transport,
+            frames,
+            peer,
+            local_actor.handler,
+            local_actor.on_crash,
+            cork=self.cork,
+            delay=self._delay(peer),
         )
         frames.limit = limits.FRAME_BYTES
-        party.connections.add(connection)
-        end_when_silent(transport.get_extra_info("socket"))
+        local_actor.connections.add(connection)
+        set_silence_timeout(transport.get_extra_info("socket"))
         transport.set_protocol(connection)
         return connection
 
     def open_trunk(
-        self, find: FindParty | None, transport: asyncio.Transport, frames: Frames, peer: Peer
+        self, find: FindActor | None, transport: asyncio.Transport, frames: Frames, peer: Peer
     ) -> Trunk:
         """Create a trunk, as `open` creates a connection."""
         trunk = Trunk(transport, frames, peer, cork=self.cork, delay=self._delay(peer), find=find)
-        end_when_silent(transport.get_extra_info("socket"))
+        set_silence_timeout(transport.get_extra_info("socket"))
         transport.set_protocol(trunk)
         return trunk
 
@@ -98,22 +106,22 @@ class Server:
     `failed_handshakes` counts the sockets that closed before they were authenticated.
     """
 
-    def __init__(self, party: Party, local: _Local, find_guest: FindParty) -> None:
-        self._endpoint = Endpoint("", 0, party.identity.actor, party.identity.region)
+    def __init__(self, local_actor: Party, factory: _ConnectionFactory, find_guest: FindActor) -> None:
+        self._endpoint = Endpoint("", 0, local_actor.identity.actor, local_actor.identity.region)
         self._port_error: Unreachable | None = None
         self._port_wait: asyncio.Task[None] | None = None
-        self.refused = 0
-        self._party, self._local, self._find_guest = party, local, find_guest
-        self._greeting: dict[_Arrival, None] = {}
+        self.failed_handshakes = 0
+        self._local_actor, self._factory, self._find_guest = local_actor, factory, find_guest
+        self._handshakes: dict[_AcceptedSocket, None] = {}
         self._trunks: dict[Trunk, None] = {}
         self._listener: asyncio.Server | None = None
-        self._beside: asyncio.Server | None = None
+        self._unix_listener: asyncio.Server | None = None
 
     @classmethod
     async def start(
         cls, identity: Identity, handler: Handler, host: str, port: int = 0, *, on_crash: OnCrash = report_crash,
         tls: Tls | None = None, distance: Distance | None = None, cork: Cork | None = None,
-        connections: ConnectionGroup | None = None, find_guest: FindParty = lambda name: None,
+        connections: ConnectionGroup | None = None, find_guest: FindActor = lambda name: None,
         ports: range | None = None,
     ) -> Server:  # fmt: skip
         """Return a server that listens on `host`, on a free port unless one is given. Raises OSError.
@@ -125,8 +133,10 @@ class Server:
         background, because a restart of the actor would not free one.
         """
         loop = asyncio.get_running_loop()
-        party = Party(identity, handler, on_crash, connections or ConnectionGroup())
-        server = cls(party, _Local(identity.region, distance, cork or Cork(loop)), find_guest)
+        local_actor = Party(identity, handler, on_crash, connections or ConnectionGroup())
+        server = cls(
+            local_actor, _ConnectionFactory(identity.region, distance, cork or Cork(loop)), find_guest
+        )
         if ports is None:
             await server._listen(host, tls, host, port)
         elif not await server._try_ports(host, tls, ports):
@@ -135,15 +145,15 @@ class Server:
 
     async def _listen(self, host: str, tls: Tls | None, *address: Any, **options: Any) -> None:
         """Start to accept connections. `address` and `options` are those of `create_server`."""
-        loop, identity = asyncio.get_running_loop(), self._party.identity
-        arrival = partial(_Arrival, self, identity)
+        loop, identity = asyncio.get_running_loop(), self._local_actor.identity
+        accepted = partial(_AcceptedSocket, self, identity)
         if tls is not None:
             options |= {"ssl": tls.server, "ssl_handshake_timeout": limits.HELLO_SECONDS}
-        self._listener = listener = await loop.create_server(arrival, *address, **options)
+        self._listener = listener = await loop.create_server(accepted, *address, **options)
         bound: int = listener.sockets[0].getsockname()[1]
-        beside = machine.here.listen_beside(host, bound) if tls is None else None
-        if beside is not None:
-            self._beside = await loop.create_unix_server(arrival, sock=beside)
+        unix_socket = machine.here.listen_beside(host, bound) if tls is None else None
+        if unix_socket is not None:
+            self._unix_listener = await loop.create_unix_server(accepted, sock=unix_socket)
         self._endpoint, self._port_error = Endpoint(host, bound, identity.actor, identity.region), None
 
     async def _try_ports(self, host: str, tls: Tls | None, ports: range) -> bool:
@@ -162,7 +172,7 @@ class Server:
                 if await self._try_ports(host, tls, ports):
                     return
         except Exception as error:  # noqa: BLE001 - no caller awaits this task
-            self._party.on_crash(error)
+            self._local_actor.on_crash(error)
 
     @property
     def endpoint(self) -> Endpoint:
@@ -180,7 +190,7 @@ class Server:
     @property
     def connections(self) -> frozenset[Connection]:
         """The connections that are open now."""
-        return frozenset(connection for connection in self._party.connections if connection.is_open)
+        return frozenset(connection for connection in self._local_actor.connections if connection.is_open)
 
     @property
     def trunks(self) -> tuple[Trunk, ...]:
@@ -188,79 +198,84 @@ class Server:
         return tuple(trunk for trunk in self._trunks if trunk.is_open)
 
     @property
-    def greeting(self) -> int:
+    def pending_handshakes(self) -> int:
         """The number of sockets whose handshake is still in progress."""
-        return len(self._greeting)
+        return len(self._handshakes)
 
     async def stop(self) -> None:
         """Stop listening, close every connection, cancel the running handlers, and wait for them."""
         if self._port_wait is not None:
             self._port_wait.cancel()
             await asyncio.wait([self._port_wait])
-        listeners = [one for one in (self._listener, self._beside) if one is not None]
+        listeners = [one for one in (self._listener, self._unix_listener) if one is not None]
         for one in listeners:
             one.close()
-        for arrival in list(self._greeting):
-            arrival.leave()
-        self._party.connections.fence(self._party.identity.actor)
+        for accepted in list(self._handshakes):
+            accepted.close()
+        self._local_actor.connections.fence(self._local_actor.identity.actor)
         trunks = [*self._trunks]
         for trunk in trunks:
             trunk.close()
-        await self._party.connections.stop()
+        await self._local_actor.connections.stop()
         for trunk in trunks:
             await trunk.wait_closed()
         for one in listeners:
             await one.wait_closed()
 
-    def arrived(self, arrival: _Arrival) -> None:
+    def handshake_started(self, accepted: _AcceptedSocket) -> None:
         """Track a socket's handshake. If too many are in progress, drop the oldest."""
-        self._greeting[arrival] = None
-        if len(self._greeting) > limits.WAITING_HELLOS:
-            next(iter(self._greeting)).leave()
+        self._handshakes[accepted] = None
+        if len(self._handshakes) > limits.WAITING_HELLOS:
+            next(iter(self._handshakes)).close()
 
-    def gone(self, arrival: _Arrival) -> None:
+    def handshake_failed(self, accepted: _AcceptedSocket) -> None:
         """Forget a socket that closed before its handshake was complete."""
-        self._greeting.pop(arrival, None)
-        self.refused += 1
+        self._handshakes.pop(accepted, None)
+        self.failed_handshakes += 1
 
-    def admitted(
-        self, arrival: _Arrival, hello: Listening, transport: asyncio.Transport, frames: Frames, peer: Peer
+    def handshake_completed(
+        self,
+        accepted: _AcceptedSocket,
+        handshake: Listening,
+        transport: asyncio.Transport,
+        frames: Frames,
+        peer: Peer,
     ) -> None:
         """Turn an authenticated socket into a connection or a trunk of the actor that it asked for."""
-        party = self.find(hello.expected)
-        if party is None:  # the actor stopped during the handshake
+        local_actor = self.find(handshake.expected)
+        if local_actor is None:  # the actor stopped during the handshake
             transport.abort()
             return
-        self._greeting.pop(arrival, None)
-        if hello.is_trunk:
-            trunk = self._local.open_trunk(self.find, transport, frames, peer)
+        self._handshakes.pop(accepted, None)
+        if handshake.is_trunk:
+            trunk = self._factory.open_trunk(self.find, transport, frames, peer)
             self._trunks[trunk] = None
             trunk.on_closed(lambda: self._trunks.pop(trunk))
             trunk.read()
         else:
-            connection = self._local.open(party, transport, frames, peer)
+            connection = self._factory.open(local_actor, transport, frames, peer)
             connection.lingers = True
             connection.read()
 
     def find(self, actor: str) -> Party | None:
         """Return the server's own actor or one of its guests, unless it is fenced."""
-        own = self._party
+        own = self._local_actor
         if own.connections.is_fenced:
             return None
         try:
-            party = own if actor == own.identity.actor else self._find_guest(actor)
+            local_actor = own if actor == own.identity.actor else self._find_guest(actor)
         except Exception as error:  # noqa: BLE001 - a host's bug goes to on_crash, not into the event loop
             own.on_crash(error)
             return None
-        return None if party is None or party.connections.is_fenced else party
+        return None if local_actor is None or local_actor.connections.is_fenced else local_actor
 
     def identity_of(self, actor: str) -> Identity | None:
         """Return the identity of the actor that `find` returns."""
-        party = self.find(actor)
-        return None if party is None else party.identity
+        local_actor = self.find(actor)
+        return None if local_actor is None else local_actor.identity
 
 
-class _Arrival(asyncio.Protocol):
+class _AcceptedSocket(asyncio.Protocol):
     """The protocol of an accepted socket until it is authenticated.
 
     Such sockets are limited in bytes, time and number.
@@ -269,49 +284,49 @@ class _Arrival(asyncio.Protocol):
     def __init__(self, server: Server, identity: Identity) -> None:
         self._server = server
         self._frames = Frames(limits.HELLO_BYTES)
-        self._listening = Listening(identity, server.identity_of)
+        self._handshake = Listening(identity, server.identity_of)
         self._transport: asyncio.Transport | None = None
         self._timer: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)  # uvloop's transports are not subclasses
-        self._timer = asyncio.get_running_loop().call_later(limits.HELLO_SECONDS, self.leave)
-        self._server.arrived(self)
+        self._timer = asyncio.get_running_loop().call_later(limits.HELLO_SECONDS, self.close)
+        self._server.handshake_started(self)
 
     def data_received(self, data: bytes) -> None:
         self._frames.feed(data)
         try:
-            self._take_all()
+            self._handle_frames()
         except (Violation, Refused) as refusal:
-            self.leave(refusal.answer if isinstance(refusal, Refused) else b"")
+            self.close(refusal.answer if isinstance(refusal, Refused) else b"")
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._rest()
-        self._server.gone(self)
+        self._cancel_timer()
+        self._server.handshake_failed(self)
 
-    def leave(self, last_words: bytes = b"") -> None:
+    def close(self, response: bytes = b"") -> None:
         """Close the socket, after sending `response` if there is one."""
         if self._transport is None:
             return
-        if last_words and not self._transport.is_closing():
-            self._transport.write(last_words)
+        if response and not self._transport.is_closing():
+            self._transport.write(response)
             self._transport.close()
         else:
             self._transport.abort()
 
-    def _take_all(self) -> None:
+    def _handle_frames(self) -> None:
         while self._transport is not None and not self._transport.is_closing():
             frame = self._frames.next()
             if frame is None:
                 return
-            result = self._listening.take(frame)
+            result = self._handshake.take(frame)
             if isinstance(result, Peer):
-                self._rest()
-                self._server.admitted(self, self._listening, self._transport, self._frames, result)
+                self._cancel_timer()
+                self._server.handshake_completed(self, self._handshake, self._transport, self._frames, result)
                 return
             self._transport.write(result)
 
-    def _rest(self) -> None:
+    def _cancel_timer(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
 
@@ -326,9 +341,11 @@ async def connect(
     Raises `Unauthorized` if the peer has another key. Raises `Unreachable` if nothing responds at the
     address, another actor listens there, or the peer uses another protocol version.
     """
-    local = _Local(identity.region, distance, cork or Cork(asyncio.get_running_loop()))
-    party = Party(identity, handler, on_crash, connections or ConnectionGroup())
-    return await _dial(Dialling(identity, endpoint), endpoint, partial(local.open, party), tls, seconds)
+    factory = _ConnectionFactory(identity.region, distance, cork or Cork(asyncio.get_running_loop()))
+    local_actor = Party(identity, handler, on_crash, connections or ConnectionGroup())
+    return await _dial(
+        Dialling(identity, endpoint), endpoint, partial(factory.open, local_actor), tls, seconds
+    )
 
 
 async def connect_trunk(
@@ -340,26 +357,26 @@ async def connect_trunk(
     distance: Distance | None = None,
 ) -> Trunk:
     """Return an authenticated trunk to the process that listens at an endpoint. Raise as `connect`."""
-    opened = partial(_Local(identity.region, distance, cork).open_trunk, None)
-    dialling = Dialling(identity, endpoint, is_trunk=True)
-    return await _dial(dialling, endpoint, opened, tls, limits.CONNECT_SECONDS)
+    opened = partial(_ConnectionFactory(identity.region, distance, cork).open_trunk, None)
+    handshake = Dialling(identity, endpoint, is_trunk=True)
+    return await _dial(handshake, endpoint, opened, tls, limits.CONNECT_SECONDS)
 
 
 async def _dial(
-    dialling: Dialling, endpoint: Endpoint, opened: Callable[[asyncio.Transport, Frames, Peer], _P],
+    handshake: Dialling, endpoint: Endpoint, opened: Callable[[asyncio.Transport, Frames, Peer], _ProtocolT],
     tls: Tls | None, seconds: float,
-) -> _P:  # fmt: skip
+) -> _ProtocolT:  # fmt: skip
     loop = asyncio.get_running_loop()
-    ready: asyncio.Future[_P] = loop.create_future()
+    ready: asyncio.Future[_ProtocolT] = loop.create_future()
     # retrieve the error, so that asyncio does not log it if nothing awaits it
     ready.add_done_callback(lambda _: ready.cancelled() or ready.exception())
     context = None if tls is None else tls.client
     try:
         async with asyncio.timeout(seconds):
-            caller = partial(_Caller, dialling, endpoint, opened, ready)
-            beside = machine.here.dial_beside(endpoint.host, endpoint.port) if tls is None else None
-            if beside is not None:
-                transport, _ = await loop.create_unix_connection(caller, sock=beside)
+            caller = partial(_DialledSocket, handshake, endpoint, opened, ready)
+            unix_socket = machine.here.dial_beside(endpoint.host, endpoint.port) if tls is None else None
+            if unix_socket is not None:
+                transport, _ = await loop.create_unix_connection(caller, sock=unix_socket)
             else:
                 transport, _ = await loop.create_connection(caller, endpoint.host, endpoint.port, ssl=context)
             with ExitStack() as undo:
@@ -373,29 +390,29 @@ async def _dial(
         raise Unreachable(str(endpoint), f"could not connect: {describe_cause(error)}") from error
 
 
-class _Caller(asyncio.Protocol, Generic[_P]):
+class _DialledSocket(asyncio.Protocol, Generic[_ProtocolT]):
     """The protocol of a dialled socket until the listener's WELCOME has been verified."""
 
     def __init__(
-        self, dialling: Dialling, endpoint: Endpoint, opened: Callable[[asyncio.Transport, Frames, Peer], _P],
-        ready: asyncio.Future[_P],
+        self, handshake: Dialling, endpoint: Endpoint, opened: Callable[[asyncio.Transport, Frames, Peer], _ProtocolT],
+        ready: asyncio.Future[_ProtocolT],
     ) -> None:  # fmt: skip
-        self._dialling, self._endpoint = dialling, endpoint
-        self._opened: Callable[[asyncio.Transport, Frames, Peer], _P] = opened
-        self._ready: asyncio.Future[_P] = ready
+        self._handshake, self._endpoint = handshake, endpoint
+        self._opened: Callable[[asyncio.Transport, Frames, Peer], _ProtocolT] = opened
+        self._ready: asyncio.Future[_ProtocolT] = ready
         self._frames = Frames(limits.HELLO_BYTES)
         self._transport: asyncio.Transport | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)  # uvloop's transports are not subclasses
-        self._transport.write(self._dialling.hello())
+        self._transport.write(self._handshake.hello())
 
     def data_received(self, data: bytes) -> None:
         self._frames.feed(data)
         try:
             frame = self._frames.next()
             if frame is not None:
-                self._take(frame)
+                self._handle_frame(frame)
         except Violation as violation:
             self._fail(
                 Unreachable(
@@ -414,11 +431,11 @@ class _Caller(asyncio.Protocol, Generic[_P]):
         )
         self._fail(Unreachable(str(self._endpoint), reason))
 
-    def _take(self, frame: Frame) -> None:
+    def _handle_frame(self, frame: Frame) -> None:
         transport = self._transport
         if transport is None or self._ready.done():
             return
-        peer, proof = self._dialling.take(frame)
+        peer, proof = self._handshake.take(frame)
         transport.write(proof)
         connection = self._opened(transport, self._frames, peer)
         self._ready.set_result(connection)
@@ -429,7 +446,7 @@ class _Caller(asyncio.Protocol, Generic[_P]):
             self._ready.set_exception(error)
 
 
-def end_when_silent(connected: socket.socket) -> None:
+def set_silence_timeout(connected: socket.socket) -> None:
     """Make a TCP socket fail if its peer goes silent. The kernel would wait 15 minutes for a vanished machine."""
     if connected.family is not socket.AF_UNIX:
         machine.here.set_tcp_timeout(connected, limits.SILENT_SECONDS)

@@ -17,14 +17,14 @@ from raylite.actors.platform.machine import boottime, describe_cause
 from raylite.actors.stream import trunk_codec as wire
 from raylite.actors.stream.channel import Channel
 from raylite.actors.stream.codec import PING, PONG, Frames, Violation
-from raylite.actors.stream.connection import Buffer, Connection, Cork, Outgoing
+from raylite.actors.stream.connection import Buffer, Connection, Cork, SendBuffer
 from raylite.actors.stream.group import Party
 from raylite.actors.stream.hello import Peer
 from raylite.policies import limits
 from raylite.policies.errors import Unreachable
 
 C = TypeVar("C", bound=Connection)
-FindParty = Callable[[str], Party | None]
+FindActor = Callable[[str], Party | None]
 """Returns the actor of this process that has the name, if it accepts connections."""
 
 TRUNK_CHANNELS: Final = 16_384
@@ -44,32 +44,32 @@ class Trunk(asyncio.Protocol):
 
     def __init__(
         self, transport: asyncio.Transport, frames: Frames, peer: Peer, *, cork: Cork, delay: float = 0.0,
-        find: FindParty | None = None,
+        find: FindActor | None = None,
     ) -> None:  # fmt: skip
         self.peer = peer
         loop = self._loop = asyncio.get_running_loop()
         self._transport, self._frames, self._cork, self._find = transport, frames, cork, find
         frames.limit = wire.TRUNK_FRAME_BYTES
-        self._outgoing = Outgoing(loop, transport, cork, delay)
+        self._outgoing = SendBuffer(loop, transport, cork, delay)
         self._channels: dict[int, Channel] = {}
         self._opening: dict[int, asyncio.Future[str]] = {}
         self._scheduled: OrderedDict[int, Channel] = OrderedDict()
-        self._newest = self._held_bytes = 0
+        self._last_channel = self._buffered_bytes = 0
         self._is_corked = False
-        self._reason: str | None = None
-        self._gone: asyncio.Future[None] = loop.create_future()
+        self._close_reason: str | None = None
+        self._transport_closed: asyncio.Future[None] = loop.create_future()
         self._timer: asyncio.TimerHandle | None = None
         self._pinged_at: float | None = None
         self._silent_seconds: float | None = None
-        self._measured: Callable[[float], None] | None = None
+        self._on_round_trip: Callable[[float], None] | None = None
 
     def __repr__(self) -> str:
-        return f"<trunk to {self.peer.actor}, {self._reason or f'{len(self._channels)} channels'}>"
+        return f"<trunk to {self.peer.actor}, {self._close_reason or f'{len(self._channels)} channels'}>"
 
     @property
     def is_open(self) -> bool:
         """Whether channels can still be opened."""
-        return self._reason is None
+        return self._close_reason is None
 
     @property
     def channels(self) -> int:
@@ -81,11 +81,11 @@ class Trunk(asyncio.Protocol):
 
         A connection to a guest takes one round trip. A connection to the peer itself takes none.
         """
-        if self._reason is not None:
-            raise Unreachable(actor, self._reason)
+        if self._close_reason is not None:
+            raise Unreachable(actor, self._close_reason)
         if len(self._channels) >= TRUNK_CHANNELS:
             raise Unreachable(actor, _too_many_channels())
-        number = self._newest = self._newest + 1
+        number = self._last_channel = self._last_channel + 1
         request = wire.Open(actor, caller.identity.actor, caller.identity.region)
         self.send(wire.OPEN, number, wire.encode_open(request))
         connection = self._attach(number, caller, Peer(actor, self.peer.region, self.peer.process), kind)
@@ -93,7 +93,7 @@ class Trunk(asyncio.Protocol):
             return connection
         response = self._opening[number] = self._loop.create_future()
         refusal = f"could not connect: no response within {limits.CONNECT_SECONDS:g} s"
-        timer = self._loop.call_later(limits.CONNECT_SECONDS, self._opened, number, refusal)
+        timer = self._loop.call_later(limits.CONNECT_SECONDS, self._finish_open, number, refusal)
         try:
             refusal = await response
         finally:
@@ -104,19 +104,19 @@ class Trunk(asyncio.Protocol):
             raise Unreachable(actor, refusal)
         return connection
 
-    def watch(self, measured: Callable[[float], None] | None = None) -> None:
+    def start_pinging(self, on_round_trip: Callable[[float], None] | None = None) -> None:
         """Ping the peer from now on, and abort if it goes silent. `on_round_trip` gets each time in milliseconds."""
-        self._measured = measured
-        if self._reason is None:
+        self._on_round_trip = on_round_trip
+        if self._close_reason is None:
             self._ping(_FIRST_PING_SECONDS / 2)
 
     def on_closed(self, callback: Callable[[], object]) -> None:
         """Call `callback` soon after the socket has closed."""
-        self._gone.add_done_callback(lambda _: callback())
+        self._transport_closed.add_done_callback(lambda _: callback())
 
     def close(self) -> None:
         """Close all channels and then the socket. Queued bytes may still leave."""
-        if self._reason is None:
+        if self._close_reason is None:
             reason = "the connection was closed for a shutdown"
             for channel in [*self._channels.values()]:
                 channel.connection.close(reason)
@@ -132,7 +132,7 @@ class Trunk(asyncio.Protocol):
 
     async def wait_closed(self) -> None:
         """Return when the socket has closed."""
-        await asyncio.shield(self._gone)
+        await asyncio.shield(self._transport_closed)
 
     # Called by channels and the cork
 
@@ -143,7 +143,7 @@ class Trunk(asyncio.Protocol):
 
     def send(self, kind: int, number: int, payload: Buffer = b"") -> None:
         """Queue a frame for the next flush."""
-        if self._reason is None:
+        if self._close_reason is None:
             self._outgoing.queue_bytes(kind, number, payload)
             self._flush_soon()
 
@@ -152,18 +152,18 @@ class Trunk(asyncio.Protocol):
         self._scheduled[channel.number] = channel
         self._flush_soon()
 
-    def account(self, size: int) -> None:
+    def add_buffered(self, size: int) -> None:
         """Add to the bytes that the channels buffer, and enforce TRUNK_BYTES."""
-        self._held_bytes += size
-        if size > 0 and self._held_bytes > TRUNK_BYTES:
-            largest = max(self._channels.values(), key=attrgetter("held_bytes"))
+        self._buffered_bytes += size
+        if size > 0 and self._buffered_bytes > TRUNK_BYTES:
+            largest = max(self._channels.values(), key=attrgetter("buffered_bytes"))
             largest.reset(f"the connections between two processes buffered more than {TRUNK_BYTES:,} bytes")
 
     def remove(self, channel: Channel, reason: str) -> None:
         """Forget a channel that has ended, and tell its connection."""
         del self._channels[channel.number]
         self._scheduled.pop(channel.number, None)
-        self._opened(channel.number, reason or "the connection was closed before it was accepted")
+        self._finish_open(channel.number, reason or "the connection was closed before it was accepted")
         self._loop.call_soon(channel.connection.connection_lost, ConnectionError(reason) if reason else None)
 
     def flush(self) -> None:
@@ -171,7 +171,7 @@ class Trunk(asyncio.Protocol):
         self._is_corked, budget = True, _TURN_BYTES
         try:
             while self._scheduled and budget > 0 and not self._outgoing.paused:
-                budget -= self._scheduled.popitem(last=False)[1].send_chunk()
+                budget -= self._scheduled.popitem(last=False)[1].send_data_frame()
         finally:
             self._is_corked = False
         self._outgoing.flush()
@@ -200,16 +200,16 @@ class Trunk(asyncio.Protocol):
         self._end(describe_cause(exc) if exc else "the peer closed the connection")
         if self._timer is not None:
             self._timer.cancel()
-        if not self._gone.done():
-            self._gone.set_result(None)
+        if not self._transport_closed.done():
+            self._transport_closed.set_result(None)
 
     def read(self) -> None:
         """Handle the frames that have arrived. The responses of all channels leave in one write."""
         self._cork.holds_trunks = True
         try:
-            while self._reason is None and (frame := self._frames.next()) is not None:
-                self._take(*frame)
-            if self._outgoing.paused and self._outgoing.bytes > TRUNK_BYTES:
+            while self._close_reason is None and (frame := self._frames.next()) is not None:
+                self._handle_frame(*frame)
+            if self._outgoing.paused and self._outgoing.unsent_bytes > TRUNK_BYTES:
                 raise Violation("the peer keeps sending, but does not read")
         except Violation as violation:
             self.abort(f"protocol violation: {violation}")
@@ -219,26 +219,26 @@ class Trunk(asyncio.Protocol):
 
     # Internals
 
-    def _take(self, kind: int, number: int, payload: memoryview) -> None:
+    def _handle_frame(self, kind: int, number: int, payload: memoryview) -> None:
         if wire.ACCEPT <= kind <= wire.CLOSE:
             if (channel := self._channels.get(number)) is not None:
                 try:
-                    self._take_for(channel, kind, payload)
+                    self._handle_channel_frame(channel, kind, payload)
                 except Violation as violation:
                     channel.reset(f"protocol violation: {violation}")
-        elif kind == wire.OPEN and self._find is not None and number > self._newest:
-            self._newest = number
+        elif kind == wire.OPEN and self._find is not None and number > self._last_channel:
+            self._last_channel = number
             self._accept(number, payload, self._find)
         elif kind == PING:
             self.send(PONG, number)
         elif kind == PONG and self._pinged_at is not None:
             began, self._pinged_at = self._pinged_at, None
-            if self._measured is not None:
-                self._measured(1000 * (boottime() - began))
+            if self._on_round_trip is not None:
+                self._on_round_trip(1000 * (boottime() - began))
         else:
             raise Violation(f"unexpected frame of kind {kind} for channel {number}")
 
-    def _take_for(self, channel: Channel, kind: int, payload: memoryview) -> None:
+    def _handle_channel_frame(self, channel: Channel, kind: int, payload: memoryview) -> None:
         if kind == wire.DATA:
             channel.receive(payload)
         elif kind == wire.CREDIT:
@@ -248,13 +248,13 @@ class Trunk(asyncio.Protocol):
         elif self._find is not None:
             raise Violation("only the listener accepts or refuses a channel")
         elif kind == wire.ACCEPT:
-            self._opened(channel.number, "")
+            self._finish_open(channel.number, "")
         else:
             reason = wire.decode_reason(payload) or NO_SUCH_ACTOR
             channel.end(reason)
-            channel.connection.refused(reason)
+            channel.connection.abort_refused(reason)
 
-    def _accept(self, number: int, payload: memoryview, find: FindParty) -> None:
+    def _accept(self, number: int, payload: memoryview, find: FindActor) -> None:
         try:
             request = wire.decode_open(payload)
         except Violation as violation:
@@ -264,19 +264,19 @@ class Trunk(asyncio.Protocol):
             self.send(wire.REFUSE, number, wire.encode_reason(_too_many_channels()))
         elif (target := find(request.target)) is None:
             self.send(wire.REFUSE, number, wire.encode_reason(NO_SUCH_ACTOR))
-        elif self._reason is None:
+        elif self._close_reason is None:
             self._attach(number, target, Peer(request.caller, request.region, self.peer.process), Connection)
             self.send(wire.ACCEPT, number)
 
-    def _attach(self, number: int, party: Party, peer: Peer, kind: type[C]) -> C:
+    def _attach(self, number: int, local_actor: Party, peer: Peer, kind: type[C]) -> C:
         channel = self._channels[number] = Channel(self, number)
         frames = Frames(limits.FRAME_BYTES)
-        connection = kind(channel, frames, peer, party.handler, party.on_crash, cork=self._cork)
+        connection = kind(channel, frames, peer, local_actor.handler, local_actor.on_crash, cork=self._cork)
         channel.connection = connection
-        party.connections.add(connection)
+        local_actor.connections.add(connection)
         return connection
 
-    def _opened(self, number: int, refusal: str) -> None:
+    def _finish_open(self, number: int, refusal: str) -> None:
         response = self._opening.pop(number, None)
         if response is not None and not response.done():
             response.set_result(refusal)
@@ -300,8 +300,8 @@ class Trunk(asyncio.Protocol):
             self.send(PING, 0)
 
     def _end(self, reason: str) -> None:
-        if self._reason is None:
-            self._reason = reason
+        if self._close_reason is None:
+            self._close_reason = reason
             self._frames = Frames(0)
             self._outgoing.stop()
             if self._timer is not None:

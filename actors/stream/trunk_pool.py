@@ -98,7 +98,7 @@ class TrunkPool:
             return error
         self._by_endpoint[process] = self._by_name[process.actor] = trunk
         trunk.on_closed(partial(self._closed, process, trunk))
-        trunk.watch(partial(self._round_trips.record, process.actor) if self._round_trips else None)
+        trunk.start_pinging(partial(self._round_trips.record, process.actor) if self._round_trips else None)
         return trunk
 
     def _dialled(self, process: str | Endpoint, dial: asyncio.Task[Trunk | Error]) -> None:

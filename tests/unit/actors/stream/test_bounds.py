@@ -105,8 +105,8 @@ def test_strangers_are_dropped_at_once_whatever_they_send(run: Run, monkeypatch:
             raw.writer.write(greeting)
             assert await raw.was_dropped()
             await raw.close()
-        await until(lambda: server.greeting == 0)
-        assert server.refused == len(greetings)
+        await until(lambda: server.pending_handshakes == 0)
+        assert server.failed_handshakes == len(greetings)
         assert not server.connections
         await server.stop()
 
@@ -152,14 +152,14 @@ def test_of_too_many_strangers_the_one_that_was_silent_for_longest_goes_and_memb
     async def body() -> None:
         server = await Server.start(LISTENER, no_handler, "127.0.0.1")
         first = [await Raw.dial(server) for _ in range(3)]
-        await until(lambda: server.greeting == 3)
+        await until(lambda: server.pending_handshakes == 3)
         fourth = await Raw.dial(server)
         assert await first[0].was_dropped()
-        assert server.greeting == 3
+        assert server.pending_handshakes == 3
         await (await connect(DIALLER, server.endpoint, no_handler)).stop()
         for raw in (*first, fourth):
             await raw.close()
-        await until(lambda: server.greeting == 0)
+        await until(lambda: server.pending_handshakes == 0)
         await server.stop()
 
     run(body)
@@ -191,7 +191,7 @@ def test_a_recorded_hello_opens_nothing(run: Run) -> None:
         second.writer.write(dialling.hello() + proof)
         second.send(REQUEST, 1, Inspect("db"))
         assert await second.was_dropped()
-        assert (len(server.connections), server.refused) == (1, 1)
+        assert (len(server.connections), server.failed_handshakes) == (1, 1)
         await first.close()
         await second.close()
         await server.stop()
@@ -269,7 +269,7 @@ def test_a_flood_of_requests_is_read_only_as_far_as_the_bound(
 
         def handler(connection: Connection, _message: Payload) -> asyncio.Future[Payload | None]:
             nonlocal most
-            most = max(most, connection.under_way)
+            most = max(most, connection.unanswered_requests)
             waiting.append(asyncio.get_running_loop().create_future())
             return waiting[-1]
 
@@ -300,12 +300,12 @@ def test_replies_are_held_back_from_a_peer_that_does_not_read(run: Run) -> None:
         for number in range(64):
             raw.send(REQUEST, number, Inspect("db"))
         other = await connect(DIALLER, server.endpoint, no_handler)
-        await until(lambda: connection.under_way > 0)
+        await until(lambda: connection.unanswered_requests > 0)
         assert await other.call(Inspect("db")) == LARGE
         assert connection.buffered_bytes <= limits.WRITE_BUFFER_BYTES + (3 << 20)
         for number in range(64):
             assert (await raw.frame()).number == number
-        assert connection.under_way == 0
+        assert connection.unanswered_requests == 0
         await other.stop()
         await raw.close()
         await server.stop()
@@ -371,7 +371,7 @@ def test_stopping_does_not_wait_for_a_peer_that_does_not_read(
         raw = await Raw.member(server)
         for number in range(32):
             raw.send(REQUEST, number, Inspect("db"))
-        await until(lambda: any(connection.under_way for connection in server.connections))
+        await until(lambda: any(connection.unanswered_requests for connection in server.connections))
         await server.stop()
         assert await raw.was_dropped()
         await raw.close()

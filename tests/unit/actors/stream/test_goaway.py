@@ -26,7 +26,7 @@ def test_only_a_request_that_was_handled_has_an_unknown_outcome(run, distance):
         async with pair(lambda *_: asyncio.Future(), distance=distance) as (connection, server):
             other, results = await accepted(server), []
             connection.post(append(1), results.append)
-            await until(lambda: other.under_way == 1)
+            await until(lambda: other.unanswered_requests == 1)
             connection.post(append(2), results.append)
             connection._outgoing.flush_now()
             other.shut_down()

@@ -12,7 +12,7 @@ from tests.unit.stream_world import KEY, LOOPS, Run, after, append, run_on, unti
 
 from raylite.actors.core.messages import Inspect
 from raylite.actors.stream.codec import REQUEST, Frames, Payload
-from raylite.actors.stream.connection import Connection, Cork, Outgoing
+from raylite.actors.stream.connection import Connection, Cork, SendBuffer
 from raylite.actors.stream.hello import Identity
 from raylite.actors.stream.server import Server, connect
 from raylite.policies import limits
@@ -49,9 +49,9 @@ class Written(asyncio.Transport):
         return found
 
 
-def made(transport: Written, delay: float = 0.0) -> Outgoing:
+def made(transport: Written, delay: float = 0.0) -> SendBuffer:
     loop = asyncio.get_running_loop()
-    return Outgoing(loop, transport, Cork(loop), delay)
+    return SendBuffer(loop, transport, Cork(loop), delay)
 
 
 async def turn() -> None:
@@ -65,16 +65,16 @@ def test_all_that_is_queued_in_one_turn_is_one_write(run: Run) -> None:
         transport = Written()
         outgoing = made(transport)
         for number in range(1, 51):
-            outgoing.queue(REQUEST, number, append(number), mine=True)
+            outgoing.queue(REQUEST, number, append(number), is_request=True)
         assert transport.writes == []
-        assert outgoing.sent == 0
-        assert outgoing.bytes > 50 * 13
+        assert outgoing.last_sent == 0
+        assert outgoing.unsent_bytes > 50 * 13
         await turn()
         assert len(transport.writes) == 1
         assert transport.numbers() == list(range(1, 51))
-        assert outgoing.sent == 50
-        assert outgoing.bytes == 0
-        outgoing.queue(REQUEST, 51, append(51), mine=True)
+        assert outgoing.last_sent == 50
+        assert outgoing.unsent_bytes == 0
+        outgoing.queue(REQUEST, 51, append(51), is_request=True)
         await turn()
         assert len(transport.writes) == 2
 
@@ -94,9 +94,9 @@ def test_a_connection_that_cannot_write_keeps_no_other_from_it(run: Run) -> None
         loop = asyncio.get_running_loop()
         loop.set_exception_handler(ignore)
         cork, transports = Cork(loop), [Written(), Broken(), Written()]
-        outgoing = [Outgoing(loop, transport, cork) for transport in transports]
+        outgoing = [SendBuffer(loop, transport, cork) for transport in transports]
         for one in outgoing:
-            one.queue(REQUEST, 1, append(1), mine=True)
+            one.queue(REQUEST, 1, append(1), is_request=True)
         await turn()
         await turn()
         assert [transport.numbers() for transport in transports] == [[1], [], [1]]
@@ -109,8 +109,8 @@ def test_much_in_one_turn_does_not_gather(run: Run) -> None:
         transport = Written()
         outgoing = made(transport)
         for number in range(1, 9):
-            outgoing.queue(REQUEST, number, append(number, 1 << 19), mine=True)
-            assert outgoing.bytes <= limits.WRITE_BUFFER_BYTES
+            outgoing.queue(REQUEST, number, append(number, 1 << 19), is_request=True)
+            assert outgoing.unsent_bytes <= limits.WRITE_BUFFER_BYTES
         await turn()
         assert transport.numbers() == list(range(1, 9))
 
@@ -123,10 +123,10 @@ def test_a_message_that_is_too_large_leaves_no_byte_behind(monkeypatch: pytest.M
     async def body() -> None:
         transport = Written()
         outgoing = made(transport)
-        outgoing.queue(REQUEST, 1, append(1), mine=True)
+        outgoing.queue(REQUEST, 1, append(1), is_request=True)
         with pytest.raises(LimitExceeded):
-            outgoing.queue(REQUEST, 2, append(2, 5000), mine=True)
-        outgoing.queue(REQUEST, 3, append(3), mine=True)
+            outgoing.queue(REQUEST, 2, append(2, 5000), is_request=True)
+        outgoing.queue(REQUEST, 3, append(3), is_request=True)
         await turn()
         assert transport.numbers() == [1, 3]
 
@@ -140,13 +140,13 @@ def test_a_delay_keeps_order_and_holds_each_write_as_long(run: Run) -> None:
         queued: list[float] = []
         for number in range(1, 31):
             queued.append(time.monotonic())
-            outgoing.queue(REQUEST, number, append(number), mine=True)
+            outgoing.queue(REQUEST, number, append(number), is_request=True)
             await after(0.002)
-        assert outgoing.bytes > 0
-        assert outgoing.sent < 30
-        await until(lambda: outgoing.sent == 30)
+        assert outgoing.unsent_bytes > 0
+        assert outgoing.last_sent < 30
+        await until(lambda: outgoing.last_sent == 30)
         assert transport.numbers() == list(range(1, 31))
-        assert outgoing.bytes == 0
+        assert outgoing.unsent_bytes == 0
         first, last = transport.writes[0][0], transport.writes[-1][0]
         assert first - queued[0] >= 0.047
         assert last - queued[-1] >= 0.047
@@ -159,13 +159,13 @@ def test_what_is_delayed_is_lost_when_it_stops() -> None:
     async def body() -> None:
         transport = Written()
         outgoing = made(transport, 0.01)
-        outgoing.queue(REQUEST, 1, append(1), mine=True)
+        outgoing.queue(REQUEST, 1, append(1), is_request=True)
         await turn()
-        outgoing.queue(REQUEST, 2, append(2), mine=True)
+        outgoing.queue(REQUEST, 2, append(2), is_request=True)
         outgoing.stop()
         await after(0.03)
         assert transport.writes == []
-        assert (outgoing.sent, outgoing.bytes) == (0, 0)
+        assert (outgoing.last_sent, outgoing.unsent_bytes) == (0, 0)
 
     run_on("asyncio", body)
 

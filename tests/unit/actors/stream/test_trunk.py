@@ -197,7 +197,7 @@ def test_full_trunk_resets_only_the_channel_that_buffers_most(monkeypatch: pytes
         with pytest.raises(NoReply, match="buffered more than"):
             await lost
         assert await kept == LARGE
-        assert world.dialler._held_bytes == 0
+        assert world.dialler._buffered_bytes == 0
 
     virtual_loop.run(main())
 
@@ -288,7 +288,11 @@ def test_arbitrary_frames_raise_nothing_and_leak_nothing(seed: int) -> None:
         assert world.listener.is_open
         world.inject(random.randrange(wire.CLOSE + 1, 256), 1)
         await asyncio.sleep(1)
-        assert (world.listener.is_open, world.listener.channels, world.listener._held_bytes) == (False, 0, 0)
+        assert (world.listener.is_open, world.listener.channels, world.listener._buffered_bytes) == (
+            False,
+            0,
+            0,
+        )
         assert not [*world.parties["primary:a"].connections, *world.crashes]
 
     virtual_loop.run(main())
@@ -323,7 +327,7 @@ def test_one_ping_watches_all_channels_and_detects_a_hung_peer() -> None:
     async def main() -> None:
         world, round_trips = World(), list[float]()
         connections = [await world.open(f"primary:{number}") for number in range(20)]
-        world.dialler.watch(round_trips.append)
+        world.dialler.start_pinging(round_trips.append)
         await asyncio.sleep(30)
         assert 10 < len(round_trips) < 30
         assert world.dialler.is_open
