@@ -9,8 +9,9 @@ from typing import Final
 
 from raylite.actors.core import messages as m
 from raylite.actors.registry.catalogue.databases import Databases
+from raylite.actors.registry.followers.calls import FollowerCalls
+from raylite.actors.registry.followers.surveyor import Surveyor
 from raylite.actors.registry.repair.audit import FollowerAudit, followers_of, lacking
-from raylite.actors.registry.supervision.followers import FollowerCalls, Surveyor
 from raylite.actors.stream.connection import Connection
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry

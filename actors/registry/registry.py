@@ -23,6 +23,10 @@ from raylite.actors.registry.catalogue.tokens import TokenBook
 from raylite.actors.registry.draining.draining import Drains
 from raylite.actors.registry.draining.evacuation import Evacuation
 from raylite.actors.registry.draining.retirement import Retirement
+from raylite.actors.registry.followers.calls import FollowerCalls
+from raylite.actors.registry.followers.enlistment import Enlistment
+from raylite.actors.registry.followers.rebuilding import Rebuilding
+from raylite.actors.registry.followers.surveyor import Surveyor
 from raylite.actors.registry.lifecycle.deletion import Deletion
 from raylite.actors.registry.lifecycle.hibernation import Hibernation
 from raylite.actors.registry.lifecycle.removal import ColdRemoval, Removal
@@ -38,9 +42,7 @@ from raylite.actors.registry.placement.versions import Versions
 from raylite.actors.registry.repair.audit import FollowerAudit, followers_of
 from raylite.actors.registry.repair.membership import Membership
 from raylite.actors.registry.repair.reports import FailureReports
-from raylite.actors.registry.supervision.followers import Enlistment, FollowerCalls, Surveyor
 from raylite.actors.registry.supervision.liveness import FailureDetector
-from raylite.actors.registry.supervision.rebuilding import Rebuilding
 from raylite.actors.registry.supervision.supervisor import Supervision
 from raylite.actors.registry.upkeep import Upkeep
 from raylite.actors.service.metrics import Metric
@@ -116,7 +118,7 @@ class Registry:
         open_seconds = limits.START_SECONDS + 2 * extra_takeover_seconds(settings.config)
         detector = FailureDetector(cluster, lambda: surveyor.sites, open_seconds)
         self._publication = Publication(self._awake, cluster, self._versions, detector)
-        self._followers = followers = FollowerCalls(primary.ask_once, primary.dial, surveyor, self._id)
+        self._followers = followers = FollowerCalls(primary.ask_once, primary.dial, self._id)
         self._enlistment = enlistment = Enlistment(followers, surveyor, settings.regions)
         self._rebuilding = Rebuilding(catalogue, settings, self._id, rebuilt, followers.ask)
         self._hosts = hosts = Hosts(

@@ -7,10 +7,10 @@ import contextlib
 from collections.abc import Callable, Coroutine, Sequence
 
 from raylite.actors.registry.catalogue.databases import Databases
+from raylite.actors.registry.followers.surveyor import Surveyor
 from raylite.actors.registry.lifecycle.removal import Removal
 from raylite.actors.registry.placement.publication import Publication
 from raylite.actors.registry.placement.reconciler import Reconciler, with_regions
-from raylite.actors.registry.supervision.followers import Surveyor
 from raylite.policies import limits
 from raylite.policies.errors import DatabaseNotFound, Error
 

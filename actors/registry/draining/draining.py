@@ -19,8 +19,8 @@ from raylite.actors.ports.cluster import Cluster
 from raylite.actors.registry.catalogue.primary import CataloguePrimary
 from raylite.actors.registry.draining.evacuation import Evacuation
 from raylite.actors.registry.draining.retirement import Retirement
+from raylite.actors.registry.followers.surveyor import Surveyor
 from raylite.actors.registry.repair.audit import FollowerAudit
-from raylite.actors.registry.supervision.followers import Surveyor
 from raylite.policies import limits
 from raylite.policies.errors import DrainIncomplete, Error, NotAllowed
 from raylite.policies.placement.draining import DrainStatus, has_other_node

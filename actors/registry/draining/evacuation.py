@@ -15,11 +15,11 @@ from raylite.actors.platform.machine import boottime
 from raylite.actors.ports.cluster import Cluster
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.catalogue.databases import Databases
+from raylite.actors.registry.followers.surveyor import Surveyor
 from raylite.actors.registry.placement.host_supervisor import HostSupervisor
 from raylite.actors.registry.placement.hosts import Hosts
 from raylite.actors.registry.placement.moves import DRAIN_SECONDS, Moves
 from raylite.actors.registry.placement.publication import Publication
-from raylite.actors.registry.supervision.followers import Surveyor
 from raylite.actors.routing.routing import Routing
 from raylite.actors.service.service import Hold, actor_in_words
 from raylite.policies import limits

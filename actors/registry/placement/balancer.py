@@ -11,9 +11,9 @@ from raylite.actors.platform import log
 from raylite.actors.platform.machine import boottime
 from raylite.actors.ports.cluster import Cluster
 from raylite.actors.registry.catalogue.databases import Databases
+from raylite.actors.registry.followers.surveyor import Surveyor
 from raylite.actors.registry.placement.host_supervisor import HostSupervisor
 from raylite.actors.registry.placement.moves import Moves
-from raylite.actors.registry.supervision.followers import Surveyor
 from raylite.actors.service.service import Hold, Service
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry

@@ -13,9 +13,10 @@ from raylite.actors.platform import log
 from raylite.actors.platform.machine import boottime
 from raylite.actors.ports.cluster import Cluster
 from raylite.actors.registry.catalogue.databases import Databases
+from raylite.actors.registry.followers.calls import FollowerCalls
+from raylite.actors.registry.followers.surveyor import Surveyor
 from raylite.actors.registry.placement.versions import Versions
 from raylite.actors.registry.supervision import restarts
-from raylite.actors.registry.supervision.followers import FollowerCalls, Surveyor
 from raylite.actors.registry.supervision.liveness import FailureDetector
 from raylite.actors.service.service import Hold
 from raylite.policies import limits

@@ -15,11 +15,12 @@ from raylite.actors.ports.cluster import Cluster
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.catalogue.awake import config_of, primary_config, region_of
 from raylite.actors.registry.catalogue.databases import Databases
+from raylite.actors.registry.followers.enlistment import Enlistment
+from raylite.actors.registry.followers.rebuilding import Rebuilding
+from raylite.actors.registry.followers.surveyor import Surveyor
 from raylite.actors.registry.placement.hosts import Hosts
 from raylite.actors.registry.placement.publication import Publication
-from raylite.actors.registry.supervision.followers import Enlistment, Surveyor
-from raylite.actors.registry.supervision.rebuilding import Rebuilding
-from raylite.actors.registry.supervision.starts import STARTS_PER_NODE, StartQueue
+from raylite.actors.registry.placement.start_queue import STARTS_PER_NODE, StartQueue
 from raylite.actors.service.service import Hold
 from raylite.policies import limits
 from raylite.policies.backoff import Backoff

@@ -10,10 +10,10 @@ from raylite.actors.platform.machine import boottime
 from raylite.actors.ports.cluster import Cluster
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.catalogue.databases import Databases
+from raylite.actors.registry.followers.enlistment import Enlistment
 from raylite.actors.registry.lifecycle.hibernation import Hibernation
 from raylite.actors.registry.lifecycle.waking import Waking
 from raylite.actors.registry.repair.audit import followers_of
-from raylite.actors.registry.supervision.followers import Enlistment
 from raylite.actors.service.service import Hold
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry

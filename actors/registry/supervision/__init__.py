@@ -1,1 +1,1 @@
-"""Starts actors, detects those that have failed, and replaces them."""
+"""Detects actors that hang or are cut off, replaces them, and reports their restarts."""

@@ -19,7 +19,7 @@ from raylite.actors.cold.folder import open_store
 from raylite.actors.core import messages as m
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.lifecycle import waking
-from raylite.actors.registry.supervision.starts import STARTS_PER_NODE
+from raylite.actors.registry.placement.start_queue import STARTS_PER_NODE
 from raylite.actors.service.idle_timer import IdleTimer
 from raylite.policies import limits
 from raylite.policies.errors import NotPrimary, Unreachable

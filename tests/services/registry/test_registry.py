@@ -14,9 +14,9 @@ from tests.services.primary.test_system import until
 from tests.unit.cluster_world import FakeCluster
 
 from raylite.actors.ports.cluster import Whereabouts
+from raylite.actors.registry.followers.enlistment import Enlistment
 from raylite.actors.registry.overview import holders
 from raylite.actors.registry.registry import Registry
-from raylite.actors.registry.supervision.followers import Enlistment
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.config import Config

@@ -41,8 +41,8 @@ from raylite.actors.platform.machine import boottime, wall_us
 from raylite.actors.primary.archiving import Archiving
 from raylite.actors.primary.dispatcher import Dispatcher
 from raylite.actors.primary.primary import Primary
+from raylite.actors.registry.followers.enlistment import Enlistment, base_of
 from raylite.actors.registry.repair.audit import FollowerAudit
-from raylite.actors.registry.supervision.followers import Enlistment, base_of
 from raylite.actors.replica import copy as replica_copy
 from raylite.actors.scheduler.read_pool import ReadPool
 from raylite.actors.writer.checkpointer import Checkpointer

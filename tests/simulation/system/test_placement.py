@@ -13,12 +13,12 @@ from raylite.actors.host import load
 from raylite.actors.host.host import BUFFER_BYTES
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry import overview
+from raylite.actors.registry.followers.enlistment import Enlistment
 from raylite.actors.registry.lifecycle import hibernation
 from raylite.actors.registry.placement import balancer
 from raylite.actors.registry.placement.moves import Moves
 from raylite.actors.registry.placement.reconciler import Reconciler
 from raylite.actors.registry.repair import audit
-from raylite.actors.registry.supervision.followers import Enlistment
 from raylite.actors.storage.directory import Directory
 from raylite.actors.writer.file import PrimaryFile
 from raylite.policies import limits

@@ -23,8 +23,8 @@ from tests.simulation.system.workload import prepared
 
 from raylite.actors.platform import machine
 from raylite.actors.registry.catalogue.catalogue import Catalogue
+from raylite.actors.registry.followers.enlistment import Enlistment
 from raylite.actors.registry.registry import Registry
-from raylite.actors.registry.supervision.followers import Enlistment
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import (

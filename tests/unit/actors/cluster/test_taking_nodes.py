@@ -11,7 +11,8 @@ import msgspec
 import pytest
 
 from raylite.actors.cluster import nodes, ray_actors, scheduling, survey
-from raylite.actors.registry.supervision.followers import Enlistment, Surveyor
+from raylite.actors.registry.followers.enlistment import Enlistment
+from raylite.actors.registry.followers.surveyor import Surveyor
 from raylite.actors.startup.data_directory import Holding, Journal
 from raylite.policies.errors import Unreachable
 from raylite.policies.limits import SPARE_SECONDS

@@ -13,7 +13,7 @@ from raylite.actors.cold.folder import open_store
 from raylite.actors.core import messages as m
 from raylite.actors.core.chunk import describe_all
 from raylite.actors.core.entry_writer import EntryWriter
-from raylite.actors.registry.supervision.rebuilding import Rebuilding, RemainingLogs
+from raylite.actors.registry.followers.rebuilding import Rebuilding, RemainingLogs
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import NotAllowed, Unreachable

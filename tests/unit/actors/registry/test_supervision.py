@@ -15,8 +15,8 @@ from tests.unit.virtual_loop import now, run
 
 from raylite.actors.core import messages as m
 from raylite.actors.ports.cluster import Whereabouts
+from raylite.actors.registry.followers.surveyor import Surveyor
 from raylite.actors.registry.supervision import liveness
-from raylite.actors.registry.supervision.followers import Surveyor
 from raylite.actors.registry.supervision.supervisor import Supervision, registry_failure
 from raylite.policies import limits
 from raylite.policies.bookmark import origin

@@ -1,0 +1,75 @@
+"""Sends the registry's requests to followers."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+
+from raylite.actors.core import messages as m
+from raylite.actors.registry.supervision.supervisor import PROBE_SECONDS
+from raylite.actors.stream.codec import Payload
+from raylite.actors.stream.connection import Connection
+from raylite.policies import limits
+from raylite.policies.errors import Error
+from raylite.policies.quorum import Member
+
+AskOnce = Callable[[str, Payload], Awaitable[object]]
+"""Sends one request to the named actor and returns the response, or raises an `Error`."""
+
+
+Dial = Callable[[str], Coroutine[object, object, Connection]]
+"""Opens a connection to the named actor, or raises an `Error`."""
+
+
+class FollowerCalls:
+    """Sends requests to followers by name. `own` is the id of the catalogue's database."""
+
+    def __init__(self, ask: AskOnce, dial: Dial, own: str) -> None:
+        self._ask, self._dial, self._own = ask, dial, own
+        self._dials: dict[str, asyncio.Task[Connection]] = {}
+
+    async def enlist(self, follower: str, message: m.Join | m.Bootstrap) -> object:
+        """Send a request over a connection that many databases share. Return the response, or raise an `Error`.
+
+        Both requests are idempotent, so they are retried on a new connection if the shared one fails or times out.
+        """
+        kept = self._dials.get(follower)
+        if kept is not None:
+            try:
+                return await (await asyncio.shield(kept)).call(message, limits.CONNECT_SECONDS)
+            except Error:
+                if self._dials.get(follower) is kept:
+                    _close_dial(self._dials.pop(follower))
+        if follower not in self._dials:
+            self._dials[follower] = asyncio.create_task(self._dial(follower))
+        return await (await asyncio.shield(self._dials[follower])).call(message, limits.CALL_SECONDS)
+
+    def close(self) -> None:
+        """Close the shared connections."""
+        for dial in self._dials.values():
+            _close_dial(dial)
+
+    async def ask(self, follower: str, message: m.Inspect | m.Drop | m.CheckLogs | m.Read) -> object:
+        """Send a request and return the response, or raise an `Error`."""
+        return await self._ask(follower, message)
+
+    async def inspect(self, database_id: str, member: Member) -> object:
+        """Return the state of a database's log on one member, or raise an `Error`."""
+        return await self.ask(member.follower, m.Inspect(database_id))
+
+    async def responding(self, followers: Sequence[str]) -> list[str]:
+        """Return those of the followers that respond to a probe."""
+        probes = (asyncio.wait_for(self.ask(one, m.Inspect(self._own)), PROBE_SECONDS) for one in followers)
+        answers = await asyncio.gather(*probes, return_exceptions=True)
+        return [
+            one
+            for one, answer in zip(followers, answers, strict=True)
+            if not isinstance(answer, BaseException)
+        ]
+
+
+def _close_dial(dial: asyncio.Task[Connection]) -> None:
+    if not dial.done():
+        dial.cancel()
+    elif not dial.cancelled() and dial.exception() is None:
+        dial.result().close()

@@ -1,0 +1,214 @@
+"""Keeps the follower actors running, and takes the nodes that they need."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+from collections.abc import Callable, Collection, Sequence
+
+import msgspec
+
+from raylite.actors.platform.machine import boottime
+from raylite.actors.ports.cluster import Cluster
+from raylite.policies import limits
+from raylite.policies.errors import Error
+from raylite.policies.placement.storage_nodes import (
+    FULL_GROWTH,
+    NO_GROWTH,
+    Growth,
+    SurveyScope,
+    serving_nodes,
+    usable_nodes,
+)
+from raylite.policies.system import Node, Site, Suitability
+
+Clock = Callable[[], float]
+
+
+class _Retry(msgspec.Struct, frozen=True):
+    """When a node whose scan failed is scanned again, and the pause that led to that time."""
+
+    due: float
+    seconds: float
+
+
+class Surveyor:
+    """Keeps an actor running for each follower on a live node, and takes more nodes when raylite needs them.
+
+    The surveyor scans a node's disk once when the node joins, because the node may have brought a journal. It takes the
+    node only for a reason that `storage_nodes.nodes_to_take` accepts. With virtual regions there is only one node, and
+    no scan.
+
+    Attributes:
+        sites: The current or last location of each follower.
+        retired: The followers that a drain has stopped, or is about to stop.
+    """
+
+    def __init__(
+        self, cluster: Cluster, sites: Sequence[Site], virtual: Sequence[str], clock: Clock = boottime
+    ) -> None:
+        self.sites = tuple(sites)
+        self.retired: set[str] = set()
+        self._disk_problems: tuple[str, ...] = ()
+        self._failure: tuple[str, ...] = ()
+        self._cluster, self._virtual, self._clock = cluster, tuple(virtual), clock
+        self._scanned = {site.node for site in sites}
+        self._added_at: dict[str, float] = {}
+        self._retries: dict[str, _Retry] = {}
+        self._surveyed: dict[str, bool] | None = None
+        self._too_few_since: float | None = None
+        self._surveying = asyncio.Lock()
+        self._live: dict[str, Node] = {}
+        self._serving: Sequence[Node] = ()
+
+    async def look(self) -> None:
+        """Check the nodes and start missing followers. Record a failure in `problems` instead of raising it."""
+        try:
+            await self._check_nodes()
+        except Error as error:
+            self._failure = (f"could not check the nodes and their followers: {error.summary}",)
+        else:
+            self._failure = ()
+
+    @property
+    def problems(self) -> tuple[str, ...]:
+        """The failure of the last `look`, or else the disks that the last survey could not use."""
+        return self._failure or self._disk_problems
+
+    async def live(self, *, cached: bool = False) -> Sequence[Node]:
+        """Return all live nodes. With `cached` they may be those of the last `look`, which saves a call to Ray."""
+        await self._refresh(cached=cached)
+        return [*self._live.values()]
+
+    async def nodes(self, *, cached: bool = False) -> Sequence[Node]:
+        """Return the nodes on which actors start. See `storage_nodes.serving_nodes`."""
+        await self._refresh(cached=cached)
+        return self._serving
+
+    @property
+    def has_surveyed(self) -> bool:
+        """Whether `sites` is current. A registry restarts with the sites that its first process was given."""
+        return bool(self._virtual) or self._surveyed is not None
+
+    @property
+    def draining(self) -> frozenset[str]:
+        """The ids of the nodes that were draining at the last refresh. Empty if raylite has no other node to go to."""
+        if all(node.draining for node in self._serving):
+            return frozenset()
+        return frozenset(node.id for node in self._live.values() if node.draining)
+
+    async def regions(self, *, cached: bool = False) -> tuple[str, ...]:
+        """Return the regions in which raylite has nodes, or the virtual ones."""
+        if self._virtual:
+            return self._virtual
+        return tuple(dict.fromkeys(node.region for node in await self.nodes(cached=cached)))
+
+    async def present(self, *, cached: bool = False) -> tuple[Site, ...]:
+        """Return the sites on live nodes, without the retired followers."""
+        await self._refresh(cached=cached)
+        return tuple(
+            msgspec.structs.replace(site, suitability=self._live[site.node].suitability)
+            for site in self.sites
+            if site.node in self._live and site.follower not in self.retired
+        )
+
+    async def available(self, *, cached: bool = False) -> tuple[Site, ...]:
+        """Return the present sites that may become members of a database: those that are not being drained."""
+        present = await self.present(cached=cached)
+        draining = self.draining
+        return tuple(site for site in present if site.node not in draining)
+
+    async def take_nodes(self) -> list[str]:
+        """Take all the nodes that fault tolerance and the regions can use. Return the new followers, or raise."""
+        before = {site.follower for site in await self.present()}
+        await self._grow(FULL_GROWTH)
+        return [site.follower for site in await self.available() if site.follower not in before]
+
+    async def add_node(self) -> None:
+        """Take one more node if there is one, so that its follower can replace another. Raises an `Error`."""
+        if self._unused():
+            held = {site.node for site in self.sites if site.node in self._live}
+            count = sum(self._live[node].suitability < Suitability.EXCLUDED for node in held)
+            await self._grow(Growth(count=count + 1))
+
+    async def cover(self, regions: Collection[str]) -> None:
+        """Take a node in each of these regions in which raylite has none, if it can. Never raises."""
+        with contextlib.suppress(Error):  # the caller then uses the nearest region
+            if missing := {*regions} - {"", *await self.regions(cached=True)}:
+                await self._refresh(cached=False)
+                if any(node.region in missing for node in self._unused()):
+                    await self._grow(Growth(regions=tuple(sorted(missing))))
+
+    def is_new(self, follower: str) -> bool:
+        """Return whether a survey found or added this follower so recently that it may still be starting."""
+        return self._clock() - self._added_at.get(follower, -math.inf) < limits.START_SECONDS
+
+    def _unused(self) -> list[Node]:
+        held = {site.node for site in self.sites}
+        return [node for node in usable_nodes([*self._live.values()]) if node.id not in held]
+
+    async def _refresh(self, *, cached: bool) -> None:
+        if not (cached and self._live):
+            self._live = {node.id: node for node in await self._cluster.nodes()}
+            self._choose_serving()
+
+    def _choose_serving(self) -> None:
+        live = [*self._live.values()]
+        self._serving = serving_nodes(live, {site.node for site in self.sites}) or live
+
+    async def _grow(self, growth: Growth) -> None:
+        if not self._virtual:
+            async with self._surveying:
+                await self._survey(growth, spare=False)
+
+    async def _check_nodes(self) -> None:
+        async with self._surveying:
+            available = await self.available()
+            await self._cluster.start_followers(available)
+            if self._virtual:
+                return
+            now, few = self._clock(), len(available) < limits.FOLLOWERS
+            self._too_few_since = (self._too_few_since or now) if few else None
+            is_overdue = self._too_few_since is not None and now - self._too_few_since >= limits.SPARE_SECONDS
+            if is_overdue or self._surveyed != self._held_states() or self._unscanned(now):
+                await self._survey(NO_GROWTH, spare=is_overdue)
+
+    def _held_states(self) -> dict[str, bool]:
+        """Return whether each live node with a follower is being drained."""
+        draining = self.draining
+        return {site.node: site.node in draining for site in self.sites if site.node in self._live}
+
+    def _unscanned(self, now: float) -> list[str]:
+        """Return the nodes that are new, or are due another attempt."""
+        waiting = {node for node, retry in self._retries.items() if now < retry.due}
+        unscanned = (node for node in self._live.values() if node.id not in self._scanned)
+        return [node.id for node in unscanned if not node.draining and node.id not in waiting]
+
+    async def _survey(self, growth: Growth, *, spare: bool) -> None:
+        live, before = self._live, self._held_states()
+        if any(before.values()) and before != self._surveyed:
+            # A dead node may return with its journal, but a draining one will not.
+            spare |= len(await self.available(cached=True)) < limits.FOLLOWERS
+        new = self._unscanned(math.inf if spare or growth.full else self._clock())
+        skipped = tuple(node for node in self._retries if node not in new)
+        found = await self._cluster.survey(
+            self.sites, spare=spare, scope=SurveyScope(growth, tuple(new), skipped)
+        )
+        self._added_at |= {site.follower: self._clock() for site in found.sites if site not in self.sites}
+        self.sites, self._disk_problems = found.sites, found.problems
+        self._choose_serving()
+        # A node that was lost or drained during the survey causes another one.
+        self._surveyed = dict.fromkeys(self._held_states(), False) | before
+        if spare:
+            self._too_few_since = None
+        self._scanned = {node for node in (*self._scanned, *new) if node in live and node not in found.silent}
+        self._retries = {
+            node: retry for node, retry in self._retries.items() if node in live and node not in self._scanned
+        }
+        for node in found.silent:
+            # Attempts on a node that raylite may not need become rare, so that the autoscaler can remove the node.
+            is_needed = node in before or (node in live and live[node].storage)
+            last = self._retries.get(node)
+            seconds = limits.SPARE_SECONDS if is_needed or last is None else 2 * last.seconds
+            self._retries[node] = _Retry(self._clock() + seconds, seconds)
