@@ -1,8 +1,8 @@
-"""Short names for what scenarios speak of: entries, places, members; and values printed with these names.
+"""Short names for the entries, positions and members in scenarios, and values printed with these names.
 
-`2/5` is the entry of epoch 2 with sequence 5, and the place where it ends; `2/5.0` is the first piece of one in several
-pieces. A letter (`2/5b`) tells entries apart that share both numbers. `0/0` is where every log begins. `a` is the
-member that follower a became when it joined first, `a.2` the one that it became when it joined again.
+`2/5` is the entry of epoch 2 with sequence number 5, and the position at its end. `2/5.0` is the first of that entry's
+chunks. A letter (`2/5b`) tells apart entries that share both numbers. `0/0` is the start of every log. `a` is the first
+incarnation of follower a, and `a.2` the second.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ CHUNK_BYTES = 100
 _ENTRY = re.compile(
     r"(?P<name>(?P<epoch>\d+)/(?P<sequence>\d+)[a-z]?)(\*(?P<count>\d+))?(\{(?P<members>.*)\})?"
 )
-_PLACE = re.compile(r"\w{8}-\w{8}-\w{8}-\w{32}")
+_POSITION = re.compile(r"\w{8}-\w{8}-\w{8}-\w{32}")
 _HEAD_BYTES = 48
 _HIDDEN = frozenset({"database", "encoded"})
 
 
 class NewChunk(msgspec.Struct, frozen=True):
-    """A piece, its bytes, and the place that it follows."""
+    """A chunk, its encoded bytes, and the position before it."""
 
     chunk: Chunk
     encoded: bytes
@@ -38,7 +38,7 @@ class NewChunk(msgspec.Struct, frozen=True):
 
 
 class Entries:
-    """All entries that a scenario has made, by name. Every piece has `CHUNK_BYTES`, but one that names members."""
+    """All entries that a scenario has created, by name. Every chunk has `CHUNK_BYTES`, except in a MEMBERS entry."""
 
     def __init__(self) -> None:
         start = origin(DATABASE)
@@ -47,7 +47,7 @@ class Entries:
         self._names: dict[object, str] = {start: "0/0"}
 
     def make(self, after: Bookmark, texts: Sequence[str]) -> list[Chunk]:
-        """Pieces of new entries, each behind the one before; `2/5*3` has three, `2/6{a,b,c|b,c,d}` names members."""
+        """Create consecutive entries and return their chunks. `2/5*3` has three, and `2/6{a,b,c|b,c,d}` has members."""
         chunks: list[Chunk] = []
         for text in texts:
             for name, encoded in _encoded(text):
@@ -62,7 +62,7 @@ class Entries:
         return chunks
 
     def path(self, name: str) -> list[Chunk]:
-        """All pieces up to this place, from the log's beginning."""
+        """Return all chunks from the start of the log up to this position."""
         path: list[Chunk] = []
         while name != "0/0":
             path.append(self.made[name].chunk)
@@ -70,12 +70,12 @@ class Entries:
         return path[::-1]
 
     def encoded(self, text: str) -> bytes:
-        """The bytes of a piece; with `~` behind its name one bit is flipped."""
+        """Return the bytes of a chunk. A `~` after its name flips one bit."""
         data = self.made[text.rstrip("~")].encoded
         return data[:-1] + bytes([data[-1] ^ 1]) if text.endswith("~") else data
 
-    def found(self, value: object) -> str:
-        """The name of a place or of bytes."""
+    def name_of(self, value: object) -> str:
+        """Return the name of a position or of a chunk's bytes."""
         return self._names.get(value) or ("???" if isinstance(value, bytes) else str(value))
 
     def message(
@@ -120,11 +120,11 @@ class Entries:
         """A value as scenarios print it; what is empty, zero or a default prints nothing."""
         match value:
             case Bookmark() | bytes():
-                return self.found(value)
+                return self.name_of(value)
             case LogBase():
-                return f"{self.found(value.position)}{self.show(value.members)}"
+                return f"{self.name_of(value.position)}{self.show(value.members)}"
             case Chunk():
-                return self.found(value.position)
+                return self.name_of(value.position)
             case Member():
                 return name_of(value)
             case Members():
@@ -142,7 +142,7 @@ class Entries:
             case Exception():
                 return type(value).__name__
             case _:
-                return _PLACE.sub(lambda text: self.found(Bookmark.parse(text[0])), str(value))
+                return _POSITION.sub(lambda text: self.name_of(Bookmark.parse(text[0])), str(value))
 
     def _fields(self, value: msgspec.Struct) -> list[str]:
         fields = [(field, getattr(value, field.name)) for field in msgspec.structs.fields(value)]

@@ -1,4 +1,4 @@
-"""The cores as scenarios make them, what happens to them besides messages, and how their state is printed."""
+"""Creates the state machines of a scenario, delivers events other than messages, and prints their state."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ Effect = follower.Effect | replica.Effect | primary.Effect
 GIVEN = {
     "at": "0/0", "committed": "0/0", "members": "a,b,c", "epoch": "0", "promised": "0", "directory": "",
     "jitter": "0", "window": "800", "append": "800", "inflight": "800", "ahead": "0",
-    "wrote": "no", "mark": "0/0", "until": "5", "since": "no", "recovered": "no", "on_demand": "no",
+    "wrote": "no", "seen": "0/0", "until": "5", "since": "no", "recovered": "no", "on_demand": "no",
 }  # fmt: skip
 
 
 def make(kind: str, name: str, options: Mapping[str, str], entries: Entries, now: float) -> Core:
-    """A core as it starts now, at a place of the log."""
+    """Create a state machine that starts now, at a position of the log."""
     given = {**GIVEN, **options}
     at, committed, epoch = (
         entries.positions[given["at"]],
@@ -36,8 +36,8 @@ def make(kind: str, name: str, options: Mapping[str, str], entries: Entries, now
     members = members_of(given["members"])
     match kind:
         case "follower":
-            founded = None if given["members"] == "none" else members
-            held = HeldLog(LogIndex(origin(DATABASE), founded, entries.path(given["at"])), committed)
+            initial = None if given["members"] == "none" else members
+            held = HeldLog(LogIndex(origin(DATABASE), initial, entries.path(given["at"])), committed)
             incarnation, promised = member_of(name).incarnation, int(given["promised"])
             recovered = given["recovered"] == "yes"
             return follower.FollowerLog(
@@ -48,7 +48,7 @@ def make(kind: str, name: str, options: Mapping[str, str], entries: Entries, now
         case _:
             bounds = FlowBounds(*(int(given[one]) for one in ("window", "append", "inflight", "ahead")))
             jitter = float(given["jitter"])
-            reign = primary.PrimaryCore(
+            core = primary.PrimaryCore(
                 DATABASE,
                 name,
                 members,
@@ -59,30 +59,30 @@ def make(kind: str, name: str, options: Mapping[str, str], entries: Entries, now
             )
             if kind == "leader":
                 adopted = Adopted(epoch, at, committed, members.current[0], members, (), 0)
-                reign.takeover.epoch, reign.takeover.adopted = epoch, adopted
-                reign.begin(adopted, now)
-            return reign
+                core.takeover.epoch, core.takeover.adopted = epoch, adopted
+                core.begin(adopted, now)
+            return core
 
 
 def event(
     core: Core, verb: str, words: Sequence[str], options: Mapping[str, str], entries: Entries, now: float
 ) -> Sequence[Effect]:
-    """The effects of what is no message."""
+    """Deliver an event that is not a message, and return its effects."""
     match core, verb, words:
-        case follower.FollowerLog(), "room", [answer]:
+        case follower.FollowerLog(), "space", [answer]:
             core.has_room = answer == "yes"
             return []
         case follower.FollowerLog() | primary.PrimaryCore(), "tick", []:
             return core.tick(now)
         case primary.PrimaryCore(), "connected" | "lost" | "missing" | "change" | "propose", [*_]:
-            return _of_relay(core, verb, words, entries, now)
+            return _of_replication(core, verb, words, entries, now)
         case primary.PrimaryCore(), _, _:
             return _of_queries(core, verb, words, {**GIVEN, **options}, entries, now)
         case _:
             raise ValueError(f"{type(core).__name__} knows no {verb}")
 
 
-def _of_relay(
+def _of_replication(
     core: primary.PrimaryCore, verb: str, words: Sequence[str], entries: Entries, now: float
 ) -> Sequence[Effect]:
     match verb, words:
@@ -122,10 +122,10 @@ def _of_queries(
             if refusal:
                 raise refusal
         case "finished", [token]:
-            mark, deadline = entries.positions[given["mark"]], now + float(given["until"])
+            seen, deadline = entries.positions[given["seen"]], now + float(given["until"])
             since = now if given["since"] == "yes" else None
             queries_of(core)
-            return core.finished(Waiting(token, mark, given["wrote"] == "yes", deadline, since), now)
+            return core.finished(Waiting(token, seen, given["wrote"] == "yes", deadline, since), now)
         case "stop", []:
             return core.stop()
         case _:
@@ -153,7 +153,7 @@ def peer_name(core: primary.PrimaryCore, peer: str) -> str:
 
 
 def state(core: Core, entries: Entries, now: float) -> str:
-    """What a core holds."""
+    """Return a state machine's state as a line of text."""
     show = entries.show
     match core:
         case follower.FollowerLog():

@@ -1,8 +1,8 @@
-"""A change of members, cut at every write to any follower's journal: the power of all machines fails there.
+"""A membership change, interrupted by a power failure of all machines at each write to any follower's journal.
 
-The real cores speak to each other, each follower stores what it must in a real journal on a disk in memory. After each
-cut the journals are opened anew, and another primary takes over, who was told of the first members only. It has all
-that was confirmed, follows the newest members that its log names, and confirms an entry of its own.
+The real state machines exchange messages, and each follower stores its changes in a real journal on a disk in memory.
+After each failure the journals are reopened, and another primary that knows only the first members takes over. It must
+have every committed entry, use the newest membership in its log, and commit an entry of its own.
 """
 
 from __future__ import annotations
@@ -51,12 +51,12 @@ p propose 1/6
 
 
 class Stored(World):
-    """A world whose followers have journals. told: all that a primary has confirmed, in order."""
+    """A world whose followers have journals. `committed` lists the positions that a primary has committed, in order."""
 
     def __init__(self, disks: dict[str, Disk], entries: Entries | None = None) -> None:
         super().__init__()
         self.entries = entries or self.entries
-        self.told: list[Bookmark] = []
+        self.committed: list[Bookmark] = []
         self.journals = {name: opened(disk) for name, disk in disks.items()}
         for name, journal in self.journals.items():
             self.cores[name] = started(journal)
@@ -66,8 +66,8 @@ class Stored(World):
             self.run(Command.parse(line))
 
     def _carry_out(self, name: str, effects: Sequence[seats.Effect], asker: str = "") -> None:
-        """What a follower stores is synced before its answer leaves."""
-        self.told += [one.position for one in effects if isinstance(one, Committed)]
+        """Fsync what a follower stores before its reply is sent."""
+        self.committed += [one.position for one in effects if isinstance(one, Committed)]
         if name in self.journals:
             changes = [one for one in effects if not isinstance(one, follower.Reply | follower.ReadIndexed)]
             store(self.journals[name], changes)
@@ -85,13 +85,13 @@ def store(journal: Journal, changes: Sequence[object]) -> None:
 def started(journal: Journal) -> follower.FollowerLog:
     """A follower's core as it starts with what its journal has."""
     found = journal.recovered[DATABASE]
-    assert not found.discarded, "a power loss is no damage"
+    assert not found.discarded, "a power loss is not corruption"
     return follower.FollowerLog(
         DATABASE, found.incarnation, found.stored, promised=found.promised, started=0.0
     )
 
 
-def founded() -> dict[str, Disk]:
+def bootstrapped() -> dict[str, Disk]:
     """The disks of four followers, of which three are the first members."""
     disks = {name: Disk(seed) for seed, name in enumerate(EVERYONE)}
     for name, disk in disks.items():
@@ -106,17 +106,17 @@ def founded() -> dict[str, Disk]:
 
 
 def taken_over(disks: dict[str, Disk], entries: Entries) -> Stored:
-    """Another primary, until it has confirmed an entry."""
+    """Run another primary until it has committed an entry."""
     world = Stored(disks, entries)
     world.play(f"primary q members={OLD} directory=two")
     for _ in range(10):
         world.play("wait 3\nq tick\na tick\nb tick\nc tick\nd tick\n*->*")
-    reign = world.cores["q"]
-    assert isinstance(reign, PrimaryCore)
-    assert reign.leader is not None, "nobody takes over"
-    window = reign.leader.window
-    world.play("\n".join(f"q connected {name}" for name in EVERYONE if member_of(name) in reign.contacts))
-    world.play(f"*->*\nq propose {reign.epoch}/{window.position(window.end).sequence + 1}z\n*->*")
+    core = world.cores["q"]
+    assert isinstance(core, PrimaryCore)
+    assert core.leader is not None, "nobody takes over"
+    window = core.leader.window
+    world.play("\n".join(f"q connected {name}" for name in EVERYONE if member_of(name) in core.contacts))
+    world.play(f"*->*\nq propose {core.epoch}/{window.position(window.end).sequence + 1}z\n*->*")
     return world
 
 
@@ -124,30 +124,30 @@ def check(disks: dict[str, Disk], before: Stored) -> None:
     for disk in disks.values():
         disk.lose_power()
     world = taken_over(disks, before.entries)
-    reign = world.cores["q"]
-    assert isinstance(reign, PrimaryCore)
-    assert reign.leader is not None
+    core = world.cores["q"]
+    assert isinstance(core, PrimaryCore)
+    assert core.leader is not None
     last = next(name for name in world.entries.positions if name.endswith("z"))
     log = [chunk.position for chunk in world.entries.path(last)]
-    assert set(before.told) <= set(log), "a confirmed entry is gone"
-    assert world.told[-1] == log[-1], "the next primary confirms nothing"
+    assert set(before.committed) <= set(log), "a committed entry is gone"
+    assert world.committed[-1] == log[-1], "the next primary commits nothing"
     named = [chunk.members for chunk in world.entries.path(last) if chunk.members]
-    assert reign.leader.members == (named[-1] if named else members_of(OLD))
+    assert core.leader.members == (named[-1] if named else members_of(OLD))
 
 
 def test_a_change_of_members_survives_the_loss_of_all_power_at_every_write() -> None:
-    whole = founded()
+    whole = bootstrapped()
     before = Stored(whole)
     before.play(CHANGE)
-    assert before.entries.positions["1/6"] in before.told
-    reign = before.cores["p"]
-    assert isinstance(reign, PrimaryCore)
-    assert reign.leader is not None
-    assert reign.leader.members == members_of(NEW)
-    cuts = [(name, step) for name, disk in whole.items() for step in range(1, disk.steps + 1)]
-    assert len(cuts) > 40
-    for name, step in cuts:
-        disks = founded()
+    assert before.entries.positions["1/6"] in before.committed
+    core = before.cores["p"]
+    assert isinstance(core, PrimaryCore)
+    assert core.leader is not None
+    assert core.leader.members == members_of(NEW)
+    failures = [(name, step) for name, disk in whole.items() for step in range(1, disk.steps + 1)]
+    assert len(failures) > 40
+    for name, step in failures:
+        disks = bootstrapped()
         disks[name].lose_at = step
         world: Stored | None = None
         try:

@@ -27,27 +27,27 @@ class Checker:
     ACKNOWLEDGED = "acknowledged"
     """No acknowledged write is lost, none is there twice, and none that was refused."""
     ORDER = "order"
-    """One log: all confirmations of a sequence name the same entry."""
+    """One log: all commits of a sequence number name the same entry."""
     EPOCH = "epoch"
-    """In an epoch one primary confirms."""
+    """In an epoch one primary commits."""
     KEPT = "kept"
-    """No follower gives its log up, since no disk is damaged."""
-    COMMITTED = "confirmed"
-    """Primaries confirm, and followers mark, only what is safe."""
+    """No follower discards its log, since no disk is corrupt."""
+    COMMITTED = "committed"
+    """Primaries and followers count only safe entries as committed."""
     VISIBLE = "visible"
-    """Nothing shows in an answer, on a replica or in a database file before it is safe."""
+    """Nothing is visible in a response, on a replica or in a database file before it is safe."""
     SESSION = "session"
     """Sessions never go back, read their writes, write after what they read; answers are one snapshot each."""
     LINEAR = "linear"
     """A primary's answer is never older than what any primary told anyone before the question."""
     LEASE = "lease"
-    """While a primary may answer reads by its lease, no later one confirms anything."""
+    """While a primary may answer reads by its lease, no later one commits anything."""
     CONVERGED = "converged"
-    """In the end all copies are the same."""
+    """In the end the primary and all replicas have the same pages."""
     STUCK = "stuck"
-    """Once all faults are over, writes are acknowledged and copies catch up within bounded time."""
+    """Once all faults are over, writes are acknowledged and replicas catch up within bounded time."""
     DEADLINE = "deadline"
-    """Whoever asks has an answer or an error by the deadline."""
+    """Every query gets a result or an error by its deadline."""
 
 
 class Entry(msgspec.Struct, frozen=True):
@@ -74,7 +74,7 @@ class Checkers:
         self.latest = 0
         self._voters: dict[Bookmark, set[str]] = {}
         self._committed: dict[int, Bookmark] = {0: start}
-        self._confirmers: dict[int, str] = {}
+        self._committers: dict[int, str] = {}
 
     def violated(self, checker: str, what: str) -> None:
         """Notes a violation."""
@@ -163,29 +163,29 @@ class Checkers:
     # What cores believe
 
     def committed(self, primary: str, epoch: int, position: Bookmark) -> None:
-        """A primary says that this entry is confirmed."""
+        """A primary says that this entry is committed."""
         if not self.is_safe(position):
             self.violated(
-                Checker.COMMITTED, f"{primary} in epoch {epoch} confirmed {position}: no quorum has it"
+                Checker.COMMITTED, f"{primary} in epoch {epoch} committed {position}: no quorum has it"
             )
-        other = self._confirmers.setdefault(epoch, primary)
+        other = self._committers.setdefault(epoch, primary)
         if other != primary:
-            self.violated(Checker.EPOCH, f"{other} and {primary} both confirmed in epoch {epoch}")
+            self.violated(Checker.EPOCH, f"{other} and {primary} both committed in epoch {epoch}")
         self._agree(position, primary)
 
-    def marked(self, position: Bookmark, follower: str) -> None:
-        """A follower's confirmed mark is at this entry."""
+    def follower_committed(self, position: Bookmark, follower: str) -> None:
+        """Record that a follower's commit position is at this entry."""
         if not self.is_safe(position):
-            self.violated(Checker.COMMITTED, f"{follower} marked {position}: no quorum has it")
+            self.violated(Checker.COMMITTED, f"{follower} committed {position}: no quorum has it")
         self._agree(position, follower)
 
     def _agree(self, position: Bookmark, who: str) -> None:
         other = self._committed.setdefault(position.sequence, position)
         if other != position:
-            self.violated(Checker.ORDER, f"{who} confirmed {position}, but {other} was confirmed before")
+            self.violated(Checker.ORDER, f"{who} committed {position}, but {other} was committed before")
 
-    def shown(self, position: Bookmark, where: str) -> None:
-        """Readers of a copy, or of a database file, see this entry."""
+    def visible(self, position: Bookmark, where: str) -> None:
+        """Record that this entry is visible to the readers of a replica or a database file."""
         if not self.is_safe(position):
             self.violated(Checker.VISIBLE, f"{where} shows {position}: no quorum has it")
 

@@ -1,4 +1,4 @@
-"""Cold storage as the primaries of one database fill it, and how a copy is made from it; no fault takes it away."""
+"""Cold storage as the primaries of one database fill it, and restores from it. No fault affects it."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ LONGEST_SECONDS = 0.8
 
 
 class Cold:
-    """What is held: whole confirmed entries from the log's beginning. trimmed: up to where followers were told so."""
+    """The archived log: complete committed entries up to `held`. Followers were asked to compact up to `compacted`."""
 
     def __init__(self, start: Bookmark, seed: int) -> None:
-        self.held = self.trimmed = start
+        self.held = self.compacted = start
         self.random = Random(f"cold storage {seed}")
         self.used = self.random.random() < SHARE
         self._chunks: list[tuple[Chunk, bytes]] = []
@@ -39,7 +39,7 @@ class Cold:
             self.held = chunks[-1][0].position
 
     def restore(self, file: DatabaseFile, until: Bookmark | None = None) -> None:
-        """Makes a file that is behind anew, at the newest entry held that is not later than `until`."""
+        """Rebuild a lagging file at the newest archived entry that is not later than `until`."""
         if file.certain.sequence >= self.held.sequence:
             return
         file.anew()
@@ -54,7 +54,7 @@ class Cold:
 
 
 class Archiving:
-    """One reign's uploads: now and then it reads what is confirmed, puts it there, and tells followers."""
+    """One primary's uploads. It periodically reads committed entries, archives them and asks followers to compact."""
 
     def __init__(self, primary: Primary, cold: Cold) -> None:
         self._primary, self._cold = primary, cold
@@ -66,7 +66,7 @@ class Archiving:
 
     def _read(self) -> None:
         leader = self._primary.core.leader
-        assert leader is not None, "it begins once the reign is open"
+        assert leader is not None, "it begins once the primary is open"
         if leader.agreeing:
             source = self._cold.random.choice(leader.agreeing)
             take = partial(self._take, leader.window.start)
@@ -87,6 +87,6 @@ class Archiving:
         primary.after(0.1 * self._cold.random.random(), partial(self._compact, self._cold.held))
 
     def _compact(self, held: Bookmark) -> None:
-        self._cold.trimmed = max(held, self._cold.trimmed, key=lambda position: position.sequence)
+        self._cold.compacted = max(held, self._cold.compacted, key=lambda position: position.sequence)
         for member in self._primary.core.contacts:
             self._primary.outgoing.compact(member, held)

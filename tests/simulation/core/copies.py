@@ -1,7 +1,7 @@
-"""The files of a primary and of a replica: what of them outlives a process, and what SQLite would show of them.
+"""The files of a primary and of a replica: what outlives a process, and what SQLite would read from them.
 
-A database file has a record beside it: the entry that it is certainly at, and while it is written to, the entry up to
-which parts may be in it. A `-wal` dies with its process: nobody opens what an earlier one left.
+A database file has a record of the last entry that is fully applied and, during writes, of the entry up to which parts
+may be applied. A `-wal` dies with its process, because no later process opens it.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class DatabaseFile:
         self.keys = self._first_keys
 
     def write(self, encoded: bytes) -> None:
-        """Puts a piece's pages into the file."""
+        """Puts a chunk's pages into the file."""
         self.pages.update(changes(encoded))
 
     def put(self, pages: State) -> None:
@@ -47,22 +47,22 @@ class DatabaseFile:
 
 
 class Frame(msgspec.Struct, frozen=True):
-    """One piece in a WAL."""
+    """One chunk in a WAL."""
 
     position: Bookmark
     pages: State
 
 
 class ReplicaFile:
-    """A replica's copy as one process uses it: a database file, a WAL, and how much of the WAL is shown."""
+    """A replica's files as one process uses them: a database file, a WAL, and how much of the WAL is visible."""
 
     def __init__(self, database: DatabaseFile, left_over: list[Frame]) -> None:
         self.database = database
         self.goal = database.goal
-        self.mark = database.certain
+        self.published = database.certain
         self.view: State = dict(database.pages)
         self.wal: list[Frame] = []
-        self._shown = 0
+        self._visible = 0
         self.start(left_over)
 
     def start(self, left_over: list[Frame]) -> None:
@@ -70,39 +70,39 @@ class ReplicaFile:
 
     @property
     def ready(self) -> bool:
-        """Whether readers may use the copy: not before what an earlier process left half done is whole again."""
+        """Whether readers may use the file. An earlier process's partly applied entries must be completed first."""
         return self.goal is None
 
     def append(self, chunk: Chunk, encoded: bytes) -> None:
-        """Puts a piece behind the tail; nobody sees it."""
+        """Append a chunk without making it visible."""
         self.wal.append(Frame(chunk.position, dict(changes(encoded))))
 
     def cut(self, position: Bookmark) -> None:
-        """Takes back what lies behind `position`."""
-        while len(self.wal) > self._shown and self.wal[-1].position != position:
+        """Remove the chunks after `position`."""
+        while len(self.wal) > self._visible and self.wal[-1].position != position:
             self.wal.pop()
 
     def publish(self, position: Bookmark) -> None:
-        """Shows everything up to `position`."""
-        while self._shown < len(self.wal):
-            frame = self.wal[self._shown]
-            self._shown += 1
+        """Make everything up to `position` visible."""
+        while self._visible < len(self.wal):
+            frame = self.wal[self._visible]
+            self._visible += 1
             self.view.update(frame.pages)
             if self.goal is not None and frame.position.sequence >= self.goal.sequence:
                 self.goal = None
             if frame.position == position:
                 break
-        self.mark = position
+        self.published = position
 
     def begin_checkpoint(self) -> None:
-        """Copies a part of what is shown into the database file."""
-        self.database.goal = self.mark
+        """Copy some of the visible pages into the database file."""
+        self.database.goal = self.published
         pages = sorted(self.view)
         self.database.put({page: self.view[page] for page in pages[: len(pages) // 2]})
 
     def end_checkpoint(self) -> None:
-        """Copies the rest; the WAL begins anew with what waits."""
+        """Copy the remaining pages, and restart the WAL with the unpublished frames."""
         self.database.put(self.view)
-        self.database.reach(self.mark)
-        del self.wal[: self._shown]
-        self._shown = 0
+        self.database.reach(self.published)
+        del self.wal[: self._visible]
+        self._visible = 0

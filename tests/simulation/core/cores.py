@@ -22,7 +22,7 @@ from raylite.policies.bookmark import Bookmark
 
 
 def describe(previous: Bookmark, encoded: Sequence[bytes]) -> list[Chunk]:
-    """The pieces that these bytes are behind `previous`."""
+    """Return the metadata of the encoded chunks that follow `previous`."""
     found: list[Chunk] = []
     for one in encoded:
         found.append(_describe(previous, one))
@@ -31,7 +31,7 @@ def describe(previous: Bookmark, encoded: Sequence[bytes]) -> list[Chunk]:
 
 
 _describe = lru_cache(2000)(describe_one)
-"""Every follower and replica of a run describes the same pieces, and production's `describe` has no state."""
+"""Every follower and replica of a run describes the same chunks, and production's `describe` has no state."""
 
 
 class Cores(msgspec.Struct, frozen=True):

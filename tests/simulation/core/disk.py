@@ -36,7 +36,7 @@ Change = StoreJoined | Store
 
 
 class Full(enum.Enum):
-    """What a disk refuses: a promise is small, and has room for longer than pieces have."""
+    """What a full disk rejects. A promise is small, so it still fits when chunks do not."""
 
     NOTHING = 0
     CHUNKS = 1
@@ -51,10 +51,13 @@ class Record(msgspec.Struct, frozen=True):
 
 
 class Disk:
-    """Records in order, of which the first `synced` are safe.
+    """A list of records, of which the first `synced` are durable.
 
-    wanted: up to where a sync is asked for; encoded: the bytes of every piece that was ever written; low: it has
-    little room, and says so; full: what it has no room for at all.
+    Attributes:
+        wanted: The number of records for which an fsync is needed.
+        encoded: The bytes of every chunk that was ever written.
+        low: The disk reports low space.
+        full: What the disk has no space for.
     """
 
     def __init__(self, database: str, random: Random) -> None:
@@ -68,7 +71,7 @@ class Disk:
         self._random = random
 
     def refuses(self, message: m.ToFollower, promised: int) -> bool:
-        """Whether there is no room for what this request may lead to; promised: the highest epoch that was."""
+        """Return whether there is no space for what this request may write, given the highest promised epoch."""
         match message:
             case m.Inspect() | m.Read():
                 return False
@@ -80,7 +83,7 @@ class Disk:
                 return self.full is Full.ALL
 
     def write(self, change: Change, epoch: int) -> None:
-        """Adds a record; a confirmed mark needs no sync of its own."""
+        """Append a record. A commit position needs no fsync of its own."""
         self.records.append(Record(change, epoch))
         if isinstance(change, StoreChunk):
             self.encoded[change.chunk.position] = change.encoded

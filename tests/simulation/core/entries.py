@@ -34,7 +34,7 @@ Describe = Callable[[Bookmark, Sequence[bytes]], list[Chunk]]
 
 
 class NewChunk(msgspec.Struct, frozen=True):
-    """A new piece and its bytes."""
+    """A new chunk and its bytes."""
 
     chunk: Chunk
     encoded: bytes
@@ -51,7 +51,7 @@ def key(write: int) -> bytes:
 
 
 def changes(encoded: bytes) -> Mapping[int, int]:
-    """What a piece changes: the write that made each of its pages."""
+    """What a chunk changes: the write that made each of its pages."""
     _, pages = decode_pages(encoded)
     return {
         number: int.from_bytes(one[:8]) for number, one in zip(pages.numbers, pages.contents, strict=True)
@@ -67,7 +67,7 @@ class Writer:
         self._clock_us, self._describe = clock_us, describe
 
     def empty(self) -> list[NewChunk]:
-        """The first entry of a reign."""
+        """Create the first entry of an epoch."""
         return self._entry(Kind.EMPTY, b"", [()], 0)
 
     def members(self, members: Members) -> list[NewChunk]:
@@ -75,7 +75,7 @@ class Writer:
         return self._entry(Kind.MEMBERS, encode_members(members), [()], 0)
 
     def write(self, write: int, pages: Sequence[int], per_chunk: int) -> list[NewChunk]:
-        """An entry of this write, with so many pages in a piece."""
+        """An entry of this write, with so many pages in a chunk."""
         parts = [pages[first : first + per_chunk] for first in range(0, len(pages), per_chunk)]
         return self._entry(Kind.WRITE, encode_notes([key(write)]), parts, write)
 

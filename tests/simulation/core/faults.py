@@ -242,7 +242,7 @@ class Injector:
         self._for(0.05, 1.0, follower.restart)
 
     def _fill_disks(self) -> None:
-        """Some followers have little room, and some of them none; not even for promises, at worst."""
+        """Make some followers low on space and some full, at worst too full even for promises."""
         chosen = self._random.sample(self._system.followers, self._random.randint(1, 5))
         full = Full(self._random.randint(0, 2))
         for follower in chosen:

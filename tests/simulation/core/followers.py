@@ -133,7 +133,7 @@ class FollowerProcess(Process):
         assert self.log is not None, "a promise waits in a log"
         if self.disk.full is not Full.ALL:
             self.carry_out(self.log.tick(self.now()), 0)
-        if self.log.has_deferred_promise:  # for a lease, or for room on the disk
+        if self.log.has_deferred_promise:  # for a lease, or for space on the disk
             self.after(DEFAULT_CONFIG.lease_seconds / 20, self._tick)
         else:
             self._promises = 0
@@ -156,11 +156,11 @@ class FollowerProcess(Process):
     def _watch(self, change: core.Effect) -> None:
         checkers = self.follower.checkers
         if isinstance(change, StoreCommitted):
-            checkers.marked(change.committed, self.name)
+            checkers.follower_committed(change.committed, self.name)
         elif isinstance(change, StoreBase):
-            checkers.marked(change.base.position, self.name)
+            checkers.follower_committed(change.base.position, self.name)
         elif isinstance(change, StoreDiscarded):
-            checkers.violated(Checker.KEPT, f"{self.name} gave its log up")
+            checkers.violated(Checker.KEPT, f"{self.name} discarded its log")
 
     def _load(self, effect: core.ReadIndexed) -> None:
         assert callable(effect.to), "a reply's address is whom to call"
@@ -172,7 +172,7 @@ class FollowerProcess(Process):
         effect.to(m.Chunks(self.follower.database, effect.after, data, effect.tail, effect.committed))
 
     def holds(self, position: Bookmark) -> bool:
-        """Whether the log reaches that place."""
+        """Return whether the log contains this position."""
         return self.log is not None and not self.log.discarded and self.log.index.find(position) is not None
 
     # The disk

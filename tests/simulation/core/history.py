@@ -28,7 +28,7 @@ class Operation:
     """One query of one session, from asking to the answer.
 
     write: the number of this write, unique; pages: what it changes, or what is read beside page 1; primary: only the
-    primary may answer; floor: newest sequence that the session had been shown before; latest: newest sequence that
+    primary may answer; floor: newest sequence that the session had seen before; latest: newest sequence that
     any client had been told of by a primary before.
     seen: the write that the answer found in page 1 (0: none); value: the one that it found in the other page.
     """

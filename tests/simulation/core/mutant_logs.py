@@ -52,17 +52,17 @@ class AcknowledgesItsTail(follower.FollowerLog):
         return effects
 
 
-class CutsWhatFollows(store.HeldLog):
+class TruncatesWhatFollows(store.HeldLog):
     def _chunks_to_keep(self, start: int, chunks: Sequence[Chunk]) -> int:
         return start
 
 
-class MarksAsSent(store.HeldLog):
+class CommitsAsSent(store.HeldLog):
     def _committed_after(self, message: messages.Append) -> Bookmark:
         return message.committed
 
 
-class MarksUpToItsTail(store.HeldLog):
+class CommitsUpToItsTail(store.HeldLog):
     def _committed_after(self, message: messages.Append) -> Bookmark:
         return min(message.committed, self.index.tail, key=lambda position: position.sequence)
 
@@ -73,7 +73,7 @@ class DropsWhatFollowsABase(store.HeldLog):
         return [StoreBase(base)]
 
 
-class TrimsAllItHolds(store.HeldLog):
+class CompactsAllItHolds(store.HeldLog):
     def compact(self, held: Bookmark) -> list[Store]:
         self.committed = self.index.tail
         return super().compact(self.committed)
@@ -116,12 +116,12 @@ class AnswersFromAnEmptyDisk(followers.FollowerProcess):
 
 
 def without_epoch(previous: Bookmark, encoded: Iterable[bytes | memoryview]) -> list[Chunk]:
-    """Pieces as `describe` gives them, but for digests in which every epoch is 0."""
+    """Chunks as `describe` gives them, but for digests in which every epoch is 0."""
     chunks, all_bytes = list[Chunk](), [bytes(one) for one in encoded]
     for chunk, data in zip(describe(previous, all_bytes), all_bytes, strict=True):
         before = chunks[-1].position if chunks else previous
         header, _ = decode_header(data)
-        size = 4  # where the epoch is in a piece's header
+        size = 4  # where the epoch is in a chunk's header
         blank = data[:size] + bytes(4) + data[size + 4 :]
         assert header.epoch == int.from_bytes(data[size : size + 4])
         position = msgspec.structs.replace(chunk.position, digest=extend(before.digest, blank))

@@ -46,7 +46,7 @@ class CountsSequences(leader.Leader):
 
 
 class CountsOldEntries(leader.Leader):
-    """Takes what it adopted for confirmed as soon as a quorum holds it; sends that by itself to whoever misses it."""
+    """Counts the adopted entries as committed once a quorum has them, and sends them alone to lagging peers."""
 
     def _make_catch_up(self) -> CatchUp:
         return SendsWhatWasAdopted(self.window, self.peers, self.commit_index, self._sender)
@@ -97,7 +97,7 @@ class VotersOfOneSet(Voters):
 
 
 class EndsChangesEarly(leader.Leader):
-    """Lets the new members alone count before the entry that names both sets is confirmed."""
+    """Lets the new members alone count before the entry that names both sets is committed."""
 
     def _make_membership(self) -> leader.MembershipChange:
         return HastyMembership(self.voters, self.commit_index)
@@ -110,13 +110,13 @@ class HastyMembership(leader.MembershipChange):
 
 
 class TalksMuch(leader.Leader):
-    """No misreading: before pieces it sends a heartbeat, and to everyone its newest mark, held there or not."""
+    """A correct leader that sends a heartbeat before chunks, and an uncapped commit position to every peer."""
 
     def _make_sender(self) -> AppendSender:
-        return TalkativeShipping(self.window, self.commit_index, self._bounds)
+        return TalkativeSender(self.window, self.commit_index, self._bounds)
 
 
-class TalkativeShipping(AppendSender):
+class TalkativeSender(AppendSender):
     def _commit_position_for(self, peer: Peer, end: int) -> Bookmark:
         return self._commit_index.position
 
@@ -203,7 +203,7 @@ class ForgetsWithoutKnowing(Keys):
 
 
 class BeginsWithoutKeys(primaries.Primary):
-    """Knows only the keys of its own reign, and takes them for all."""
+    """Knows only the keys of its own epoch, and takes them for all."""
 
     def replayed(self) -> None:
         super().replayed()

@@ -75,7 +75,7 @@ class Connection:
     def send(self, sender: Process, action: Action, *, reliable: bool = False) -> None:
         """Runs `action` at the other end, after all that was sent there before; lost if the connection breaks.
 
-        Unless `reliable`, it may also be lost or come twice while the network is bad: the relay must bear that.
+        Unless `reliable`, it may also be lost or come twice while the network is bad: the protocol must tolerate that.
         """
         if not self._open[sender]:
             return
@@ -131,7 +131,7 @@ class Connection:
 
 
 class Link:
-    """A connection that one process keeps to another, dialled anew whenever it ends."""
+    """A connection that one process keeps to another, dialled again whenever it ends."""
 
     def __init__(
         self,

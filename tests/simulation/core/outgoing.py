@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 Effect = Ship | Ask | Forward | Fetch | Rebase | Diverge
 READ_BYTES = 1500
 LOST_BYTES = 0.02
-"""Share of confirmations after which the bytes of some confirmed pieces are not at hand any more."""
+"""The share of commits after which the bytes of some committed chunks are no longer available."""
 
 
 class Outgoing:
@@ -68,7 +68,7 @@ class Outgoing:
         """Sends what the core wants sent."""
         match effect:
             case Ship():
-                self._ship(effect)
+                self._send_from_window(effect)
             case Ask():
                 self._ask(effect)
             case Forward():
@@ -109,7 +109,7 @@ class Outgoing:
         self._post(member, m.Compact(self._primary.core.database, member.incarnation, held), _ignore)
 
     def _rebase(self, effect: Rebase) -> None:
-        """Lets a follower begin anew behind what nobody else holds any more."""
+        """Restart a follower's log after the entries that the other followers have compacted."""
         leader = self._primary.core.leader
         member = leader.peers[effect.peer].member if leader and effect.peer in leader.peers else None
         if leader is not None and member is not None:
@@ -138,20 +138,20 @@ class Outgoing:
     # Appends
 
     def add(self, made: Sequence[NewChunk], first: int) -> None:
-        """Takes the bytes of new pieces."""
+        """Takes the bytes of new chunks."""
         for ordinal, one in enumerate(made, first):
             self._bytes[ordinal] = one.encoded
 
     def shrink(self, world: World) -> None:
-        """Forgets what the window has forgotten, and now and then more of what is confirmed."""
+        """Forgets what the window has forgotten, and now and then more of what is committed."""
         leader = self._primary.core.leader
-        assert leader is not None, "a leader confirms"
+        assert leader is not None, "a leader commits"
         committed = leader.window.find(leader.committed)
         if committed is not None and world.chance(LOST_BYTES):
             for ordinal in [one for one in self._bytes if one < committed]:
                 del self._bytes[ordinal]
 
-    def _ship(self, effect: Ship) -> None:
+    def _send_from_window(self, effect: Ship) -> None:
         """Sends an append now if its bytes are at hand and nothing waits before it."""
         waiting = self._held_up.get(effect.peer)
         data = [self._bytes.get(ordinal) for ordinal in range(effect.first, effect.end)]

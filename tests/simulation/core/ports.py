@@ -52,17 +52,17 @@ class Surroundings(Protocol):
         ...
 
     def committed(self, primary: Primary) -> None:
-        """A primary has confirmed something."""
+        """A primary has committed something."""
         ...
 
     def opened(self, primary: Primary) -> None:
-        """A reign is open."""
+        """A primary has opened for queries."""
         ...
 
     def gone(self, process: Process) -> None:
         """A process ends by itself."""
         ...
 
-    def rebuilt(self, shown: Bookmark) -> None:
-        """A replica was told that what it shows is not in the log."""
+    def rebuilt(self, published: Bookmark) -> None:
+        """A replica was told that its published entry is not in the log."""
         ...

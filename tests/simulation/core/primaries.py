@@ -52,7 +52,7 @@ class Directory:
 
 
 class Primary(Process):
-    """One process, one reign. Its database thread runs one job at a time; all else is its loop."""
+    """One process, with one epoch. Its database thread runs one job at a time; all else is its loop."""
 
     def __init__(self, around: Surroundings, name: str, directory: Directory, members: Members) -> None:
         super().__init__(around.world, name)
@@ -119,7 +119,7 @@ class Primary(Process):
         self._do(partial(self._run, token, request, deadline))
 
     def _run(self, token: int, request: Request, deadline: float) -> None:
-        assert self._writer is not None, "queries run once the reign is open"
+        assert self._writer is not None, "queries run once the primary is open"
         operation = request.operation
         wrote = operation.kind is Kind.WRITE
         forgotten = wrote and self._is_forgotten(request)
@@ -208,7 +208,7 @@ class Primary(Process):
             action()
 
     def commit(self, made: Sequence[NewChunk]) -> None:
-        """New pieces, in the log's order."""
+        """New chunks, in the log's order."""
         leader = self.core.leader
         if leader is not None:
             self.outgoing.add(made, leader.window.end)
@@ -256,7 +256,7 @@ class Primary(Process):
         return int(self.now() * 1_000_000) if self.around.wall_clocks else 0
 
     def _propose(self, members: Members) -> None:
-        assert self._writer is not None, "members change once the reign is open"
+        assert self._writer is not None, "members change once the primary is open"
         self.around.proposed(self)
         self._make(self._writer.members(members), None)
 
@@ -270,7 +270,7 @@ class Primary(Process):
 
     def _committed(self, position: Bookmark) -> None:
         leader = self.core.leader
-        assert leader is not None, "a leader confirms"
+        assert leader is not None, "a leader commits"
         self.around.checkers.committed(self.name, leader.epoch, position)
         self.around.committed(self)
         self.outgoing.shrink(self.world)
@@ -280,12 +280,12 @@ class Primary(Process):
             self._do(partial(self._begin_checkpoint, position))
 
     def _begin_checkpoint(self, position: Bookmark) -> None:
-        """Copies a part of the WAL into the file, if all of it is confirmed; the thread is busy until the end."""
+        """Copies a part of the WAL into the file, if all of it is committed; the thread is busy until the end."""
         self._checkpointing = False
         file = self.directory.file
         if self._writer is None or self._writer.tail.digest != position.digest:
             return
-        self.around.checkers.shown(position, f"the file of {self.name}")
+        self.around.checkers.visible(position, f"the file of {self.name}")
         file.goal = position
         pages = sorted(self.pages)
         file.put({page: self.pages[page] for page in pages[::2]})
@@ -298,7 +298,7 @@ class Primary(Process):
     # The end
 
     def stop(self) -> None:
-        """Ends the reign and gives the lease up, so that a successor need not wait it out."""
+        """Stops the primary and releases the lease, so that a successor need not wait it out."""
         members = self.core.members.everyone
         self.carry_out(self.core.stop())
         for member in members:

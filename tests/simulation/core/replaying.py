@@ -1,4 +1,4 @@
-"""A starting primary brings its file to the entry that its reign begins with, from what followers hold."""
+"""A starting primary replays the followers' log into its file, up to the first entry of its epoch."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 class Replaying:
-    """Reads pieces up to `position` and writes them into the file, which begins anew if it is in any doubt."""
+    """Reads the chunks up to `position` and writes them into the file. A doubtful file is emptied first."""
 
     def __init__(self, primary: Primary, position: Bookmark) -> None:
         self._primary, self._position = primary, position
@@ -37,7 +37,7 @@ class Replaying:
         self._keys = self._file.keys.copy()
 
     def _from_cold_storage(self) -> None:
-        """Followers have trimmed what comes next."""
+        """Followers have compacted the next entries."""
         self._anew()
         self._primary.around.cold.restore(self._file, self._position)
         self._reached = self._file.certain
@@ -51,7 +51,7 @@ class Replaying:
         if self._reached.sequence >= self._position.sequence:
             self._anew()
         if self._file.goal != self._position:
-            self._primary.around.checkers.shown(self._position, f"the file of {self._primary.name}")
+            self._primary.around.checkers.visible(self._position, f"the file of {self._primary.name}")
             self._file.goal = self._position
         self._read()
 

@@ -45,7 +45,7 @@ class Replica(Process):
         self.file = around.cores.replica_file(directory.file, directory.left_over)
         directory.left_over = self.file.wal
         self.log = around.cores.replica(around.database, directory.file.certain)
-        self.shown = directory.file.certain
+        self.visible = directory.file.certain
         self._waiting: list[tuple[Bookmark, Request, float]] = []
         self._forwarded: dict[int, Request] = {}
         self._forwards = 0
@@ -58,20 +58,20 @@ class Replica(Process):
     # Queries
 
     def query(self, request: Request) -> None:
-        """Answers a read once the bookmark is shown; else the primary does."""
+        """Answer a read once its bookmark is visible, and otherwise forward it to the primary."""
         if request.operation.kind is Kind.WRITE or request.operation.primary:
             self._forward(request)
         elif request.bookmark is None:
             self._read(request) if self.file.ready else self._forward(request)
-        elif self._shows(request.bookmark):
+        elif self._is_visible(request.bookmark):
             self._check(request)
         else:
             entry = (request.bookmark, request, self.world.now)
             self._waiting.append(entry)
             self.after(min(BOOKMARK_WAIT_SECONDS, request.seconds), partial(self._give_up, entry))
 
-    def _shows(self, bookmark: Bookmark) -> bool:
-        reached = (bookmark.epoch, bookmark.sequence) <= (self.shown.epoch, self.shown.sequence)
+    def _is_visible(self, bookmark: Bookmark) -> bool:
+        reached = (bookmark.epoch, bookmark.sequence) <= (self.visible.epoch, self.visible.sequence)
         return reached and self.file.ready
 
     def _give_up(self, entry: tuple[Bookmark, Request, float]) -> None:
@@ -91,7 +91,7 @@ class Replica(Process):
     def _read(self, request: Request) -> None:
         seen = self.file.view.get(FIRST_PAGE, 0)
         value = self.file.view.get(request.operation.pages[0], 0)
-        answer = Answer(seen, value, self.file.mark, False)
+        answer = Answer(seen, value, self.file.published, False)
         self.around.checkers.answered(request.operation, answer, self.name)
         request.reply(answer)
 
@@ -140,7 +140,7 @@ class Replica(Process):
                     self._do(partial(self._apply, effect))
 
     def _rebuild(self) -> None:
-        """What is shown is not in the log: the next process begins with an empty copy."""
+        """Exit, so that the next process starts with an empty file. The published entry is not in the log."""
         self.around.rebuilt(self.log.published)
         self.directory.file.anew()
         self.directory.left_over = []
@@ -169,12 +169,12 @@ class Replica(Process):
                 self._publish(effect.position)
 
     def _publish(self, position: Bookmark) -> None:
-        self.around.checkers.shown(position, self.name)
+        self.around.checkers.visible(position, self.name)
         self.file.publish(position)
-        self.shown = position
+        self.visible = position
         waiting, self._waiting = self._waiting, []
         for entry in waiting:
-            if self._shows(entry[0]):
+            if self._is_visible(entry[0]):
                 self._check(entry[1])
             else:
                 self._waiting.append(entry)

@@ -131,8 +131,8 @@ class Run:
         if primary.core.members.following:
             return f"the change of members to {primary.core.members.following} has not ended"
         for replica in system.replicas:
-            if not replica.alive or replica.shown != end or not replica.file.ready:
-                return f"{replica.name} is at {replica.shown}, the log ends at {end}"
+            if not replica.alive or replica.visible != end or not replica.file.ready:
+                return f"{replica.name} is at {replica.visible}, the log ends at {end}"
         for member in primary.core.members.current:
             process = system.follower(member.follower)
             if process.member() == member.incarnation and not process.holds(end):
@@ -140,7 +140,7 @@ class Run:
         return ""
 
     def _compare(self) -> None:
-        """All copies are the same."""
+        """Check that the primary and all replicas have the pages that the log adds up to."""
         scan = Scan(self.system.checkers)
         scan.check_copy(self.system.newest.name, self.system.newest.pages)
         for replica in self.system.replicas:

@@ -31,12 +31,12 @@ class Scan:
     def check(self) -> None:
         """Notes every violation."""
         self._check_gaps()
-        shown: dict[str, int] = {}
+        seen: dict[str, int] = {}
         for operation in self._checkers.operations:
             if operation.outcome is Outcome.REFUSED:
                 self._check_refused(operation)
             elif operation.outcome is Outcome.DONE:
-                self._check_done(operation, shown)
+                self._check_done(operation, seen)
 
     def _check_gaps(self) -> None:
         if len(self._checkers.safe) != self._checkers.safe_end + 1:
@@ -46,24 +46,24 @@ class Scan:
         if operation.kind is Kind.WRITE and operation.write in self._sequences:
             self._checkers.violated(Checker.ACKNOWLEDGED, f"it was refused, but it is there: {operation}")
 
-    def _check_done(self, operation: Operation, shown: dict[str, int]) -> None:
+    def _check_done(self, operation: Operation, seen: dict[str, int]) -> None:
         write = operation.write if operation.kind is Kind.WRITE else operation.seen
         sequence = self._sequences.get(write)
         if sequence is None:
             name = Checker.ACKNOWLEDGED if operation.kind is Kind.WRITE else Checker.VISIBLE
             self._checkers.violated(name, f"what it told of is not in the log: {operation}")
             return
-        self._check_order(operation, sequence, shown)
+        self._check_order(operation, sequence, seen)
         if operation.kind is Kind.READ:
             self._check_snapshot(operation, sequence)
 
-    def _check_order(self, operation: Operation, sequence: int, shown: dict[str, int]) -> None:
-        before = max(operation.floor, shown.get(operation.session, 0))
+    def _check_order(self, operation: Operation, sequence: int, seen: dict[str, int]) -> None:
+        before = max(operation.floor, seen.get(operation.session, 0))
         wrote = operation.kind is Kind.WRITE
         if (wrote and sequence <= before) or (not wrote and self._until(sequence) <= before):
             what = f"sequence {sequence} after {before}: {operation}"
             self._checkers.violated(Checker.SESSION, what)
-        shown[operation.session] = max(sequence, before)
+        seen[operation.session] = max(sequence, before)
         if operation.by_primary and sequence < operation.latest:
             self._checkers.violated(
                 Checker.LINEAR, f"sequence {sequence} after {operation.latest}: {operation}"
@@ -87,7 +87,7 @@ class Scan:
             self._checkers.violated(Checker.SESSION, what)
 
     def check_copy(self, name: str, pages: State) -> None:
-        """A copy is what the log adds up to."""
+        """Check that a primary's or replica's pages are what the log adds up to."""
         wanted = self.state()
         if pages != wanted:
             differ = [page for page in sorted({*pages, *wanted}) if pages.get(page) != wanted.get(page)]

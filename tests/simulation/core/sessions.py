@@ -1,4 +1,4 @@
-"""Clients: each has one query at a time under way, near or at the primary, and hands its bookmark on now and then."""
+"""Clients. Each runs one query at a time, on a replica or the primary, and sometimes passes its bookmark on."""
 
 from __future__ import annotations
 
@@ -143,7 +143,7 @@ class Session(Process):
             self.known_primary = None
 
     def forget_primary(self) -> None:
-        """The next one that is asked is resolved anew."""
+        """Look the primary up again before the next query."""
         self.known_primary = None
 
     def ended(self, operation: Operation, bookmark: Bookmark | None) -> None:
@@ -166,7 +166,7 @@ class Session(Process):
             self.next()
 
     def hurry(self) -> None:
-        """Whoever thinks stops thinking."""
+        """Cut the client's pause short, if it is in one."""
         if self._thinking:
             self._think(0.01 * self.world.random.random())
 
@@ -190,7 +190,7 @@ class Errand:
         session.after(session.seconds + GRACE_SECONDS, self._time_out)
 
     def send(self) -> None:
-        """Asks whoever should know."""
+        """Send the query to the primary or replica that should answer it."""
         session = self._session
         if self.operation.outcome is not Outcome.PENDING:
             return

@@ -44,7 +44,7 @@ def heal(system: System, *between: Sequence[str]) -> None:
 
 
 def crash(system: System, *numbers: int, seconds: float) -> None:
-    """Followers crash, and start anew after so many seconds."""
+    """Followers crash, and restart after so many seconds."""
     for number in numbers:
         follower = system.followers[number]
         follower.crash()
@@ -119,7 +119,7 @@ def overtaken(system: System) -> None:
 
 
 def orphaned_tail(system: System) -> None:
-    """Two followers hold what nobody confirmed; the primary dies, and the next one adopts it."""
+    """Two followers hold what nobody committed; the primary dies, and the next one adopts it."""
 
     def die() -> None:
         heal(system)
@@ -135,7 +135,7 @@ def orphaned_tail(system: System) -> None:
         at(system, 0.5 + turn, begin)
 
 
-def short_reign(system: System) -> None:
+def short_epoch(system: System) -> None:
     """The second primary dies as soon as it is open; the third asks a follower with a longer, older log."""
 
     def die(primary: Primary) -> None:
@@ -149,8 +149,8 @@ def short_reign(system: System) -> None:
     system.watch(Moment.OPENED, nth_time(2, die))
 
 
-def two_reigns(system: System) -> None:
-    """Two followers hear of the new reign, then only of the old one; then a third reign begins with them."""
+def two_epochs(system: System) -> None:
+    """Two followers hear of the new epoch, then only of the old one; then a third epoch begins with them."""
 
     def adopted(primary: Primary) -> None:
         heal(system, [primary.name], names(0, 1, 2))
@@ -174,7 +174,7 @@ def two_reigns(system: System) -> None:
 
 
 def same_beginning(system: System) -> None:
-    """Two reigns begin at the same place; the first one's beginning is with one follower only."""
+    """Two epochs begin at the same position, and only one follower has the first one's first entry."""
     system.wall_clocks = False
 
     def first(primary: Primary) -> None:
@@ -198,10 +198,10 @@ def same_beginning(system: System) -> None:
 
 
 def long_sleep(system: System) -> None:
-    """A primary sleeps while another reigns, with its followers' last answers and a client's query waiting for it.
+    """A primary is paused while another takes over. Its followers' last replies and a query wait for it.
 
-    When it goes on it reaches its clients only, so nobody tells it. No write waits for it: reads behind one would wait
-    for the followers too.
+    When it resumes it reaches only its clients, so nobody fences it. No write waits for it, because reads after a write
+    would also wait for the followers.
     """
 
     def begin() -> None:
@@ -279,7 +279,7 @@ def stale_hint(system: System) -> None:
 
 
 def lost_disk(system: System) -> None:
-    """Of three followers that hold what is confirmed one loses its disk, and two are down."""
+    """Of three followers that hold what is committed one loses its disk, and two are down."""
 
     def part() -> None:
         cut(system, [system.newest.name, *names(0, 1, 2)], names(3, 4))
@@ -338,7 +338,7 @@ def late_rebase(system: System) -> None:
 
 
 def replicas_crash(system: System) -> None:
-    """Replicas die with what nobody confirmed in their WAL."""
+    """Replicas die with what nobody committed in their WAL."""
 
     def begin() -> None:
         cut(system, [system.newest.name], names(0, 1, 2, 3, 4))

@@ -1,4 +1,4 @@
-"""The simulated system: all processes, and a registry that never fails and starts primaries anew."""
+"""The simulated system: all processes, and a registry that never fails and restarts primaries."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ ENOUGH_WRITES = 200
 
 
 class Moment(enum.Enum):
-    """ADOPTED: a quorum has promised; PROPOSED: members are about to change; OPENED: a reign takes queries."""
+    """ADOPTED: a quorum has promised; PROPOSED: members are about to change; OPENED: a primary takes queries."""
 
     ADOPTED = enum.auto()
     PROPOSED = enum.auto()
@@ -106,7 +106,7 @@ class System:
         return self.replicas[index]
 
     def processes(self) -> list[Process]:
-        """Everyone who has a place in the network."""
+        """All processes in the network."""
         followers: list[Process] = [one.process for one in self.followers]
         return [*followers, self.newest, *self.replicas, *self.sessions]
 
@@ -145,13 +145,13 @@ class System:
         self._tell(Moment.PROPOSED, primary)
 
     def committed(self, primary: Primary) -> None:
-        """A primary has confirmed something: by now the leases of all before it are over."""
+        """A primary has committed something: by now the leases of all before it are over."""
         for other in self.all_primaries:
             leader = other.core.leader
             if leader is None or not other.alive or leader.epoch >= primary.core.epoch:
                 continue
             if leader.may_answer(other.now()):
-                what = f"{other.name} may answer while {primary.name} confirms"
+                what = f"{other.name} may answer while {primary.name} commits"
                 self.checkers.violated(Checker.LEASE, what)
 
     def watch(self, moment: Moment, action: Callable[[Primary], None]) -> None:
@@ -164,17 +164,17 @@ class System:
                 action(primary)
 
     def opened(self, primary: Primary) -> None:
-        """A reign is open; the registry's copy of the members follows it."""
+        """A primary is open; the registry's copy of the members follows it."""
         self.takeovers += 1
         self._tell(Moment.OPENED, primary)
         self.members = primary.core.members
 
-    def rebuilt(self, shown: Bookmark) -> None:
-        """A replica is told that what it shows is not in the log; never so if that is safe, and not trimmed."""
+    def rebuilt(self, published: Bookmark) -> None:
+        """Check a replica's rebuild, which must not happen if its published entry is safe and not compacted."""
         self.rebuilds += 1
-        if self.checkers.is_safe(shown) and shown.sequence >= self.cold.trimmed.sequence:
+        if self.checkers.is_safe(published) and published.sequence >= self.cold.compacted.sequence:
             self.checkers.violated(
-                Checker.CONVERGED, f"a replica at {shown}, which is safe, was told to rebuild"
+                Checker.CONVERGED, f"a replica at {published}, which is safe, was told to rebuild"
             )
 
     # Life and death
@@ -189,7 +189,7 @@ class System:
                 session.errand.died(process)
 
     def gone(self, process: Process) -> None:
-        """A process has ended, and somebody starts it anew."""
+        """A process has ended, and somebody restarts it."""
         if not process.alive:
             return
         self.died(process)
@@ -242,7 +242,7 @@ class System:
         return is_quorum(self.members, leased)
 
     def _watch(self) -> None:
-        """What Ray does: a dead primary is started anew."""
+        """What Ray does: a dead primary is restarted."""
         if not self.newest.alive:
             self.world.after(self.world.random.uniform(0.05, 0.5), self._revive)
         self.world.after(DEFAULT_CONFIG.lease_seconds / 4, self._watch)

@@ -45,21 +45,21 @@ MISREADINGS = [
         seed=20,
     ),
     Misreading(
-        "every matching append cuts what follows its previous",
-        Cores(follower=holding(mutant_logs.CutsWhatFollows)),
+        "every matching append truncates what follows its previous",
+        Cores(follower=holding(mutant_logs.TruncatesWhatFollows)),
         BLIND,
         Checker.KEPT,
     ),
     Misreading(
-        "the confirmed mark is taken as sent",
-        Cores(follower=holding(mutant_logs.MarksAsSent), primary=led_by(mutant_reigns.TalksMuch)),
+        "the commit position is taken as sent",
+        Cores(follower=holding(mutant_logs.CommitsAsSent), primary=led_by(mutant_reigns.TalksMuch)),
         DIVERGENCE,
         Checker.KEPT,
         seed=2,
     ),
     Misreading(
-        "the confirmed mark is clamped to the own tail",
-        Cores(follower=holding(mutant_logs.MarksUpToItsTail), primary=led_by(mutant_reigns.TalksMuch)),
+        "the commit position is clamped to the own tail",
+        Cores(follower=holding(mutant_logs.CommitsUpToItsTail), primary=led_by(mutant_reigns.TalksMuch)),
         DIVERGENCE,
         Checker.COMMITTED,
         seed=4,
@@ -67,13 +67,13 @@ MISREADINGS = [
     Misreading(
         "a promise returns the promised epoch as the tail's epoch",
         Cores(follower=mutant_logs.PromisesTheNewEpochAsItsTail),
-        steered(steering.short_reign),
+        steered(steering.short_epoch),
         Checker.ORDER,
     ),
     Misreading(
         "a higher append does not raise the promise",
         Cores(follower=mutant_logs.PromisesNothingByAppend),
-        steered(steering.two_reigns),
+        steered(steering.two_epochs),
         Checker.ORDER,
         seed=1,
     ),
@@ -101,7 +101,7 @@ MISREADINGS = [
         Checker.COMMITTED,
     ),
     Misreading(
-        "an adopted tail is written into the primary's file before it is confirmed",
+        "an adopted tail is written into the primary's file before it is committed",
         Cores(primary=mutant_reigns.WritesAdoptedTailIntoFile),
         ORPHANED,
         Checker.VISIBLE,
@@ -145,7 +145,7 @@ MISREADINGS = [
         seed=1,
     ),
     Misreading(
-        "the new members alone count before the entry that names both sets is confirmed",
+        "the new members alone count before the entry that names both sets is committed",
         Cores(primary=led_by(mutant_reigns.EndsChangesEarly)),
         steered(steering.torn_change),
         Checker.COMMITTED,
@@ -159,8 +159,8 @@ MISREADINGS = [
         seed=24,
     ),
     Misreading(
-        "a follower trims what is not confirmed",
-        Cores(follower=holding(mutant_logs.TrimsAllItHolds)),
+        "a follower compacts what is not committed",
+        Cores(follower=holding(mutant_logs.CompactsAllItHolds)),
         BLIND,
         Checker.COMMITTED,
         seed=7,
@@ -231,7 +231,7 @@ def test_nothing_is_noticed_without_the_misreading_that(misreading: Misreading) 
     assert not run(misreading.seed, PRODUCTION, misreading.plan).violations
 
 
-def test_a_leader_may_tell_its_newest_mark_to_whoever_does_not_hold_it_yet() -> None:
+def test_a_leader_may_send_its_commit_position_to_a_peer_that_lacks_that_entry() -> None:
     cores = Cores(primary=led_by(mutant_reigns.TalksMuch))
     for seed in range(CLEAN_SEEDS):
         assert not run(seed, cores, BLIND).violations

@@ -13,7 +13,7 @@ CLOCK_RATE = 0.045
 
 
 class Process:
-    """One process: it runs, stands still (what happens to it waits), or is gone for good."""
+    """One process: it runs, stands still (what happens to it waits), or is dead."""
 
     def __init__(self, world: World, name: str) -> None:
         self.world, self.name = world, name
