@@ -7,12 +7,12 @@ from __future__ import annotations
 
 import msgspec
 import pytest
-from tests.simulation.core import mutant_logs, mutant_reigns, steering
+from tests.simulation.core import mutant_leaders, mutant_logs, steering
 from tests.simulation.core.checkers import Checker
 from tests.simulation.core.cores import PRODUCTION, Cores
 from tests.simulation.core.faults import Plan
+from tests.simulation.core.mutant_leaders import led_by
 from tests.simulation.core.mutant_logs import holding, promising
-from tests.simulation.core.mutant_reigns import led_by
 from tests.simulation.core.run import DEFAULT_PLAN, run
 from tests.simulation.core.steering import steered
 
@@ -39,7 +39,7 @@ class Misreading(msgspec.Struct, frozen=True):
 MISREADINGS = [
     Misreading(
         "a follower acknowledges the highest sequence that it has",
-        Cores(follower=mutant_logs.AcknowledgesItsTail, primary=led_by(mutant_reigns.CountsSequences)),
+        Cores(follower=mutant_logs.AcknowledgesItsTail, primary=led_by(mutant_leaders.CountsSequences)),
         OVERTAKEN,
         Checker.COMMITTED,
         seed=20,
@@ -52,14 +52,14 @@ MISREADINGS = [
     ),
     Misreading(
         "the commit position is taken as sent",
-        Cores(follower=holding(mutant_logs.CommitsAsSent), primary=led_by(mutant_reigns.TalksMuch)),
+        Cores(follower=holding(mutant_logs.CommitsAsSent), primary=led_by(mutant_leaders.TalksMuch)),
         DIVERGENCE,
         Checker.KEPT,
         seed=2,
     ),
     Misreading(
         "the commit position is clamped to the own tail",
-        Cores(follower=holding(mutant_logs.CommitsUpToItsTail), primary=led_by(mutant_reigns.TalksMuch)),
+        Cores(follower=holding(mutant_logs.CommitsUpToItsTail), primary=led_by(mutant_leaders.TalksMuch)),
         DIVERGENCE,
         Checker.COMMITTED,
         seed=4,
@@ -96,30 +96,32 @@ MISREADINGS = [
     ),
     Misreading(
         "an older epoch's entries count before the first entry of the own one",
-        Cores(primary=led_by(mutant_reigns.CountsOldEntries)),
+        Cores(primary=led_by(mutant_leaders.CountsOldEntries)),
         ORPHANED,
         Checker.COMMITTED,
     ),
     Misreading(
         "an adopted tail is written into the primary's file before it is committed",
-        Cores(primary=mutant_reigns.WritesAdoptedTailIntoFile),
+        Cores(primary=mutant_leaders.WritesAdoptedTailIntoFile),
         ORPHANED,
         Checker.VISIBLE,
     ),
-    Misreading("reads pass the gate", Cores(primary=mutant_reigns.SkipsGateForReads), BLIND, Checker.VISIBLE),
+    Misreading(
+        "reads pass the gate", Cores(primary=mutant_leaders.SkipsGateForReads), BLIND, Checker.VISIBLE
+    ),
     Misreading(
         "errors pass the gate",
-        Cores(primary_process=mutant_reigns.SkipsGateForErrors),
+        Cores(primary_process=mutant_leaders.SkipsGateForErrors),
         BLIND,
         Checker.VISIBLE,
         seed=5,
     ),
     Misreading(
-        "the lease is not checked", Cores(primary=mutant_reigns.ChecksNoLease), SLEEP, Checker.LINEAR, 14
+        "the lease is not checked", Cores(primary=mutant_leaders.ChecksNoLease), SLEEP, Checker.LINEAR, 14
     ),
     Misreading(
         "the lease counts from the acknowledgement",
-        Cores(primary=led_by(mutant_reigns.LeasedFromTheAnswer)),
+        Cores(primary=led_by(mutant_leaders.LeasedFromTheAnswer)),
         SLEEP,
         Checker.LEASE,
         seed=7,
@@ -139,14 +141,14 @@ MISREADINGS = [
     ),
     Misreading(
         "the lease needs no quorum of each set",
-        Cores(primary=led_by(mutant_reigns.AsksOneSetOnly)),
+        Cores(primary=led_by(mutant_leaders.AsksOneSetOnly)),
         steered(steering.torn_change),
         Checker.LEASE,
         seed=1,
     ),
     Misreading(
         "the new members alone count before the entry that names both sets is committed",
-        Cores(primary=led_by(mutant_reigns.EndsChangesEarly)),
+        Cores(primary=led_by(mutant_leaders.EndsChangesEarly)),
         steered(steering.torn_change),
         Checker.COMMITTED,
         seed=58,
@@ -167,14 +169,14 @@ MISREADINGS = [
     ),
     Misreading(
         "the membership is kept outside the log",
-        Cores(primary=mutant_reigns.KeepsToTheMembersItWasTold),
+        Cores(primary=mutant_leaders.KeepsToTheMembersItWasTold),
         steered(steering.stale_hint),
         Checker.ORDER,
         seed=13,
     ),
     Misreading(
         "a replica publishes by number instead of digest",
-        Cores(replica=mutant_logs.PublishesByNumber, primary=led_by(mutant_reigns.TalksMuch)),
+        Cores(replica=mutant_logs.PublishesByNumber, primary=led_by(mutant_leaders.TalksMuch)),
         DIVERGENCE,
         Checker.VISIBLE,
         seed=5,
@@ -195,20 +197,20 @@ MISREADINGS = [
     ),
     Misreading(
         "a session sends two queries at once",
-        Cores(session=mutant_reigns.AsksTwoAtOnce),
+        Cores(session=mutant_leaders.AsksTwoAtOnce),
         BLIND,
         Checker.SESSION,
     ),
     Misreading(
         "a write is repeated after its key is forgotten",
-        Cores(keys=mutant_reigns.ForgetsWithoutKnowing),
+        Cores(keys=mutant_leaders.ForgetsWithoutKnowing),
         BLIND,
         Checker.ACKNOWLEDGED,
         seed=47,
     ),
     Misreading(
         "a primary begins without the keys of those before it",
-        Cores(primary_process=mutant_reigns.BeginsWithoutKeys),
+        Cores(primary_process=mutant_leaders.BeginsWithoutKeys),
         BLIND,
         Checker.ACKNOWLEDGED,
         seed=45,
@@ -232,7 +234,7 @@ def test_nothing_is_noticed_without_the_misreading_that(misreading: Misreading) 
 
 
 def test_a_leader_may_send_its_commit_position_to_a_peer_that_lacks_that_entry() -> None:
-    cores = Cores(primary=led_by(mutant_reigns.TalksMuch))
+    cores = Cores(primary=led_by(mutant_leaders.TalksMuch))
     for seed in range(CLEAN_SEEDS):
         assert not run(seed, cores, BLIND).violations
         assert not run(seed, cores, DIVERGENCE).violations
