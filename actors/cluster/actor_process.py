@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import importlib
 import os
 import time
 import traceback
-from typing import Any
+from typing import Any, Final
 
 import ray as _ray
 from ray.exceptions import RayError
@@ -21,6 +22,9 @@ from raylite.policies.restarts import Cause, cause_of_death
 from raylite.policies.system import ROUTING
 
 ray: Any = _ray  # Ray leaves parts of its API untyped
+
+_RESTARTED_MODULES: Final = ("raylite.actors.cluster.launch", "raylite.actors.registry.registry")
+"""Modules that import all actor classes. The restarter loads them early, so that no restart waits for an import."""
 
 
 def prepare(name: str) -> None:
@@ -44,6 +48,8 @@ def _restart_actors(own_id: str) -> None:
         with contextlib.suppress(RayError):
             if (death := ray_private.previous_death(own_id)) is not None:
                 _report(ROUTING, cause_of_death(death[0]) or Cause.CRASH, death[1])
+        for module in _RESTARTED_MODULES:
+            importlib.import_module(module)
         Restarter(_report).run()
     finally:  # no actor would be restarted any more, so have Ray restart this one
         traceback.print_exc()

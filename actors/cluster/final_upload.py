@@ -21,8 +21,8 @@ from raylite.actors.cluster import handles, nodes, ray_actors, system
 from raylite.actors.cluster.listing import for_each_primary, list_databases
 from raylite.actors.cluster.system import ClusterFile
 from raylite.actors.host.host import Host
+from raylite.actors.ports.rpc import Call, remote
 from raylite.actors.primary.primary import Primary
-from raylite.actors.service.rpc import Call, remote
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Error, Unreachable, UnsupportedVersion

@@ -8,8 +8,7 @@ from typing import Final
 import msgspec
 
 from raylite.actors.cluster.handles import call
-from raylite.actors.cluster.ray_actors import actor as actor_of
-from raylite.actors.cluster.ray_actors import asked, kill_named, named, on_node
+from raylite.actors.cluster.ray_actors import NamedActor, asked, kill_named, named, on_node
 from raylite.policies import limits
 from raylite.policies.errors import Unreachable
 from raylite.policies.system import Settings
@@ -44,7 +43,7 @@ async def start(kind: type, node: str, listen: Listen, settings: Settings) -> st
     Raises `NotAllowed` if it listens otherwise; `Unreachable` if it cannot listen, and then it does not live on.
     """
     name = gateway_name(node, listen.port)
-    actor = actor_of(kind, name, on_node(node))
+    actor = NamedActor(kind, name, on_node(node))
     await asked(actor.remote, name, listen, settings)
     try:
         url: str = await call(name, "up", listen, seconds=limits.START_SECONDS)

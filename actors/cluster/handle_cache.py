@@ -36,3 +36,7 @@ class HandleCache:
         if len(self._handles) >= _MOST_HANDLES:
             self._handles.clear()
         self._handles[actor] = handle
+
+
+cache: Final = HandleCache()
+"""The handles of this process."""

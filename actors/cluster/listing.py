@@ -1,56 +1,21 @@
-"""Reads the catalogue in pages, and calls the primaries of many databases."""
+"""Calls the primaries of many databases."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from functools import partial
-from typing import Any, Final
+from typing import Any
 
-from raylite.actors.cluster.locations import through_host
 from raylite.actors.host.uploads import FLUSHES_AT_ONCE
+from raylite.actors.ports.listing import fetch_page as fetch_page  # noqa: PLC0414
+from raylite.actors.ports.listing import list_databases as list_databases  # noqa: PLC0414
+from raylite.actors.ports.rpc import Call, is_not_running, remote, through_host
 from raylite.actors.primary.primary import Primary
-from raylite.actors.registry.registry import Registry
-from raylite.actors.service.rpc import Call, is_not_running, remote
 from raylite.policies import limits
-from raylite.policies.catalogue import DatabaseEntry, DatabasePage
+from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Unreachable
-from raylite.policies.system import REGISTRY, primary_name
-
-PAGE_ENTRIES: Final = 500
-"""Databases that one call fetches, so that a long list does not stall the registry."""
-
-
-async def list_databases(
-    call: Call, pattern: str = "", *, awake: bool = False, seconds: float = limits.CALL_SECONDS
-) -> list[DatabaseEntry]:
-    """Return all databases that match. See `fetch_page`."""
-    return [*(await fetch_page(call, pattern, awake=awake, seconds=seconds)).entries]
-
-
-async def fetch_page(
-    call: Call,
-    pattern: str = "",
-    *,
-    after: str = "",
-    limit: int | None = None,
-    offset: int = 0,
-    awake: bool = False,
-    seconds: float = limits.CALL_SECONDS,
-) -> DatabasePage:
-    """As `Registry.page`, with as many calls as the limit needs. Each call may take `seconds`.
-
-    The result is not a snapshot: a database that is created or deleted meanwhile may or may not be in it.
-    """
-    registry = remote(Registry, call, REGISTRY, seconds)
-    entries: list[DatabaseEntry] = []
-    while True:
-        count = PAGE_ENTRIES if limit is None else min(PAGE_ENTRIES, limit - len(entries))
-        page = await registry.page(pattern, after, count, offset, awake)
-        entries += page.entries
-        if len(page.entries) < count or len(entries) == limit:
-            return DatabasePage(tuple(entries), page.total)
-        after, offset = entries[-1].name, 0
+from raylite.policies.system import primary_name
 
 
 async def for_each_primary(

@@ -31,6 +31,7 @@ from raylite.actors.ports.cluster import Whereabouts
 from raylite.actors.startup.data_directory import DataDirectory, Holding
 from raylite.policies import limits
 from raylite.policies.errors import Corrupt, Error, Unreachable, UnsupportedVersion
+from raylite.policies.placement.node_report import NodeReport, describe_nodes
 from raylite.policies.quorum import Members
 from raylite.policies.system import (
     NAMESPACE,
@@ -393,6 +394,17 @@ def actors_by_node() -> dict[str, list[str]]:
         if one["State"] == "ALIVE" and one["Name"] in ours and one["IsDetached"]:
             found.setdefault(one["Address"]["NodeID"], []).append(one["Name"])
     return found
+
+
+def report() -> NodeReport:
+    """Return the report of the Ray cluster that this process is connected to. Needs no raylite actor, and blocks."""
+    plan = recall()
+    if plan is None:
+        return NodeReport()
+    storage = {site.node for site in plan.sites}
+    return describe_nodes(
+        live_nodes(), storage, actors_by_node(), plan.goal, can_grow=not plan.settings.virtual
+    )
 
 
 def connect(address: str, options: dict[str, Any]) -> None:

@@ -1,8 +1,5 @@
 """Ray's own calls of actors, found by their names, with deadlines and raylite's errors; and the options of every actor.
 
-A call that is sent before Ray has noticed that an actor's process died errs a second or two later, when the next
-process may listen for long. So `first_answer` sends another one meanwhile, and the first answer counts.
-
 `keep_spare` has a process at hand on a node for the next actor: to start one takes Ray longer than to take over takes
 raylite. A worker that Ray starts for a task comes with another one, which stays idle until an actor needs a process.
 That is how Ray is built, not what it promises: without a spare process everything works, and takes longer.
@@ -15,34 +12,28 @@ import contextlib
 import inspect
 import os
 import time
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import cache
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, cast
 
 import ray as _ray
 from ray.exceptions import GetTimeoutError, RayError
 from ray.util.metrics import Gauge
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from raylite.actors.cluster import actor_process, restarter
-from raylite.actors.cluster.handle_cache import HandleCache
+from raylite.actors.cluster import actor_process, handle_cache, restarter
 from raylite.actors.cluster.head import asked as asked  # noqa: PLC0414 - most callers also start or find actors
 from raylite.actors.cluster.restarter import Recipe
-from raylite.actors.service.rpc import NOT_RUNNING
-from raylite.actors.service.service import actor_in_words
+from raylite.actors.ports.rpc import NOT_RUNNING, actor_in_words
 from raylite.actors.stream.codec import Payload, decode_payload, encode_payload
 from raylite.policies import limits
 from raylite.policies.errors import Error, NoReply, Unreachable
-from raylite.policies.features.transfer import TransferReply, TransferRequest
 from raylite.policies.limits import SPARE_PROCESS_SECONDS
 from raylite.policies.metrics import METRICS
-from raylite.policies.query import Answer, Failure, Query, from_failure
 from raylite.policies.system import NAMESPACE, ROUTING
 
 ray: Any = _ray  # Ray leaves parts of its API untyped
-
-T = TypeVar("T")
 
 
 def find(actor: str) -> Any:
@@ -101,27 +92,9 @@ def answered(calls: Sequence[Any]) -> list[Any]:
     return found
 
 
-async def ask(actor: str, query: Query, seconds: float) -> Answer | Failure:
-    """A query as Ray's own call; raises `Unreachable` (not sent), or `NoReply` (may have been received)."""
-    answer = await _carried(actor, query, seconds)
-    assert isinstance(answer, Answer | Failure), "a query is answered by nothing else"
-    return answer
-
-
-async def request(actor: str, request: TransferRequest, seconds: float) -> TransferReply | None:
-    """As `ask`, for one step of an export or import; raises the actor's error."""
-    reply = await _carried(actor, request, seconds)
-    if isinstance(reply, Failure):
-        raise from_failure(reply)
-    assert reply is None or isinstance(reply, TransferReply), "a transfer is answered by nothing else"
-    return reply
-
-
-_handles = HandleCache()
-
-
-async def _carried(actor: str, payload: Payload, seconds: float) -> Payload | None:
-    if (handle := _handles.get(actor)) is None:
+async def send(actor: str, payload: Payload, seconds: float) -> Payload | None:
+    """Send a request as a Ray call. Raise `Unreachable` if it was not sent, or `NoReply` if it may have been."""
+    if (handle := handle_cache.cache.get(actor)) is None:
         try:
             async with asyncio.timeout(seconds):
                 handle = await asked(find, actor)
@@ -130,7 +103,7 @@ async def _carried(actor: str, payload: Payload, seconds: float) -> Payload | No
             raise Unreachable(actor_in_words(actor), reason) from error
         if handle is None:
             raise Unreachable(actor_in_words(actor), NOT_RUNNING)
-        _handles.put(actor, handle)
+        handle_cache.cache.put(actor, handle)
     try:
         async with asyncio.timeout(seconds):
             answer: bytes = await handle.ask.remote(encode_payload(payload))
@@ -157,27 +130,6 @@ def set_gauge(name: str, value: float, tags: dict[str, str]) -> None:
     if name not in _gauges:
         _gauges[name] = Gauge(name, METRICS[name].meaning, tag_keys=tuple(tags))
     _gauges[name].set(value, tags)
-
-
-async def first_answer(ask: Callable[[], Coroutine[object, object, T]], actor: str) -> T:
-    """What the first call of `ask` returns that ends well; raises what the last raises, or `Unreachable` for none."""
-    asked: set[asyncio.Task[T]] = set()
-    try:
-        async with asyncio.timeout(limits.CONNECT_SECONDS):
-            while True:
-                asked.add(asyncio.create_task(ask()))
-                done, asked = await asyncio.wait(
-                    asked, timeout=limits.ASK_ANOTHER_SECONDS, return_when=asyncio.FIRST_COMPLETED
-                )
-                answered = [one for one in done if one.exception() is None]
-                if answered or (done and not asked):
-                    return (answered or list(done))[0].result()
-    except TimeoutError as error:
-        reason = f"the actor did not report its network address within {limits.CONNECT_SECONDS:g} s"
-        raise Unreachable(actor_in_words(actor), reason) from error
-    finally:
-        for one in asked:
-            one.cancel()
 
 
 _OPTIONS: dict[str, Any] = {
@@ -216,11 +168,6 @@ class NamedActor(NamedTuple):
             if handle is not None:
                 break
         return handle
-
-
-def actor(kind: type, name: str, options: dict[str, Any]) -> NamedActor:
-    """Return an actor that is restarted after a failure, once its `remote` has started it."""
-    return NamedActor(kind, name, options)
 
 
 @cache

@@ -17,6 +17,7 @@ import msgspec
 from raylite.actors.cluster import (
     handles,
     job_environment,
+    launch,
     nodes,
     preflight,
     processes,
@@ -281,8 +282,8 @@ def start_system(
     _keep(others, directory, record, members, survey.next_number(held, sites), least)
     job_environment.choose()
     preflight.check_nodes([one for one in there if one.id in {site.node for site in sites}], settings)
-    started = {site.follower: handles.start_follower(site, settings) for site in sites}
-    routing = handles.start_routing(sites=sites)
+    started = {site.follower: launch.start_follower(site, settings, handles.call_process) for site in sites}
+    routing = launch.start_routing(handles.call_process, sites=sites)
     ray_actors.answered([actor.endpoint.remote() for actor in started.values()])
     if members is None:
         if record.rebuilt is not None:
@@ -300,7 +301,7 @@ def _wait_until_open(plan: RegistryPlan, patience: float) -> None:
     """Start the registry, and wait until it is open."""
     end = time.monotonic() + patience
     while True:
-        registry = handles.start_registry(plan)  # a restarted actor has a new handle
+        registry = launch.start_registry(plan, handles.call_process)  # a restarted actor has a new handle
         try:
             ray_actors.wait_for([registry.ready.remote(protocol=PROTOCOL)], "the registry")
         except Unreachable:

@@ -222,7 +222,7 @@ class Follower(Service):
             missed = logs.silent_primaries(boottime(), lease_seconds)
             reported = [name for name in missed if name not in gone][: limits.REPORTED_DATABASES]
             if reported:
-                gone.update(await self.around.report_silent(reported))
+                gone.update(await self.around.peers.report_silent(reported))
                 await asyncio.sleep(lease_seconds)
 
     async def _drop_obsolete_logs(self, logs: LogStore) -> None:
@@ -239,7 +239,7 @@ class Follower(Service):
                     break
                 asked = leaderless[start : start + limits.FORMER_DATABASES]
                 with suppress(Error):  # the next round asks again
-                    for database in await self.around.registrar.held_by_others(self.name, asked):
+                    for database in await self.around.peers.registrar().held_by_others(self.name, asked):
                         history = await asyncio.to_thread(self._archived_history, database)
                         if logs.is_leaderless(database, boottime(), seconds):
                             logs.leave(database, history)

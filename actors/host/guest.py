@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import enum
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from pathlib import Path
 
 from raylite.actors.hosting import Hosting
+from raylite.actors.ports.peers import Peers
 from raylite.actors.primary.primary import Primary
 from raylite.actors.replica.replica import Replica
-from raylite.actors.service.registry_client import Registrar
 from raylite.actors.service.service import Service, Surroundings
-from raylite.actors.stream.hello import Endpoint
 from raylite.policies.hosting import GuestConfig, guest_name
 from raylite.policies.system import PrimaryConfig
 
@@ -84,30 +83,14 @@ class GuestSurroundings:
     def __init__(self, host: Surroundings, ended: Callable[[BaseException | None], None]) -> None:
         self._host, self._ended = host, ended
 
-    async def endpoint(self, actor: str) -> Endpoint:
-        """See `Surroundings.endpoint`."""
-        return await self._host.endpoint(actor)
-
-    async def process_of(self, actor: str, *, refresh: bool) -> str:
-        """See `Surroundings.process_of`."""
-        return await self._host.process_of(actor, refresh=refresh)
+    @property
+    def peers(self) -> Peers:
+        """The other actors, which all guests of the host share."""
+        return self._host.peers
 
     def host(self) -> str:
         """See `Surroundings.host`."""
         return self._host.host()
-
-    async def report_missing(self, database: str) -> None:
-        """See `Surroundings.report_missing`."""
-        await self._host.report_missing(database)
-
-    @property
-    def registrar(self) -> Registrar:
-        """See `Surroundings.registrar`."""
-        return self._host.registrar
-
-    async def report_silent(self, database_ids: Sequence[str]) -> Sequence[str]:
-        """See `Surroundings.report_silent`."""
-        return await self._host.report_silent(database_ids)
 
     async def keep_spare(self, mark: Path) -> None:
         """Do nothing, because a guest's successor needs no new process."""

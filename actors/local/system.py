@@ -10,25 +10,32 @@ import os
 import traceback
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
-from raylite.actors.cluster.handles import RayCluster, RayStatuses
-from raylite.actors.cluster.locations import Locations
 from raylite.actors.cold.rebuild import rebuilt_base
 from raylite.actors.core import messages as m
 from raylite.actors.follower.follower import Follower
 from raylite.actors.host.host import Host
 from raylite.actors.local.restarts import Restarts
 from raylite.actors.platform import machine
+from raylite.actors.ports.actors import (
+    HostMethods,
+    PrimaryMethods,
+    Registrar,
+    RegistryMethods,
+    RoutingMethods,
+)
 from raylite.actors.ports.cluster import Survey, Whereabouts
+from raylite.actors.ports.peers import Peers
+from raylite.actors.ports.rpc import NOT_RUNNING, actor_in_words, remote, through_host
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.registry import Registry
 from raylite.actors.replica.replica import Replica
 from raylite.actors.routing.routing import Routing
-from raylite.actors.service.rpc import NOT_RUNNING
-from raylite.actors.service.service import Service, actor_in_words
+from raylite.actors.service.service import Service
 from raylite.actors.startup import data_format
 from raylite.actors.startup.cold_location import cold_address
+from raylite.actors.startup.configs import follower_directory, registry_config, replica_config
 from raylite.actors.startup.data_directory import DataDirectory
 from raylite.actors.startup.machine_check import check_process
 from raylite.actors.stream.codec import decode_payload, encode_payload
@@ -36,18 +43,16 @@ from raylite.actors.stream.hello import derive_key
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, RoutingTable
 from raylite.policies.config import checked_config
-from raylite.policies.errors import Error, Unreachable
+from raylite.policies.errors import Error, NotAllowed, Unreachable
 from raylite.policies.hosting import HOST_PREFIX
 from raylite.policies.placement.storage_nodes import HELD_NODES, SurveyScope
 from raylite.policies.quorum import Member, Members
 from raylite.policies.regions import Regions
 from raylite.policies.system import (
     REGISTRY,
-    REGISTRY_DATABASE,
     ROUTING,
     Node,
     PrimaryConfig,
-    ReplicaConfig,
     Settings,
     Site,
     SystemRecord,
@@ -55,6 +60,8 @@ from raylite.policies.system import (
     primary_name,
     replica_name,
 )
+
+T = TypeVar("T")
 
 HERE = "local"
 """The one node, and its region."""
@@ -72,7 +79,6 @@ class LocalSystem:
         self._ending: set[asyncio.Task[None]] = set()
         self._restarts = Restarts()
         self._is_stopping = False
-        self._locations = Locations(self.call_process)
 
     async def start(self, overrides: Mapping[str, float | str] | None = None) -> Settings:
         """Create the system or reopen the stored one. See `start_system` for `overrides` and the errors."""
@@ -102,9 +108,11 @@ class LocalSystem:
         )
         await asyncio.to_thread(check_process, settings, _LOOPBACK)
         names = [follower_name(number) for number in range(limits.FOLLOWERS)]
-        for number, name in enumerate(names):
-            self._begin_follower(name, os.path.join("followers", str(number)), settings)
-        await asyncio.gather(*(self.call(name, "endpoint") for name in names))  # their journals are open then
+        for name in names:
+            self._begin_follower(name, settings)
+        await asyncio.gather(
+            *(self.call_process(name, "endpoint") for name in names)
+        )  # their journals are open then
         members = self._directory.registry_members() or await self._join(record, names)
         base = rebuilt_base(record.rebuilt, members) if record.rebuilt else None
         answers = [
@@ -114,17 +122,16 @@ class LocalSystem:
         data_format.check_followers(answers)
         sites = tuple(Site(name, HERE, HERE) for name in names)
         cluster = _Cluster(self, settings)
-        place = cluster.directory(record.registry_id, "primary")
-        config = PrimaryConfig(record.registry_id, REGISTRY_DATABASE, members, HERE, place)
+        config = registry_config(record.registry_id, members, HERE)
         self.begin_routing()
         self.begin(
             REGISTRY, lambda around: Registry(config, settings, around, cluster, sites, record.rebuilt)
         )
-        await self.call(REGISTRY, "ready", seconds=limits.START_SECONDS)
+        await self.call_process(REGISTRY, "ready", seconds=limits.START_SECONDS)
         return settings
 
-    def _begin_follower(self, name: str, directory: str, settings: Settings) -> None:
-        self.begin(name, lambda around: Follower(name, HERE, directory, settings, around))
+    def _begin_follower(self, name: str, settings: Settings) -> None:
+        self.begin(name, lambda around: Follower(name, HERE, follower_directory(name), settings, around))
 
     async def _join(self, record: SystemRecord, names: Sequence[str]) -> Members:
         joined = [await self._tell(name, m.Join(record.registry_id)) for name in names]
@@ -137,7 +144,7 @@ class LocalSystem:
 
     async def _tell(self, follower: str, message: m.ToFollower) -> object:
         """What it answers."""
-        answer: bytes = await self.call(follower, "ask", encode_payload(message))
+        answer: bytes = await self.call_process(follower, "ask", encode_payload(message))
         return decode_payload(answer)
 
     def begin(self, name: str, make: Callable[[_Around], Any]) -> None:
@@ -200,16 +207,10 @@ class LocalSystem:
         """Whether there is such an actor."""
         return name in self._services
 
-    async def call(
-        self, actor: str, method: str, *arguments: object, seconds: float = limits.CALL_SECONDS
-    ) -> Any:
-        """See `handles.call`."""
-        return await self._locations.call(actor, method, *arguments, seconds=seconds)
-
     async def call_process(
         self, actor: str, method: str, *arguments: object, seconds: float = limits.CALL_SECONDS
     ) -> Any:
-        """See `handles.call_process`."""
+        """Call a method of an actor that is not a guest, from any event loop. Implements `Call`."""
         work = self._answer(actor, method, arguments)
         try:
             async with asyncio.timeout(seconds):
@@ -244,16 +245,12 @@ class LocalSystem:
         self._directory.disown()
 
 
-class _Around(RayStatuses):
-    """What an actor, or a driver, sees of the system."""
+class _Around:
+    """Implements `Surroundings` and `RoutingSurroundings` for one run of an actor."""
 
     def __init__(self, system: LocalSystem, name: str) -> None:
         self._system, self._name = system, name
-
-    async def call_process(
-        self, actor: str, method: str, *arguments: object, seconds: float = limits.CALL_SECONDS
-    ) -> Any:
-        return await self._system.call_process(actor, method, *arguments, seconds=seconds)
+        self.peers = Peers(system.call_process)
 
     def host(self) -> str:
         return _LOOPBACK
@@ -276,6 +273,9 @@ class _Around(RayStatuses):
     def crash(self, error: BaseException) -> None:
         self._system.crash(self._name, self, error)
 
+    async def replace_registry(self, node: str) -> None:
+        """Do nothing, because there is no other node."""
+
     async def keep_policy(self, policy: bytes) -> None:
         """The routing actor keeps it, and lives as long as the system."""
 
@@ -283,17 +283,16 @@ class _Around(RayStatuses):
         return b""
 
 
-class _Cluster(RayCluster):
-    """What the registry has the system do."""
+class _Cluster:
+    """Implements `Cluster` on one node, which never drains and has no gateway."""
 
     def __init__(self, system: LocalSystem, settings: Settings) -> None:
-        super().__init__(settings)
-        self._system = system
+        self._system, self._settings = system, settings
 
-    async def call_process(
-        self, actor: str, method: str, *arguments: object, seconds: float = limits.CALL_SECONDS
-    ) -> Any:
-        return await self._system.call_process(actor, method, *arguments, seconds=seconds)
+    def actor(
+        self, kind: Callable[..., T], name: str, *, host: str = "", seconds: float = limits.CALL_SECONDS
+    ) -> T:
+        return remote(kind, through_host(self._system.call_process, host), name, seconds)
 
     async def start_host(
         self, name: str, region: str, node: str = "", avoid: str = "", *, strictly: bool = False
@@ -315,8 +314,7 @@ class _Cluster(RayCluster):
     async def start_replica(
         self, entry: DatabaseEntry, region: str, avoid: str = "", *, strictly: bool = False
     ) -> None:
-        place = self.directory(entry.database_id, f"replica-{region}")
-        config = ReplicaConfig(entry.database_id, entry.name, region, place)
+        config = replica_config(entry, region)
         self._system.begin(
             replica_name(entry.name, region), lambda around: Replica(config, self._settings, around)
         )
@@ -331,7 +329,10 @@ class _Cluster(RayCluster):
         return Whereabouts(HERE, pid=os.getpid()) if self._system.has(actor) else Whereabouts()
 
     async def publish(self, table: RoutingTable) -> None:
-        await self.call(ROUTING, "publish", table)
+        await self.actor(Routing, ROUTING).publish(table)
+
+    async def published(self) -> int:
+        return await self.actor(Routing, ROUTING, seconds=limits.REGISTRY_SECONDS).published()
 
     async def replace_routing(self) -> None:
         await self.kill(ROUTING)
@@ -343,6 +344,18 @@ class _Cluster(RayCluster):
     async def draining(self) -> Mapping[str, bool]:
         return {}
 
+    async def request_drain(self, node: str, is_requested: bool) -> None:
+        if is_requested:
+            raise NotAllowed(
+                "draining a node of a `raylite.local()` system", "Such a system has no Ray nodes."
+            )
+
+    async def gateways(self) -> Sequence[str]:
+        return ()
+
+    async def move_gateway(self, name: str, node: str) -> None:
+        """Do nothing, because there is no gateway."""
+
     async def start_followers(self, sites: Sequence[Site]) -> None:
         """Nobody can end them."""
 
@@ -353,6 +366,9 @@ class _Cluster(RayCluster):
         """They are asked whoever it is that starts the registry: there is one place to look."""
 
 
-def surroundings(system: LocalSystem) -> RayStatuses:
-    """What a driver in this process needs to use it."""
-    return _Around(system, "driver")
+if TYPE_CHECKING:  # calls by name rely on each actor class implementing its interface
+
+    def _interfaces(
+        registry: Registry, primary: Primary, host: Host, routing: Routing
+    ) -> tuple[RegistryMethods, Registrar, PrimaryMethods, HostMethods, RoutingMethods]:
+        return registry, registry, primary, host, routing

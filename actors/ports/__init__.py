@@ -1,1 +1,1 @@
-"""The interfaces that the Ray, local and simulated clusters implement."""
+"""The interfaces between clients, actors and their cluster, and the calls of actors that all clusters share."""

@@ -1,18 +1,17 @@
-"""The interfaces through which the registry and the routing actor use Ray. `actors.cluster` implements them."""
+"""The ports through which actors use their cluster. The Ray, local and simulated clusters each implement them."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
 from typing import Protocol, TypeVar
 
 import msgspec
 
-from raylite.actors.stream.hello import Endpoint
+from raylite.actors.ports.peers import Peers
 from raylite.policies.catalogue import DatabaseEntry, RoutingTable
-from raylite.policies.hosting import GuestBookmarks
 from raylite.policies.placement.storage_nodes import HELD_NODES, SurveyScope
 from raylite.policies.quorum import Members
-from raylite.policies.status import ActorStatus
 from raylite.policies.system import Node, PrimaryConfig, Site
 
 T = TypeVar("T")
@@ -51,17 +50,14 @@ class Cluster(Protocol):
 
     def actor(self, kind: Callable[..., T], name: str, *, host: str = "", seconds: float = ...) -> T:
         """Return a typed stand-in for an actor, or for a guest of `host`. See `rpc.remote`."""
-        ...
 
     async def start_host(
         self, name: str, region: str, node: str = "", avoid: str = "", *, strictly: bool = False
     ) -> None:
         """Start a host on `node` if that node is alive, and otherwise as `start_primary` does."""
-        ...
 
     async def hosts(self) -> Sequence[str]:
         """Return the names of all hosts, including those that await a restart."""
-        ...
 
     async def start_primary(
         self, config: PrimaryConfig, avoid: str = "", *, strictly: bool = False, node: str = ""
@@ -74,109 +70,105 @@ class Cluster(Protocol):
             strictly: Whether to prefer another region to the node `avoid`.
             node: The node to use if it is alive.
         """
-        ...
 
     async def start_replica(
         self, entry: DatabaseEntry, region: str, avoid: str = "", *, strictly: bool = False
     ) -> None:
         """Start a replica, as `start_primary` does."""
-        ...
 
     async def kill(self, actor: str) -> None:
         """Kill the named actor permanently, if it exists, and free its name."""
-        ...
 
     async def copies(self) -> Sequence[str]:
         """Return the names of all dedicated primaries and replicas, including those that await a restart."""
-        ...
 
     async def whereabouts(self, actor: str) -> Whereabouts:
         """Return the named actor's state in Ray."""
-        ...
 
     async def publish(self, table: RoutingTable) -> None:
         """Send a routing table to the routing actor. Start that actor if it does not exist."""
-        ...
 
     async def published(self) -> int:
         """Return the version of the routing actor's table."""
-        ...
 
     async def replace_routing(self) -> None:
         """Kill the routing actor and start another, on another node if there is one."""
-        ...
 
     async def nodes(self) -> list[Node]:
         """Return the live nodes."""
-        ...
 
     async def start_followers(self, sites: Sequence[Site]) -> None:
         """Start those of these followers whose actors were killed permanently. Their nodes must be alive."""
-        ...
 
     async def survey(self, sites: Sequence[Site], *, spare: bool, scope: SurveyScope = HELD_NODES) -> Survey:
         """Scan disks, start the followers that are not where `sites` says, and take the nodes that raylite needs.
 
         With `spare`, also start new followers until five are present.
         """
-        ...
 
     async def note_registry_members(self, members: Members) -> None:
         """Store the catalogue's members where a starting registry looks first."""
-        ...
 
     async def draining(self) -> Mapping[str, bool]:
         """Return the ids of the draining nodes, each with whether Ray itself drains it. Some may be dead."""
-        ...
 
     async def request_drain(self, node: str, is_requested: bool) -> None:
         """Record or withdraw a request to drain a node. The record outlives the registry and the node."""
-        ...
 
     async def gateways(self) -> Sequence[str]:
         """Return the names of all HTTP gateways."""
-        ...
 
     async def move_gateway(self, name: str, node: str) -> None:
         """Stop a gateway once it has responded to its requests. If it needs a successor, start that on `node`."""
-        ...
-
-    def directory(self, database_id: str, role: str) -> str:
-        """Return the directory of a primary or replica, relative to its node's data directory."""
-        ...
 
 
-class Statuses(Protocol):
-    """What the routing actor needs of the cluster."""
+class Surroundings(Protocol):
+    """What a primary, replica, follower or host needs of its cluster and its process."""
 
-    async def status(self, actor: str) -> ActorStatus:
-        """Return an actor's status. Raise `Unreachable` if it does not respond within a few seconds."""
-        ...
+    @property
+    def peers(self) -> Peers:
+        """The other actors."""
 
-    async def bookmarks(self, host: str, source: str, version: int) -> GuestBookmarks:
-        """See `Host.bookmarks`. Raises `Unreachable`."""
-        ...
+    def host(self) -> str:
+        """Return the address at which other nodes reach this node."""
 
-    async def ask_endpoint(self, actor: str) -> Endpoint:
-        """Ask an actor once where it listens. Raises `Unreachable`."""
-        ...
+    async def keep_spare(self, marker: Path, /) -> None:
+        """Keep a process ready on this node for the next actor. The node's actors share the file `marker`."""
 
-    async def report_lost(self, actor: str) -> None:
-        """Report an unresponsive replica to the registry. Never raises."""
-        ...
+    def gauge(self, name: str, value: float, **tags: str) -> None:
+        """Set a metric. A metric always has the same tag names."""
+
+    def keep_log(self, folder: Path, actor: str) -> None:
+        """Write the actor's log to a file in `folder`, if the actor has a process of its own."""
+
+    def leave(self) -> None:
+        """Terminate this actor without a restart."""
+
+    def exit(self) -> None:
+        """Carry out `leave`. Must be called inside an actor method."""
+
+    def crash(self, error: BaseException) -> None:
+        """End the actor after a fault, and have it restarted.
+
+        An actor with its own process never returns from this call. Any other actor is fenced before the call returns.
+        """
+
+
+class RoutingSurroundings(Protocol):
+    """What the routing actor needs of its cluster."""
+
+    @property
+    def peers(self) -> Peers:
+        """The other actors."""
 
     async def replace_registry(self, node: str) -> None:
         """If the registry runs on this node, kill it and start another elsewhere. Raises `Unreachable`."""
-        ...
 
     async def keep_policy(self, policy: bytes) -> None:
         """Store a pickled routing policy for this actor's next process. Raises `Unreachable`."""
-        ...
 
     async def kept_policy(self) -> bytes:
         """Return the stored routing policy, or b"". Raises `Unreachable`."""
-        ...
 
     def crash(self, error: BaseException) -> None:
-        """End this process because of a fault. Ray restarts it."""
-        ...
+        """End the routing actor after a fault, and have it restarted."""

@@ -258,7 +258,7 @@ class Primary(Service):
 
     def registrar(self) -> Registrar:
         """Return the client of the registry. The catalogue's primary overrides this, because it is the registry."""
-        return self.around.registrar
+        return self.around.peers.registrar()
 
     # Inspection and repair, for the registry and for operators
 
@@ -470,7 +470,8 @@ class Primary(Service):
         """Start the hibernation timer, once queries can run. Subclasses can add their own work."""
         seconds = self.settings.hibernate_seconds
         if seconds and not self.is_guest:  # the registry learns of idle guests from their host
-            self.hold(ask_for_rest(self.idleness, self.registrar(), self.config.database_id, seconds))
+            registrar = self.around.peers.registrar(2 * limits.SETTLE_SECONDS)
+            self.hold(ask_for_rest(self.idleness, registrar, self.config.database_id, seconds))
 
     async def settle(self, database_id: str, idle_seconds: float, trims: bool) -> Members | None:
         """Stop serving before a hibernation or deletion, with every committed entry in cold storage, if that is on.

@@ -181,4 +181,4 @@ class Following:
                 continue
             if boottime() - self._heard_at > 2 * limits.LEASE_SECONDS:
                 self._heard_at = boottime()
-                await self._service.around.report_missing(self._database)
+                await self._service.around.peers.report_missing(self._database)

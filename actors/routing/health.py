@@ -11,7 +11,9 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from typing import Final
 
-from raylite.actors.ports.cluster import Statuses
+from raylite.actors.ports.actors import HostMethods, ServiceMethods
+from raylite.actors.ports.peers import Peers
+from raylite.actors.ports.rpc import remote
 from raylite.policies import limits
 from raylite.policies.catalogue import Placement, RouteEntry
 from raylite.policies.errors import Error
@@ -52,7 +54,7 @@ class HealthWatch:
     """Polls hosts and dedicated actors. A round of a host costs time only for its changed and lagging guests.
 
     Args:
-        statuses: The cluster.
+        peers: Calls the actors.
         notify: Called with the names of the databases whose health has changed.
         notify_hosts: Called when `silent_hosts` has changed.
 
@@ -62,9 +64,9 @@ class HealthWatch:
     """
 
     def __init__(
-        self, statuses: Statuses, notify: Callable[[Collection[str]], None], notify_hosts: Callable[[], None]
+        self, peers: Peers, notify: Callable[[Collection[str]], None], notify_hosts: Callable[[], None]
     ) -> None:
-        self._statuses, self._notify, self._notify_hosts = statuses, notify, notify_hosts
+        self._peers, self._notify, self._notify_hosts = peers, notify, notify_hosts
         self._databases: dict[str, _Database] = {}
         self._dedicated: dict[str, _Database] = {}
         self._hosts: dict[str, _Host] = {}
@@ -116,12 +118,13 @@ class HealthWatch:
 
     async def _watch_host(self, name: str) -> None:
         host, pause = self._hosts[name], limits.HEALTH_SECONDS
+        proxy = remote(HostMethods, self._peers.call, name, limits.STATUS_SECONDS)
         while host.guests:
             if host.has_new_replica.is_set():
                 await asyncio.sleep(pause := NEW_REPLICA_SECONDS)
                 host.has_new_replica.clear()
             try:
-                report = await self._statuses.bookmarks(name, host.source, host.version)
+                report = await proxy.bookmarks(host.source, host.version)
             except Error:
                 self._set_silent(name, silent=True)
             else:
@@ -222,7 +225,7 @@ class HealthWatch:
         if silences < limits.HEALTH_SILENCES:
             self._silences[actor] = silences
         else:  # followers and clients report a silent primary, but only this watch notices a silent replica
-            await self._statuses.report_lost(actor)
+            await self._peers.report_lost(actor)
 
     def _current(self, route: RouteEntry, copy: Placement) -> _Database | None:
         """Return the route's database, or None if the copy was moved or removed while it was being asked."""
@@ -232,6 +235,8 @@ class HealthWatch:
 
     async def _bookmark(self, actor: str) -> str | None:
         try:
-            return (await self._statuses.status(actor)).bookmark
+            return (
+                await remote(ServiceMethods, self._peers.call, actor, limits.STATUS_SECONDS).status()
+            ).bookmark
         except Error:
             return None

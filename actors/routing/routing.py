@@ -9,7 +9,7 @@ import asyncio
 import os
 from collections.abc import Sequence
 
-from raylite.actors.ports.cluster import Statuses
+from raylite.actors.ports.cluster import RoutingSurroundings
 from raylite.actors.routing.health import HealthWatch
 from raylite.actors.routing.subscriptions import Subscriptions
 from raylite.actors.stream.hello import Endpoint
@@ -20,12 +20,12 @@ from raylite.policies.routes import RouteChanges, copies_of
 class Routing:
     """Holds the routes of all awake databases. The registry publishes them again after a restart of this actor."""
 
-    def __init__(self, statuses: Statuses) -> None:
-        self._statuses = statuses
+    def __init__(self, around: RoutingSurroundings) -> None:
+        self._around = around
         self._routes: dict[str, RouteEntry] = {}
         self._version, self._policy = 0, b""
         self._subscriptions = Subscriptions()
-        self._health = HealthWatch(statuses, self._subscriptions.notify, self._subscriptions.notify_all)
+        self._health = HealthWatch(around.peers, self._subscriptions.notify, self._subscriptions.notify_all)
         loop = asyncio.get_running_loop()
         self._loading, self._watch = (
             loop.create_task(self._load_policy()),
@@ -61,13 +61,13 @@ class Routing:
     async def set_policy(self, policy: bytes) -> None:
         """Store a pickled routing policy and send it to every client. b"" selects the default."""
         await asyncio.shield(self._loading)
-        await self._statuses.keep_policy(policy)
+        await self._around.keep_policy(policy)
         self._policy = policy
         self._subscriptions.notify_all(policy=True)
 
     async def replace_registry(self, node: str) -> None:
         """Move the registry off a draining node. An actor cannot start a successor that has its own name."""
-        await self._statuses.replace_registry(node)
+        await self._around.replace_registry(node)
 
     async def pid(self) -> int:
         """Return the id of the actor's process."""
@@ -75,7 +75,7 @@ class Routing:
 
     async def endpoint_of(self, actor: str) -> Endpoint:
         """Return where an actor listens, for a process that cannot look the actor up because Ray's head is down."""
-        return await self._statuses.ask_endpoint(actor)
+        return await self._around.peers.ask_endpoint(actor)
 
     async def subscribe(
         self, subscription: str, sequence: int, add: Sequence[str], remove: Sequence[str]
@@ -106,8 +106,8 @@ class Routing:
         await asyncio.gather(self._watch, self._loading, return_exceptions=True)
 
     async def _load_policy(self) -> None:
-        self._policy = await self._statuses.kept_policy()
+        self._policy = await self._around.kept_policy()
 
     def _crash_on_error(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled() and (error := task.exception()) is not None:
-            self._statuses.crash(error)
+            self._around.crash(error)

@@ -4,22 +4,25 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Collection, Coroutine
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 from raylite.actors.platform import log
 from raylite.actors.platform.machine import boottime
+from raylite.actors.platform.paths import node_directory as node_directory  # noqa: PLC0414
+from raylite.actors.ports.cluster import Surroundings as Surroundings  # noqa: PLC0414
+from raylite.actors.ports.rpc import actor_in_words as actor_in_words  # noqa: PLC0414
 from raylite.actors.service.metrics import Metric, measured
-from raylite.actors.service.registry_client import Registrar
 from raylite.actors.service.responses import Responder
 from raylite.actors.sqlite.cancellation import cancel
 from raylite.actors.stream.codec import Payload, decode_payload, encode_payload
 from raylite.actors.stream.connection import Connection, Cork, Handler, stopped_before_reply
 from raylite.actors.stream.group import Party
 from raylite.actors.stream.hello import STOPPED, Endpoint, Identity, Tls, tls_from_environment
-from raylite.actors.stream.server import Distance, Server, connect
+from raylite.actors.stream.server import Server, connect, distance_of
+from raylite.actors.stream.server import answers_nothing as answers_nothing  # noqa: PLC0414
 from raylite.actors.stream.trunk_pool import TrunkPool
 from raylite.policies import limits
 from raylite.policies.errors import Error, Unreachable
@@ -27,91 +30,12 @@ from raylite.policies.hosting import HOST_PREFIX, is_copy
 from raylite.policies.port_range import parse_port_range
 from raylite.policies.query import Failure, Query, to_failure
 from raylite.policies.status import ActorStatus, Tally, UnderWay
-from raylite.policies.system import REGISTRY, ROUTING, Settings, database_of
+from raylite.policies.system import Settings, database_of
 
 Hold = Callable[[Coroutine[object, object, None]], object]
 """Starts a background task of an actor. If the task fails, the actor crashes."""
 _RESPONSE_TURNS: Final = 2
 """Turns of the event loop in which an error from `fence` wakes a handler's task and then reaches its connection."""
-
-
-def node_directory(data_dir: str, virtual: Sequence[str] = ()) -> Path:
-    """Return this node's data directory: `RAYLITE_DATA` if it is set, otherwise `data_dir`.
-
-    A system with virtual regions has one node and one directory, so it ignores the variable.
-    """
-    elsewhere = "" if virtual else os.environ.get("RAYLITE_DATA", "")
-    return Path(elsewhere or data_dir).expanduser()
-
-
-def distance_of(settings: Settings) -> Distance | None:
-    """Return a function for the one-way delay between two regions in seconds, or None if none is simulated."""
-    regions = settings.regions
-    return (lambda one, other: (regions.round_trip_ms(one, other) or 0.0) / 2000) if settings.wan else None
-
-
-def answers_nothing(connection: Connection, payload: Payload) -> None:
-    """Reject a request. This is the handler of the client side of a connection."""
-    raise Unreachable("the connecting process", "the client side of this connection does not accept requests")
-
-
-class Surroundings(Protocol):
-    """The port through which an actor uses its cluster."""
-
-    async def endpoint(self, actor: str) -> Endpoint:
-        """Return the named actor's current endpoint, or raise `Unreachable`."""
-        ...
-
-    async def process_of(self, actor: str, *, refresh: bool) -> str:
-        """Return the host of a primary or replica, or its own name if it is dedicated. Never raises.
-
-        Without `refresh`, or if the registry does not respond, the result is the last known location.
-        """
-        ...
-
-    def host(self) -> str:
-        """Return the address at which other nodes reach this node."""
-        ...
-
-    async def report_missing(self, database: str) -> None:
-        """Tell the registry that the database's primary is unreachable. Never raises."""
-        ...
-
-    @property
-    def registrar(self) -> Registrar:
-        """The client of the registry."""
-        ...
-
-    async def report_silent(self, database_ids: Sequence[str]) -> Sequence[str]:
-        """Report silent primaries to the registry, and return the ids that it does not know. Never raises."""
-        ...
-
-    async def keep_spare(self, mark: Path) -> None:
-        """See `ray_actors.keep_spare`."""
-        ...
-
-    def gauge(self, name: str, value: float, **tags: str) -> None:
-        """Set a metric. A metric always has the same tag names."""
-        ...
-
-    def keep_log(self, folder: Path, actor: str) -> None:
-        """See `log.keep`."""
-        ...
-
-    def leave(self) -> None:
-        """Terminate this actor without a restart."""
-        ...
-
-    def exit(self) -> None:
-        """Carry out `leave`. Must be called inside an actor method."""
-        ...
-
-    def crash(self, error: BaseException) -> None:
-        """End the actor after a fault, and have it restarted.
-
-        An actor with its own process never returns from this call. Any other actor is fenced before the call returns.
-        """
-        ...
 
 
 class Service:
@@ -150,7 +74,7 @@ class Service:
             self.cork: Cork = Cork(loop)
             self._trunks: TrunkPool = TrunkPool(
                 self.identity,
-                around.endpoint,
+                around.peers.endpoint,
                 self.cork,
                 tls=self.tls,
                 distance=self.distance,
@@ -229,7 +153,7 @@ class Service:
     async def _connect(self, actor: str, handler: Handler) -> Connection:
         return await connect(
             self.identity,
-            await self.around.endpoint(actor),
+            await self.around.peers.endpoint(actor),
             handler,
             on_crash=self.around.crash,
             tls=self.tls,
@@ -241,7 +165,7 @@ class Service:
     async def _open_channel(self, actor: str, handler: Handler) -> Connection:
         process = actor
         if is_copy(actor):  # a failed attempt may mean that it has moved
-            process = await self.around.process_of(actor, refresh=self._has_failed_dial)
+            process = await self.around.peers.process_of(actor, refresh=self._has_failed_dial)
         self._has_failed_dial = True
         trunk = await self._trunks.to_process(process)
         connection = await trunk.open(actor, replace(self._party, handler=handler), Connection)
@@ -372,8 +296,3 @@ class Service:
 
 def _first_sql(query: Query) -> str:
     return query.statements[0].sql[: limits.TALLIED_CHARACTERS] if query.statements else ""
-
-
-def actor_in_words(actor: str) -> str:
-    """Return how an error message names an actor. Names such as `primary:shop` are unchanged."""
-    return {REGISTRY: "the registry", ROUTING: "the routing actor"}.get(actor, actor)

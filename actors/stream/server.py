@@ -40,6 +40,7 @@ from raylite.policies import limits
 from raylite.policies.backoff import Backoff
 from raylite.policies.errors import Error, Unreachable
 from raylite.policies.query import from_failure, to_failure
+from raylite.policies.system import Settings
 
 __all__ = [
     "Connection", "Distance", "Endpoint", "Handler", "Identity", "OnCrash", "OnReply", "Payload", "Peer",
@@ -51,6 +52,17 @@ _PORT_RETRY = Backoff(0.1, 5.0)
 _ProtocolT = TypeVar("_ProtocolT", Connection, Trunk)
 Distance = Callable[[str, str], float]
 """Returns the simulated one-way delay between two regions, in seconds. Each write of a connection is delayed by it."""
+
+
+def distance_of(settings: Settings) -> Distance | None:
+    """Return a function for the one-way delay between two regions in seconds, or None if none is simulated."""
+    regions = settings.regions
+    return (lambda one, other: (regions.round_trip_ms(one, other) or 0.0) / 2000) if settings.wan else None
+
+
+def answers_nothing(connection: Connection, payload: Payload) -> None:
+    """Reject a request. This is the handler of the client side of a connection."""
+    raise Unreachable("the connecting process", "the client side of this connection does not accept requests")
 
 
 def report_crash(error: BaseException) -> None:

@@ -32,7 +32,7 @@ from benchmarks.tenants.fleet import (
     registry,
     timed_ms,
 )
-from raylite.actors.cluster.handles import RaySurroundings
+from raylite.actors.cluster import handles
 from raylite.policies.config import DEFAULT_CONFIG
 from raylite.router.client.admin import statuses_of
 from raylite.router.execution.background import background
@@ -58,10 +58,9 @@ def note(name: str, value: object) -> None:
 
 async def operator_ms() -> dict[str, float]:
     """Time the requests of `raylite status` and of the first page of `raylite list`."""
-    around = RaySurroundings()
 
     async def status() -> None:
-        await statuses_of((await registry.overview()).actors, around)
+        await statuses_of((await registry.overview()).actors, handles.call)
 
     return {
         "status": median([await timed_ms(status()) for _ in range(9)]),

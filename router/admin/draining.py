@@ -5,15 +5,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from raylite.actors.cluster import drain_requests
-from raylite.actors.cluster.ray_actors import asked
 from raylite.actors.platform.machine import boottime
-from raylite.actors.registry.registry import Registry
-from raylite.actors.service.rpc import Call, remote
+from raylite.actors.ports.actors import RegistryMethods
+from raylite.actors.ports.rpc import Call, remote
 from raylite.policies import limits
 from raylite.policies.errors import DrainIncomplete, NotAllowed, ParameterError, Unavailable
 from raylite.policies.placement.draining import DrainStatus, find_node
 from raylite.policies.system import REGISTRY
+from raylite.router import backends
 from raylite.router.client.catalogue import ask_registry, check_str
 from raylite.router.client.lifecycle import init, is_local
 from raylite.router.client.process import process
@@ -60,7 +59,7 @@ def drain_node(
             progress(status)
         if status.done or not timeout:
             return status
-        status = background.run(next_status(process.around.call, status, deadline))
+        status = background.run(next_status(process.peers.call, status, deadline))
 
 
 def undrain_node(node: str) -> None:
@@ -91,7 +90,7 @@ async def next_status(call: Call, last: DrainStatus, deadline: float) -> DrainSt
     while boottime() < deadline:
         await asyncio.sleep(min(limits.DRAIN_CHECK_SECONDS, deadline - boottime()))
         try:
-            status = await remote(Registry, call, REGISTRY).drain_status(last.node)
+            status = await remote(RegistryMethods, call, REGISTRY).drain_status(last.node)
         except Unavailable as error:  # the registry itself may be moving
             state = f"{last.summary} ({error.summary})"
             continue
@@ -106,4 +105,4 @@ def _node_id(node: str) -> str:
     init()
     if is_local():
         raise NotAllowed("draining a node of a `raylite.local()` system", "Such a system has no Ray nodes.")
-    return find_node(node, background.run(asked(drain_requests.node_names)))
+    return find_node(node, background.run(backends.ray().node_names()))

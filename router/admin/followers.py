@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from raylite.actors.cluster import handles, nodes, ray_actors
-from raylite.actors.cluster.listing import list_databases
-from raylite.actors.primary.primary import Primary
-from raylite.actors.registry.registry import Registry
-from raylite.actors.service.rpc import remote
+from raylite.actors.ports.actors import PrimaryMethods
+from raylite.actors.ports.listing import list_databases
+from raylite.actors.ports.rpc import remote
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import DatabaseNotFound, Error, InvalidName
 from raylite.policies.rebuilt import RebuiltDatabase
 from raylite.policies.system import REGISTRY, REGISTRY_DATABASE, follower_number, primary_name
+from raylite.router import backends
+from raylite.router.client.process import process
 from raylite.router.execution.background import background
 
 Done = Callable[[int, int], None]
@@ -41,9 +41,9 @@ def rebalance(done: Done | None = None) -> dict[str, str]:
 
     Return the new members by database name. Raises as `replace_follower` does.
     """
-    for follower in background.run(_registry(limits.START_SECONDS).take_nodes(), seconds=None):
-        background.run(handles.call(follower, "endpoint", seconds=limits.START_SECONDS), seconds=None)
-    crowded = background.run(_registry(limits.START_SECONDS).crowded())
+    for follower in background.run(process.peers.registry(limits.START_SECONDS).take_nodes(), seconds=None):
+        background.run(process.peers.call(follower, "endpoint", seconds=limits.START_SECONDS), seconds=None)
+    crowded = background.run(process.peers.registry(limits.START_SECONDS).crowded())
     return _replace_all([(name, one) for name, followers in crowded.items() for one in followers], "", done)
 
 
@@ -77,21 +77,18 @@ def recover(name: str, gone: Sequence[str] = ()) -> RebuiltDatabase:
     """
     for one in gone:
         _check(one)
-    return background.run(_registry(limits.RECOVERY_SECONDS).recover(name, tuple(gone)), seconds=None)
-
-
-def _registry(seconds: float = limits.CALL_SECONDS) -> Registry:
-    return remote(Registry, handles.call, REGISTRY, seconds)
+    return background.run(
+        process.peers.registry(limits.RECOVERY_SECONDS).recover(name, tuple(gone)), seconds=None
+    )
 
 
 async def _databases(follower: str) -> list[str]:
     """The names of all databases that may have it as a follower, the registry's own first."""
-    overview = await _registry(limits.START_SECONDS).overview()
-    if follower not in overview.actors:  # the overview omits a replaced follower whose node is gone
-        plan = await ray_actors.asked(nodes.recall)
-        if plan is None or all(site.follower != follower for site in plan.sites):
-            raise InvalidName(follower, "there is no such follower (`raylite status` lists the followers)")
-    entries = await list_databases(handles.call, seconds=limits.START_SECONDS)
+    overview = await process.peers.registry(limits.START_SECONDS).overview()
+    # The overview omits a replaced follower whose node is gone.
+    if follower not in overview.actors and follower not in await backends.ray().followers():
+        raise InvalidName(follower, "there is no such follower (`raylite status` lists the followers)")
+    entries = await list_databases(process.peers.call, seconds=limits.START_SECONDS)
     asked = [one for one in entries if not one.asleep or _has(one, follower)]
     return [REGISTRY_DATABASE, *(one.name for one in asked if one.members)]  # the others are only begun
 
@@ -103,9 +100,11 @@ def _has(entry: DatabaseEntry, follower: str) -> bool:
 async def _replace(name: str, follower: str, other: str) -> str:
     primary = REGISTRY if name == REGISTRY_DATABASE else primary_name(name)
     if primary != REGISTRY:
-        await _registry().wake(name)
+        await process.peers.registry().wake(name)
     seconds = limits.REPLACING_SECONDS + limits.CALL_SECONDS
-    return await remote(Primary, handles.call, primary, seconds).replace_follower(follower, other)
+    return await remote(PrimaryMethods, process.peers.call, primary, seconds).replace_follower(
+        follower, other
+    )
 
 
 def _check(name: str) -> None:

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from raylite.actors.cluster import nodes
-from raylite.actors.cluster.ray_actors import asked
-from raylite.policies.placement.node_report import NodeReport, describe_nodes
+from raylite.policies.placement.node_report import NodeReport
+from raylite.router import backends
 from raylite.router.client.lifecycle import init, is_local
 from raylite.router.execution.background import background
 
@@ -27,15 +26,4 @@ def held_nodes() -> NodeReport:
         ```
     """
     init()
-    return NodeReport() if is_local() else background.run(asked(node_report))
-
-
-def node_report() -> NodeReport:
-    """Return the report of the Ray cluster that this process is connected to. Needs no raylite actor, and blocks."""
-    plan = nodes.recall()
-    if plan is None:
-        return NodeReport()
-    storage = {site.node for site in plan.sites}
-    return describe_nodes(
-        nodes.live_nodes(), storage, nodes.actors_by_node(), plan.goal, can_grow=not plan.settings.virtual
-    )
+    return NodeReport() if is_local() else background.run(backends.ray().node_report())

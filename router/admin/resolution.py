@@ -7,9 +7,8 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
 from raylite.actors.platform.machine import boottime
-from raylite.actors.primary.primary import Primary
-from raylite.actors.registry.registry import Registry
-from raylite.actors.service.rpc import Call, remote
+from raylite.actors.ports.actors import PrimaryMethods, RegistryMethods
+from raylite.actors.ports.rpc import Call, remote
 from raylite.policies import limits
 from raylite.policies.errors import NotPrimary, Unavailable, Unreachable
 from raylite.policies.system import REGISTRY, REGISTRY_DATABASE, primary_name
@@ -25,8 +24,8 @@ async def resolve(call: Call, name: str, *, take_cold_storage: bool) -> list[str
     """
     actor = REGISTRY if name == REGISTRY_DATABASE else primary_name(name)
     registry, primary = (
-        remote(Registry, call, REGISTRY),
-        remote(Primary, call, actor, limits.RECOVERY_SECONDS),
+        remote(RegistryMethods, call, REGISTRY),
+        remote(PrimaryMethods, call, actor, limits.RECOVERY_SECONDS),
     )
     if actor != REGISTRY:
         await registry.wake(name)

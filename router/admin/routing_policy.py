@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import cloudpickle
 
-from raylite.actors.routing.routing import Routing
-from raylite.actors.service import rpc
+from raylite.actors.ports import rpc
+from raylite.actors.ports.actors import RoutingMethods
 from raylite.policies.routing import RoutingPolicy
 from raylite.policies.system import ROUTING
 from raylite.router.client.lifecycle import init
@@ -39,4 +39,4 @@ def set_routing_policy(policy: RoutingPolicy | None) -> None:
     """
     init()
     pickled = b"" if policy is None else cloudpickle.dumps(policy)
-    background.run(rpc.remote(Routing, process.around.call, ROUTING).set_policy(pickled))
+    background.run(rpc.remote(RoutingMethods, process.peers.call, ROUTING).set_policy(pickled))

@@ -11,7 +11,6 @@ from pathlib import Path
 import msgspec
 
 from raylite.actors.cluster import gateways, handles, head_status, nodes, restart_history, system
-from raylite.actors.cluster.handles import RaySurroundings
 from raylite.actors.cluster.head import asked as asked_of_head
 from raylite.actors.cluster.listing import fetch_page, list_databases
 from raylite.actors.cluster.nodes import Home
@@ -33,7 +32,6 @@ from raylite.policies.restarts import Restart
 from raylite.policies.status import ActorStatus, Restored, UnderWay, Verified
 from raylite.policies.system import REGISTRY
 from raylite.router.admin.followers import rebalance, recover, replace_follower
-from raylite.router.admin.held_nodes import node_report
 from raylite.router.cli import migrations, output
 from raylite.router.cli.progress import kept_from_others, moving, steps
 from raylite.router.client import api
@@ -263,7 +261,7 @@ class CliSession:
     async def _system(self) -> SystemStatus:
         overview = await remote(Registry, handles.call, REGISTRY, limits.START_SECONDS).overview()
         actors = (*overview.actors, *await gateways.all_names())
-        statuses = await statuses_of(actors, RaySurroundings())
+        statuses = await statuses_of(actors, handles.call)
         answered = {one.actor for one in statuses}
         missing = tuple(one for one in actors if one not in answered)
         homes = await asked_of_head(nodes.homes)
@@ -279,7 +277,7 @@ class CliSession:
             overview.crowded,
             changed,
             overview.hosted,
-            nodes=await asked_of_head(node_report) if on_ray else NodeReport(),
+            nodes=await asked_of_head(nodes.report) if on_ray else NodeReport(),
             starting=_starting(missing, homes),
             drains=overview.drains,
             head=await asked_of_head(head_status.read) if on_ray else None,

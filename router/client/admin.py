@@ -7,12 +7,9 @@ import contextlib
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, TypeVar
 
-from raylite.actors.cluster.handles import RaySurroundings, changing
 from raylite.actors.platform.machine import boottime
-from raylite.actors.primary.primary import Primary
-from raylite.actors.registry.registry import Registry
-from raylite.actors.service.rpc import is_not_running, remote
-from raylite.actors.service.service import Service
+from raylite.actors.ports.actors import PrimaryMethods, RegistryMethods, ServiceMethods
+from raylite.actors.ports.rpc import Call, changing, is_not_running, remote
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, Placement
 from raylite.policies.errors import DatabaseExists, DatabaseNotFound, NotPrimary, Unreachable
@@ -51,14 +48,14 @@ class DatabaseAdmin:
 
     async def describe(self) -> DatabaseInfo:
         """Return the database's placement and the status of its actors."""
-        around = (await self._router.runtime()).around
+        peers = (await self._router.runtime()).peers
         entry = await self._registry().lookup(self._name)
         if entry.database_id != self._database_id:
             raise DatabaseNotFound(self._name)
         placements = () if entry.asleep else (entry.route.primary, *entry.route.replicas)
         for one in placements:
-            around.locations.remember(one.actor, one.host)
-        return info_of(entry, await statuses_of([one.actor for one in placements], around))
+            peers.remember_host(one.actor, one.host)
+        return info_of(entry, await statuses_of([one.actor for one in placements], peers.call))
 
     async def set_placement(self, mode: PlacementMode) -> None:
         """Record where the database is to run."""
@@ -75,7 +72,7 @@ class DatabaseAdmin:
         # Preparing changes nothing, so it can be retried.
         await self._ask_primary(lambda primary: primary.prepare(self._database_id, bookmark), seconds)
 
-        async def restore(primary: Primary) -> Restored:
+        async def restore(primary: PrimaryMethods) -> Restored:
             with changing(self._name):
                 try:
                     return await primary.restore(self._database_id, bookmark)
@@ -112,7 +109,7 @@ class DatabaseAdmin:
     async def _call(
         self, actor: str, method: str, /, *arguments: object, seconds: float = limits.CALL_SECONDS
     ) -> Any:
-        return await (await self._router.runtime()).around.call(actor, method, *arguments, seconds=seconds)
+        return await (await self._router.runtime()).peers.call(actor, method, *arguments, seconds=seconds)
 
     async def _primary(self) -> Placement:
         """Return where the primary runs, and wait while the database wakes."""
@@ -125,12 +122,12 @@ class DatabaseAdmin:
                     raise
             await asyncio.sleep(limits.RETRY_SECONDS)
 
-    def _registry(self, seconds: float = limits.START_SECONDS) -> Registry:
-        return remote(Registry, self._call, REGISTRY, seconds)
+    def _registry(self, seconds: float = limits.START_SECONDS) -> RegistryMethods:
+        return remote(RegistryMethods, self._call, REGISTRY, seconds)
 
     async def _ask_primary(
         self,
-        request: Callable[[Primary], Awaitable[T]],
+        request: Callable[[PrimaryMethods], Awaitable[T]],
         seconds: float = limits.COLD_FLUSH_SECONDS + limits.CALL_SECONDS,
     ) -> T:
         """Call the primary, and retry while it moves or restarts. `request` must be safe to repeat then."""
@@ -138,7 +135,7 @@ class DatabaseAdmin:
         while True:
             actor = (await self._primary()).actor
             try:
-                return await request(remote(Primary, self._call, actor, seconds))
+                return await request(remote(PrimaryMethods, self._call, actor, seconds))
             except (Unreachable, NotPrimary) as error:
                 is_away = isinstance(error, NotPrimary) or error.what == actor
                 if not is_away or boottime() >= until:
@@ -146,8 +143,8 @@ class DatabaseAdmin:
             await asyncio.sleep(limits.RETRY_SECONDS)
 
 
-async def statuses_of(actors: Sequence[str], around: RaySurroundings) -> tuple[ActorStatus, ...]:
+async def statuses_of(actors: Sequence[str], call: Call) -> tuple[ActorStatus, ...]:
     """Return the status of each actor that responds."""
-    asked = [remote(Service, around.call, actor, limits.STATUS_SECONDS).status() for actor in actors]
+    asked = [remote(ServiceMethods, call, actor, limits.STATUS_SECONDS).status() for actor in actors]
     found = await asyncio.gather(*asked, return_exceptions=True)
     return with_current_lag(one for one in found if isinstance(one, ActorStatus))

@@ -7,15 +7,13 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Final, TypeVar
 
-from raylite.actors.cluster import handles
-from raylite.actors.registry.registry import Registry
-from raylite.actors.service import rpc
+from raylite.actors.ports.actors import RegistryMethods
+from raylite.actors.ports.rpc import changing
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, DatabasePage
 from raylite.policies.config import DEFAULT_CONFIG
 from raylite.policies.errors import DatabaseNotFound, NoQuorum, ParameterError, Unreachable
 from raylite.policies.hosting import PlacementMode
-from raylite.policies.system import REGISTRY
 from raylite.router.client.lifecycle import init, joined_settings
 from raylite.router.client.process import process
 from raylite.router.client.runtime import own_region
@@ -71,8 +69,10 @@ async def create_database(
     """Create a database. Raise `DatabaseExists`, `InvalidName` or `OutcomeUnknown`."""
     mode = PlacementMode.parse(placement)
     near = own_region(await joined_settings())
-    with handles.changing(name):
-        return await registry_actor().create(name, location_hint, near, replication, "", None, "", mode.value)
+    with changing(name):
+        return await process.peers.registry(limits.START_SECONDS).create(
+            name, location_hint, near, replication, "", None, "", mode.value
+        )
 
 
 def delete_database(name: str, *, missing_ok: bool = False) -> None:
@@ -100,8 +100,8 @@ def delete_database(name: str, *, missing_ok: bool = False) -> None:
     check_str(name, "the database's name")
     init()
     try:
-        with handles.changing(name):
-            background.run(registry_actor().delete(name))
+        with changing(name):
+            background.run(process.peers.registry(limits.START_SECONDS).delete(name))
     except DatabaseNotFound:
         if not missing_ok:
             raise
@@ -119,9 +119,9 @@ def undelete_database(name: str, new_name: str = "") -> DatabaseEntry:
         OutcomeUnknown: The database may or may not have been recovered.
     """
     init()
-    with handles.changing(new_name or name):
+    with changing(new_name or name):
         seconds = limits.COLD_FLUSH_SECONDS + 2 * limits.START_SECONDS
-        return background.run(registry_actor(seconds).undelete(name, new_name))
+        return background.run(process.peers.registry(seconds).undelete(name, new_name))
 
 
 async def find_database(
@@ -139,12 +139,7 @@ def check_str(value: object, what: str) -> None:
         raise ParameterError(f"{what} must be a str, not {type(value).__name__}")
 
 
-def registry_actor(seconds: float = limits.START_SECONDS) -> Registry:
-    """Return a proxy for the registry whose calls time out after `seconds`."""
-    return rpc.remote(Registry, process.around.call, REGISTRY, seconds)
-
-
-async def ask_registry(ask: Callable[[Registry], Awaitable[T]]) -> T:
+async def ask_registry(ask: Callable[[RegistryMethods], Awaitable[T]]) -> T:
     """Make an idempotent call to the registry. Retry while the registry or its followers restart."""
     config = process.settings.config if process.settings else DEFAULT_CONFIG
     quorum_seconds = min(config.query_seconds, limits.START_SECONDS)
@@ -153,7 +148,7 @@ async def ask_registry(ask: Callable[[Registry], Awaitable[T]]) -> T:
     while True:
         left = deadline - time.monotonic()
         try:
-            return await ask(registry_actor(max(0.1, left)))
+            return await ask(process.peers.registry(max(0.1, left)))
         except (Unreachable, NoQuorum) as error:
             patience = quorum_seconds if isinstance(error, NoQuorum) else limits.START_SECONDS
             if time.monotonic() >= began + patience:

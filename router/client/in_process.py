@@ -9,13 +9,11 @@ from pathlib import Path
 from tempfile import mkdtemp
 from typing import Self
 
-import msgspec
-
-from raylite.actors.local.system import LocalSystem, surroundings
 from raylite.actors.platform.paths import data_directory
-from raylite.policies import limits
+from raylite.actors.ports.client import LocalBackend
 from raylite.policies.config import Config, check_running_config
 from raylite.policies.errors import NotAllowed
+from raylite.router import backends
 from raylite.router.client.lifecycle import (
     forget_lost_cluster,
     setting_overrides,
@@ -33,7 +31,7 @@ class Running:
     As a context manager, it stops the system on exit, unless an earlier call of `raylite.local` started the system.
     """
 
-    def __init__(self, system: LocalSystem, *, is_new: bool = True) -> None:
+    def __init__(self, system: LocalBackend, *, is_new: bool = True) -> None:
         self._system, self._is_new = system, is_new
 
     def __repr__(self) -> str:
@@ -111,11 +109,9 @@ def local(
         if data_dir is None:
             process.temporary = Path(mkdtemp(prefix="raylite-"))  # no finalizer, which a fork would run
         path = process.temporary or data_directory(data_dir)
-        process.joined_as, process.local = os.getpid(), LocalSystem(path)
-        process.around = surroundings(process.local)
-        found = background.run(process.local.start(overrides), limits.START_SECONDS)
-        # A directory that does not exist makes clients query the replicas instead of reading their files.
-        process.settings = msgspec.structs.replace(found, data_dir=str(path / "elsewhere"))
+        process.joined_as = os.getpid()
+        process.backend = process.local = backends.local(path, background.run)
+        process.settings = process.local.start(overrides)
         undo.pop_all()
     shut_down_at_exit()
     return Running(process.local)

@@ -5,21 +5,16 @@ from __future__ import annotations
 import atexit
 import os
 import shutil
-import sys
 import time
 import warnings
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import ExitStack, suppress
-from functools import partial
 from pathlib import Path
 from typing import Any
 
-from raylite.actors.cluster import final_upload, nodes, ray_private, system
-from raylite.actors.cluster.handles import RaySurroundings
 from raylite.actors.platform.executor import to_daemon_thread
 from raylite.actors.platform.paths import data_directory
-from raylite.actors.startup import cold_location, data_format
-from raylite.actors.startup.data_directory import DataDirectory
+from raylite.actors.ports.client import RayBackend, StartOptions
 from raylite.policies import limits
 from raylite.policies.config import Config, check_running_config, checked_overrides
 from raylite.policies.errors import NotAllowed, Unreachable
@@ -27,6 +22,7 @@ from raylite.policies.features.calls import CONNECTING_IN_FUNCTION, FUNCTION_PRO
 from raylite.policies.hosting import PlacementMode
 from raylite.policies.regions import DEFAULT, Given, parse
 from raylite.policies.system import Settings, checked_hibernation, checked_retention
+from raylite.router import backends
 from raylite.router.client.process import Options, process
 from raylite.router.execution.background import background
 from raylite.router.execution.exit_order import postpone_ray_shutdown
@@ -110,7 +106,7 @@ def init(
 def _reconnect() -> None:
     """Return to the system that this process used before `ray.shutdown()`, so that it finds the same databases."""
     # The program may have given the address to `ray.init` only.
-    address = process.ray_address if system.is_listening(process.ray_address) else process.options.address
+    address = backends.ray().previous_address() or process.options.address
     try:
         _connect(process.options, address)
     except BaseException:
@@ -123,38 +119,43 @@ def _connect(options: Options, address: str | None) -> None:
     path, seconds = data_directory(options.data_dir), checked_hibernation(options.hibernate)
     kept = checked_retention(options.retention)
     names, places = parse(options.regions if options.regions is not None else DEFAULT)
+    start_options = StartOptions(
+        names,
+        options.regions is not None,
+        places,
+        options.wan,
+        options.cold,
+        seconds,
+        kept,
+        options.overrides,
+    )
     with ExitStack() as undo:
         undo.callback(shutdown)
-        embedded = _enter_ray(address, path, options.cold)
-        _record_membership(options)
-        start = partial(
-            system.start_system,
-            virtual=names if embedded or options.regions is not None else (),
-            regions=places,
-            wan=options.wan,
-            cold=options.cold,
-            hibernate_seconds=seconds,
-            retention_seconds=kept,
-            overrides=options.overrides,
-        )
-        joined = system.running_settings() or _start(path, options.cold, start)
+        ray = _connect_to_ray(address, path, options)
+        joined = ray.running_settings() or ray.start(path, start_options)
         check_running_config(options.overrides, joined.config)
         process.settings = joined
-        if process.node is not None:
+        if ray.runs_node:
             shut_down_at_exit()
         undo.pop_all()
 
 
-def _record_membership(options: Options) -> None:
+def _connect_to_ray(address: str | None, path: Path, options: Options) -> RayBackend:
+    """Make Ray this process's backend, and record the options for a later reconnection."""
+    if process.used_ray_as not in (0, os.getpid()):  # Ray's threads outlive `ray.shutdown()`, but not a fork
+        raise NotAllowed(*FORKED)
+    ray = process.backend = backends.ray()
+    ray.connect(address, path, options.cold)
     postpone_ray_shutdown()
     process.joined_as = process.used_ray_as = os.getpid()
-    process.cluster, process.ray_address, process.options = nodes.cluster_name(), nodes.address(), options
+    process.options = options
+    return ray
 
 
 def forget_lost_cluster() -> None:
     """Release what is left of the connection if `ray.shutdown()` has ended it."""
     if process.settings is not None and not process.is_connected:
-        process.started_ray = False  # a newer connection to Ray belongs to the program
+        backends.ray().disown_connection()  # a newer connection to Ray belongs to the program
         shutdown()
         process.has_lost_cluster = True
 
@@ -169,12 +170,12 @@ def setting_overrides(settings: Mapping[str, Any] | Config | None, placement: st
 
 def join_running(data_dir: str | os.PathLike[str] | None = None) -> None:
     """Join the system that runs for this data directory or at `RAY_ADDRESS`. Raise `Unreachable` if none is running."""
-    _join(data_directory(data_dir), through_ray=False)
+    _join(data_directory(data_dir), use_current=False)
 
 
 def join_for_handle(data_dir: str) -> None:
     """As `join_running`, but also use the Ray cluster that this process is already in, as a Ray task does."""
-    _join(Path(data_dir), through_ray=nodes.is_connected())
+    _join(Path(data_dir), use_current=True)
 
 
 def check_not_in_function() -> None:
@@ -183,21 +184,15 @@ def check_not_in_function() -> None:
         raise NotAllowed(*CONNECTING_IN_FUNCTION)
 
 
-def _join(path: Path, *, through_ray: bool) -> None:
+def _join(path: Path, *, use_current: bool) -> None:
     check_not_in_function()
     with process.lock, ExitStack() as undo:
         if process.is_connected:
             return
         forget_lost_cluster()
         undo.callback(shutdown)
-        system.check_not_ray_client()
-        recorded = None if through_ray else system.read_cluster_file(path)
-        if through_ray or "RAY_ADDRESS" in os.environ or (recorded is not None and recorded.lives):
-            _enter_ray(None, path)
-            _record_membership(Options(data_dir=path))
-            process.settings = system.running_settings()
-        elif recorded is not None:
-            recorded.check_stopped(path)
+        if backends.ray().can_join(path, use_current=use_current):
+            process.settings = _connect_to_ray(None, path, Options(data_dir=path)).running_settings()
         if process.settings is None:
             raise Unreachable(
                 f"data directory {path}", "raylite is not running", "Start it with `raylite up`."
@@ -229,20 +224,14 @@ def shutdown() -> None:
     if process.is_forked:
         return
     with process.lock:
+        backend, settings, warning = process.backend, process.settings, ""
         try:
-            report = _upload_embedded()
+            if backend is not None and settings is not None and settings.cold:
+                warning = backend.flush()
         finally:
             _leave()
-    if report is not None and report.reason:
-        warnings.warn(f"raylite was stopped. {report}", RuntimeWarning, stacklevel=2)
-
-
-def _upload_embedded() -> final_upload.Report | None:
-    if process.node is None or process.settings is None or not process.settings.cold:
-        return None
-    if nodes.cluster_name() != process.cluster:  # the program has shut Ray down itself
-        return None
-    return final_upload.run(process.node, closing=True)
+    if warning:
+        warnings.warn(f"raylite was stopped. {warning}", RuntimeWarning, stacklevel=2)
 
 
 def _leave() -> None:
@@ -255,21 +244,12 @@ def _leave() -> None:
                 with suppress(RuntimeError):  # the loop is closed
                     loop.call_soon_threadsafe(runtime.close_soon)
         process.settings = None
-        if process.local is not None:
-            background.run(process.local.stop(), limits.START_SECONDS)
-            process.local, process.around = None, RaySurroundings()
+        if process.backend is not None:
+            process.backend.close()
+            process.backend = process.local = None
         if process.temporary is not None:
             _remove(process.temporary)
             process.temporary = None
-        if process.started_ray:
-            system.leave()
-            process.started_ray = False
-        node, process.node = process.node, None
-        if process.owned is not None:
-            if node is not None:
-                system.forget_cluster_file(process.owned.path, node)
-            process.owned.disown()
-            process.owned = None
         process.joined_as, process.has_lost_cluster = 0, False
 
 
@@ -303,57 +283,3 @@ def settings() -> Settings:
 def is_local() -> bool:
     """Return whether this process uses a system that `local` started."""
     return process.local is not None
-
-
-def _enter_ray(address: str | None, path: Path, cold: str = "") -> bool:
-    """Connect this process to Ray. Return whether that started an embedded node."""
-    if process.used_ray_as not in (0, os.getpid()):  # Ray's threads outlive `ray.shutdown()`, but not a fork
-        raise NotAllowed(*FORKED)
-    if nodes.is_connected():
-        return False
-    address = address or os.environ.get("RAY_ADDRESS")
-    system.check_not_ray_client(address or "")
-    process.started_ray = True
-    recorded = system.read_cluster_file(path)
-    if address is not None and recorded is not None and recorded.is_at(address) and recorded.lives:
-        system.join(recorded)  # with its token
-        return False
-    if address == "local":
-        data_format.check(path, cold_location.absolute(cold))
-        _start_node()
-        return False
-    if address is not None:
-        system.start_ray(address)
-        return False
-    if recorded is not None and recorded.lives:
-        system.join(recorded)
-        return False
-    data_format.check(path, cold_location.absolute(cold))
-    directory = DataDirectory(path)
-    directory.own()
-    process.owned = directory
-    if (recorded := system.read_cluster_file(path)) is not None:  # read again, now under the lock
-        recorded.check_stopped(path)
-    _start_node()
-    return True
-
-
-def _start_node() -> None:
-    system.start_ray("local")
-    process.node = system.ClusterFile(
-        nodes.address(), ray_private.cluster_token(), (), python_prefix=sys.prefix
-    )
-
-
-def _start(path: Path, cold: str, start: Callable[[DataDirectory], Settings]) -> Settings:
-    """Start a system. If several processes of one Ray cluster try, the first starts it and the others join it."""
-    if process.node is None:  # otherwise it was checked before the node started
-        data_format.check(path, cold_location.absolute(cold))
-    path.mkdir(mode=0o700, parents=True, exist_ok=True)
-    if process.owned is None:
-        with nodes.only_one("the start of the system", limits.FOUNDING_SECONDS):
-            return system.running_settings() or start(DataDirectory(path))
-    settings = start(process.owned)
-    assert process.node is not None, "the owner of a directory has started a node"
-    system.write_cluster_file(path, process.node)
-    return settings

@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import warnings
 
-from raylite.actors.cluster import nodes
-from raylite.actors.cluster.ray_actors import asked
 from raylite.policies.errors import InvalidName
 from raylite.policies.system import NO_REGION, Settings
+from raylite.router import backends
 
 
 def node_region(default: str) -> str:
     """Return the region label of this process's node, or `default` if there is none. The call does not block."""
-    return (nodes.own_region_label() if nodes.is_connected() else "") or default
+    return backends.node_region() or default
 
 
 def default_region(settings: Settings) -> str:
@@ -32,7 +31,7 @@ async def check_region(settings: Settings, region: str) -> None:
         raise InvalidName(
             region, f"there is no such region; the available regions are: {', '.join(settings.virtual)}"
         )
-    labels = sorted({node.region for node in await asked(nodes.live_nodes)})
+    labels = await backends.ray().node_regions()
     if region not in labels:
         message = f"Unknown region {region!r}: the cluster has nodes in {', '.join(labels)}."
         warnings.warn(message, RuntimeWarning, stacklevel=2)

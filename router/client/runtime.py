@@ -7,8 +7,9 @@ from collections.abc import AsyncGenerator, Callable
 from typing import Protocol
 from weakref import WeakSet
 
-from raylite.actors.cluster.handles import RaySurroundings
+from raylite.actors.ports.peers import Peers
 from raylite.policies.system import Settings
+from raylite.router import backends
 from raylite.router.client.regions import default_region, node_region
 from raylite.router.transport.caller import Caller
 from raylite.router.transport.routing_table import RoutingTableWatcher
@@ -28,7 +29,7 @@ class Runtime:
     Args:
         settings: The system's settings.
         streams: Whether queries use direct connections. Otherwise they use Ray calls.
-        around: Finds and calls actors. The default uses Ray.
+        peers: Finds and calls actors. The default uses Ray.
         is_local: Whether the system runs inside this process.
 
     Attributes:
@@ -40,11 +41,11 @@ class Runtime:
         settings: Settings,
         *,
         streams: bool = True,
-        around: RaySurroundings | None = None,
+        peers: Peers | None = None,
         is_local: bool = False,
     ) -> None:
-        self.settings, self.streams, self.around = settings, streams, around or RaySurroundings()
-        self.routing = RoutingTableWatcher(settings, self.around)
+        self.settings, self.streams, self.peers = settings, streams, peers or backends.ray().peers
+        self.routing = RoutingTableWatcher(settings, self.peers)
         self.routers: WeakSet[Detachable] = WeakSet()
         self._callers: dict[str, Caller] = {}
         self.is_local = is_local
@@ -54,7 +55,7 @@ class Runtime:
         """Return the caller that all clients in `region` share."""
         if region not in self._callers:
             self._callers[region] = Caller(
-                self.settings, region, self.around, self.routing, streams=self.streams
+                self.settings, region, self.peers, self.routing, streams=self.streams
             )
         return self._callers[region]
 

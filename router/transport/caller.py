@@ -6,12 +6,10 @@ import asyncio
 import contextlib
 import os
 from collections.abc import Sequence
-from typing import Any, cast
+from typing import cast
 
-from raylite.actors.cluster import ray_actors
-from raylite.actors.cluster.handles import RaySurroundings
-from raylite.actors.cluster.locations import through_host
-from raylite.actors.service.rpc import is_not_running
+from raylite.actors.ports.peers import Peers
+from raylite.actors.ports.rpc import is_not_running, through_host
 from raylite.actors.stream.codec import Payload, decode_payload, encode_payload
 from raylite.actors.stream.connection import Connection
 from raylite.policies import limits
@@ -19,6 +17,7 @@ from raylite.policies.errors import Error, NoReply, NotAllowed, Unreachable
 from raylite.policies.features.transfer import TransferReply, TransferRequest
 from raylite.policies.query import Answer, Failure, Query, from_failure
 from raylite.policies.system import Settings
+from raylite.router import backends
 from raylite.router.query.ports import Route
 from raylite.router.transport.connections import ConnectionPool
 from raylite.router.transport.local_replicas import LocalReplicas
@@ -44,16 +43,16 @@ class Caller:
         self,
         settings: Settings,
         region: str,
-        around: RaySurroundings,
+        peers: Peers,
         routing: RoutingTableWatcher,
         *,
         streams: bool,
     ) -> None:
-        self.region, self._around, self._streams = region, around, streams
+        self.region, self._peers, self._streams = region, peers, streams
         self._routes = RouteCache(routing, region, settings.regions)
-        self._routing, self._replica_requests = routing, ReplicaRequests(self._call)
-        self._pool = ConnectionPool(settings, region, around, self._routes.round_trips)
-        self._replicas = LocalReplicas(settings, routing, region, self._call)
+        self._routing, self._replica_requests = routing, ReplicaRequests(peers.call)
+        self._pool = ConnectionPool(settings, region, peers, self._routes.round_trips)
+        self._replicas = LocalReplicas(settings, routing, region, peers.call)
         self.near = self._replicas.get  # bound here, which saves a call in every in-process read
         self._cancels: set[asyncio.Task[None]] = set()
         self._process = os.getpid()
@@ -62,10 +61,8 @@ class Caller:
         """Send a query and return the actor's response."""
         if self._streams:
             answer = await (await self._pool.acquire(actor, seconds)).ask(query, seconds)
-        elif self._around.locations.host_of(actor):
-            answer = await self._call_guest(actor, query, seconds)
         else:
-            return await ray_actors.ask(actor, query, seconds)
+            answer = await self._send_as_call(actor, query, seconds)
         assert isinstance(answer, Answer | Failure), "a query is answered by nothing else"
         return answer
 
@@ -82,18 +79,16 @@ class Caller:
 
     async def _cancel(self, actor: str, number: int) -> None:
         with contextlib.suppress(Error):
-            await self._around.call(actor, "cancel", number, seconds=limits.CLOSE_SECONDS)
+            await self._peers.call(actor, "cancel", number, seconds=limits.CLOSE_SECONDS)
 
     async def request(self, actor: str, request: TransferRequest, seconds: float) -> TransferReply | None:
         """Send one step of an export or import. Raise the actor's error."""
         if self._streams:
             reply = await (await self._pool.acquire(actor, seconds)).call(request, seconds)
-        elif self._around.locations.host_of(actor):
-            reply = await self._call_guest(actor, request, seconds)
+        else:
+            reply = await self._send_as_call(actor, request, seconds)
             if isinstance(reply, Failure):
                 raise from_failure(reply)
-        else:
-            return await ray_actors.request(actor, request, seconds)
         assert reply is None or isinstance(reply, TransferReply), "a transfer is answered by nothing else"
         return reply
 
@@ -137,14 +132,11 @@ class Caller:
         """See `Directory.missed`."""
         await self._routing.report_silent(name)
 
-    async def _call(
-        self, actor: str, method: str, /, *arguments: object, seconds: float = limits.CALL_SECONDS
-    ) -> Any:
-        return await self._around.call(actor, method, *arguments, seconds=seconds)
-
-    async def _call_guest(self, actor: str, payload: Payload, seconds: float) -> Payload | None:
-        """Send a request as a Ray call of the guest's host. Raise as `Transport.ask`."""
-        call = through_host(self._around.call_process, self._around.locations.host_of(actor))
+    async def _send_as_call(self, actor: str, payload: Payload, seconds: float) -> Payload | None:
+        """Send a request as a Ray call of the actor, or of its host. Raise as `Transport.ask`."""
+        if not (host := self._peers.host_of(actor)):
+            return await backends.ray().send(actor, payload, seconds)
+        call = through_host(self._peers.call_process, host)
         try:
             encoded: bytes = await call(actor, "ask", encode_payload(payload), seconds=seconds)
         except Unreachable as error:

@@ -8,14 +8,13 @@ import os
 from collections import deque
 from functools import cached_property, partial
 
-from raylite.actors.cluster.handles import RaySurroundings
 from raylite.actors.platform.machine import boottime
-from raylite.actors.service.service import answers_nothing, distance_of
+from raylite.actors.ports.peers import Peers
 from raylite.actors.stream.blocking import BlockingConnection
 from raylite.actors.stream.connection import Connection, Cork
 from raylite.actors.stream.group import Party
 from raylite.actors.stream.hello import Endpoint, Identity, tls_from_environment
-from raylite.actors.stream.server import connect, report_crash
+from raylite.actors.stream.server import answers_nothing, connect, distance_of, report_crash
 from raylite.actors.stream.trunk import Trunk
 from raylite.actors.stream.trunk_pool import TrunkPool
 from raylite.policies import limits
@@ -32,10 +31,8 @@ class ConnectionPool:
     A dedicated actor has its own socket. A guest has a channel on the trunk to its host, and no blocking connection.
     """
 
-    def __init__(
-        self, settings: Settings, region: str, around: RaySurroundings, round_trips: RoundTrips
-    ) -> None:
-        self._around, self._round_trips = around, round_trips
+    def __init__(self, settings: Settings, region: str, peers: Peers, round_trips: RoundTrips) -> None:
+        self._peers, self._round_trips = peers, round_trips
         self._identity = Identity(f"driver:{os.getpid()}", region, settings.key)
         self._distance = distance_of(settings)
         self._tls = tls_from_environment(os.environ)
@@ -50,7 +47,7 @@ class ConnectionPool:
     def _trunks(self) -> TrunkPool:
         return TrunkPool(
             self._identity,
-            self._around.endpoint,
+            self._peers.endpoint,
             Cork(asyncio.get_running_loop()),
             tls=self._tls,
             distance=self._distance,
@@ -90,9 +87,9 @@ class ConnectionPool:
             dial.exception()  # retrieve it, because every waiter may have timed out
 
     async def _dial(self, actor: str) -> Connection:
-        if host := self._around.locations.host_of(actor):
+        if host := self._peers.host_of(actor):
             return await self._open_channel(actor, await self._trunks.to_process(host))
-        endpoint = await self._around.endpoint(actor)
+        endpoint = await self._peers.endpoint(actor)
         if endpoint.host_actor:
             return await self._open_channel(actor, await self._trunks.to_endpoint(endpoint))
         return await self._connect(actor, endpoint)

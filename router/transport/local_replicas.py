@@ -8,19 +8,20 @@ from dataclasses import dataclass
 from typing import Final
 
 from raylite.actors.platform.machine import boottime
-from raylite.actors.replica.in_process import InProcessReplica
-from raylite.actors.service.rpc import Call
-from raylite.actors.service.service import node_directory
+from raylite.actors.platform.paths import node_directory
+from raylite.actors.ports.client import ReplicaReader
+from raylite.actors.ports.rpc import Call
 from raylite.policies import limits
 from raylite.policies.catalogue import Placement
 from raylite.policies.lru import SqlCache
 from raylite.policies.system import Settings, copy_directory
+from raylite.router import backends
 from raylite.router.query.ports import Route
 from raylite.router.transport.read_reports import ReadReporter
 from raylite.router.transport.routing_table import RoutingTableWatcher
 
 _REMEMBERED_DATABASES: Final = 1024
-"""Only databases with dedicated actors count. `InProcessReplica.close_dead` closes the file of one that was evicted."""
+"""Only databases with dedicated actors count. `close_dead_replicas` closes the file of one that was evicted."""
 
 
 @dataclass(slots=True)
@@ -28,7 +29,7 @@ class _Found:
     """The result of a search. A miss holds until `until`. `called_at` is when a read last went to the actor."""
 
     actor: str
-    copy: InProcessReplica | None
+    copy: ReplicaReader | None
     until: float
     called_at: float
 
@@ -42,7 +43,7 @@ class LocalReplicas:
         self._idle_seconds = settings.hibernate_seconds / 4 or math.inf
         self._reporter = ReadReporter(call)
 
-    def get(self, route: Route) -> InProcessReplica | None:
+    def get(self, route: Route) -> ReplicaReader | None:
         """Return the route's nearest replica if it is on this node. A miss is cached for `NEAR_SECONDS`.
 
         In-process reads do not reset the database's idle timer. To prevent hibernation, this periodically returns
@@ -67,13 +68,13 @@ class LocalReplicas:
             self._reporter.watch(copy, actor, route.database_id)
         return copy
 
-    def _find(self, database_id: str, actor: str) -> InProcessReplica | None:
+    def _find(self, database_id: str, actor: str) -> ReplicaReader | None:
         """Open the replica if it is in this region and its directory is on this node."""
         settings, entry = self._settings, self._routing.known(database_id)
         if entry is None or Placement(actor, self._region) not in entry.replicas:
             return None
         directory = copy_directory(database_id, f"replica-{self._region}")
-        return InProcessReplica.find(
+        return backends.find_replica(
             node_directory(settings.data_dir, settings.virtual) / directory, settings.config
         )
 

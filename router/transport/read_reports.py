@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 
-from raylite.actors.replica.in_process import InProcessReplica
-from raylite.actors.service.rpc import Call
+from raylite.actors.ports.client import ReplicaReader
+from raylite.actors.ports.rpc import Call
 from raylite.policies import limits
 from raylite.policies.errors import Error
 from raylite.policies.read_counts import REPORT_SECONDS
@@ -23,21 +23,21 @@ class ReadReporter:
 
     def __init__(self, call: Call) -> None:
         self._call, self._loop = call, asyncio.get_running_loop()
-        self.watched: dict[InProcessReplica, tuple[str, str]] = {}
-        self._tasks: dict[InProcessReplica, asyncio.Task[None]] = {}
+        self.watched: dict[ReplicaReader, tuple[str, str]] = {}
+        self._tasks: dict[ReplicaReader, asyncio.Task[None]] = {}
         self._closing = asyncio.Event()
 
-    def watch(self, copy: InProcessReplica, actor: str, database_id: str) -> None:
+    def watch(self, copy: ReplicaReader, actor: str, database_id: str) -> None:
         """Report the reads of this file until they stop. Any thread may call this."""
         self.watched[copy] = actor, database_id
         with contextlib.suppress(RuntimeError):  # the event loop has closed
             self._loop.call_soon_threadsafe(self._start, copy)
 
-    def _start(self, copy: InProcessReplica) -> None:
+    def _start(self, copy: ReplicaReader) -> None:
         if copy in self.watched and copy not in self._tasks and not self._closing.is_set():
             self._tasks[copy] = self._loop.create_task(self._report_while_read(copy))
 
-    async def _report_while_read(self, copy: InProcessReplica) -> None:
+    async def _report_while_read(self, copy: ReplicaReader) -> None:
         try:
             while not self._closing.is_set():
                 with contextlib.suppress(TimeoutError):
@@ -48,7 +48,7 @@ class ReadReporter:
         finally:
             del self._tasks[copy], self.watched[copy]
 
-    async def _report(self, copy: InProcessReplica) -> bool:
+    async def _report(self, copy: ReplicaReader) -> bool:
         """Send the counts of a file. Return whether there were any."""
         (actor, database_id), counts = self.watched[copy], copy.counter.take()
         if counts.queries:

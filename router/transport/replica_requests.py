@@ -8,7 +8,7 @@ import math
 from typing import Final
 
 from raylite.actors.platform.machine import boottime
-from raylite.actors.service.rpc import Call
+from raylite.actors.ports.rpc import Call
 from raylite.policies.catalogue import RouteEntry
 from raylite.policies.errors import Error
 from raylite.policies.lru import SqlCache

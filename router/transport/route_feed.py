@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Callable, Collection
 from typing import Final
 
-from raylite.actors.routing.routing import Routing
-from raylite.actors.service.rpc import Call, remote
+from raylite.actors.ports.actors import RoutingMethods
+from raylite.actors.ports.rpc import Call, remote
 from raylite.policies import limits
 from raylite.policies.errors import Error
 from raylite.policies.routes import RouteChanges
@@ -46,7 +46,7 @@ class RouteFeed:
     async def poll(self) -> None:
         """Receive changes until cancelled."""
         while True:
-            routing = remote(Routing, self._call, ROUTING, limits.WATCH_SECONDS + limits.CALL_SECONDS)
+            routing = remote(RoutingMethods, self._call, ROUTING, limits.WATCH_SECONDS + limits.CALL_SECONDS)
             try:
                 changes = await routing.watch(self._subscription, self._version)
             except Error:
@@ -73,7 +73,7 @@ class RouteFeed:
             remove = [name for name in batch if name not in self._names]
             self._sequence += 1
             try:
-                await remote(Routing, self._call, ROUTING).subscribe(
+                await remote(RoutingMethods, self._call, ROUTING).subscribe(
                     self._subscription, self._sequence, add, remove
                 )
             except Error:

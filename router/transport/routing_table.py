@@ -17,15 +17,15 @@ from typing import Any, Final, cast
 
 import cloudpickle
 
-from raylite.actors.cluster.handles import RaySurroundings
-from raylite.actors.replica.in_process import InProcessReplica
+from raylite.actors.ports.peers import Peers
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, Placement, RouteEntry
 from raylite.policies.errors import DatabaseNotFound, Error, Unavailable, Unreachable
 from raylite.policies.freshness import Health
 from raylite.policies.routes import CLIENT_ROUTES, RouteChanges, copies_of
 from raylite.policies.routing import Nearest, RoutingPolicy
-from raylite.policies.system import REGISTRY, Settings
+from raylite.policies.system import Settings
+from raylite.router import backends
 from raylite.router.transport.lookup_budget import LookupBudget
 from raylite.router.transport.route_feed import RouteFeed
 
@@ -79,8 +79,8 @@ class RoutingTableWatcher:
         listeners: Called with a name after its record has changed, and with None after a change that affects all.
     """
 
-    def __init__(self, settings: Settings, around: RaySurroundings) -> None:
-        self._settings, self._around, self._loop = settings, around, asyncio.get_running_loop()
+    def __init__(self, settings: Settings, peers: Peers) -> None:
+        self._settings, self._peers, self._loop = settings, peers, asyncio.get_running_loop()
         self.records: dict[str, RouteRecord] = {}
         self.policy: RoutingPolicy = Nearest(settings.regions)
         self.silent_hosts: frozenset[str] = frozenset()
@@ -93,7 +93,7 @@ class RoutingTableWatcher:
         self._has_disputes = asyncio.Event()
         self._budget, self._room = LookupBudget(), asyncio.Semaphore(LOOKUPS_IN_FLIGHT)
         self._swept_at = -math.inf
-        self._feed = RouteFeed(self._call, self.records.keys(), self._apply)
+        self._feed = RouteFeed(peers.call, self.records.keys(), self._apply)
         self._tasks: dict[asyncio.Task[Any], None] = {
             self._loop.create_task(work): None
             for work in (self._feed.poll(), self._feed.subscribe(), self._settle_disputes())
@@ -150,18 +150,13 @@ class RoutingTableWatcher:
         record = self._record(name)
         if record.route is None or self._budget.may_report(record.route.primary, self._loop.time()):
             await asyncio.wait([self._look_up(name, record)])  # the database may be hibernating
-            await self._around.report_missing(name)
+            await self._peers.report_missing(name)
 
     async def close(self) -> None:
         """Stop polling, and cancel all lookups."""
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
-
-    async def _call(
-        self, actor: str, method: str, /, *arguments: object, seconds: float = limits.CALL_SECONDS
-    ) -> Any:
-        return await self._around.call(actor, method, *arguments, seconds=seconds)
 
     # Records
 
@@ -206,7 +201,7 @@ class RoutingTableWatcher:
 
     def _remember_hosts(self, route: RouteEntry) -> None:
         for copy in copies_of(route):
-            self._around.locations.remember(copy.actor, copy.host)
+            self._peers.remember_host(copy.actor, copy.host)
 
     def _notify(self, name: str | None) -> None:
         for listener in self.listeners:
@@ -260,7 +255,7 @@ class RoutingTableWatcher:
     async def _wake(self, name: str, record: RouteRecord) -> RouteEntry:
         try:
             async with asyncio.timeout(2 * limits.CALL_SECONDS), self._room:
-                entry: DatabaseEntry = await self._call(REGISTRY, "wake", name)
+                entry = await self._peers.registry().wake(name)
         except TimeoutError:
             raise Unreachable(
                 "the registry", "timed out waiting for the lookups of other databases"
@@ -317,7 +312,7 @@ class RoutingTableWatcher:
                 self._install(name, record, route)
         if now - self._swept_at >= limits.NEAR_SECONDS:
             self._swept_at = now
-            InProcessReplica.close_dead()
+            backends.close_dead_replicas()
 
     def _check_later(self, name: str) -> None:
         self._disputes.setdefault(name, self._loop.time() + DISPUTE_SECONDS)
@@ -340,7 +335,7 @@ class RoutingTableWatcher:
         before, route = (record.answered_at, record.publications), None
         try:
             with contextlib.suppress(DatabaseNotFound):
-                entry: DatabaseEntry = await self._call(REGISTRY, "lookup", name)
+                entry = await self._peers.registry().lookup(name)
                 route = _route_of(entry) if entry.name == name else None
         except Error:  # keep using the registry's last response
             record.is_disputed = False

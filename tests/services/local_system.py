@@ -14,9 +14,9 @@ from msgspec.structs import replace
 from raylite.actors.core import messages as m
 from raylite.actors.core.log_index import LogBase
 from raylite.actors.follower.follower import Follower
+from raylite.actors.ports.actors import Registrar
 from raylite.actors.primary.primary import Primary
 from raylite.actors.replica.replica import Replica
-from raylite.actors.service.registry_client import Registrar
 from raylite.actors.service.service import Service
 from raylite.actors.storage.files import Files
 from raylite.actors.stream.connection import Connection
@@ -70,7 +70,10 @@ class LocalSurroundings:
         """Without Ray there is none."""
 
     @property
-    def registrar(self) -> Registrar:
+    def peers(self) -> LocalSurroundings:
+        return self
+
+    def registrar(self, seconds: float = 0.0) -> Registrar:
         return LocalRegistrar(self)
 
     def keep_log(self, folder: Path, actor: str) -> None:

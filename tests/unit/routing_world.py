@@ -9,7 +9,7 @@ from typing import Any
 
 from tests.unit.virtual_loop import run
 
-from raylite.actors.cluster.handles import RayStatuses
+from raylite.actors.ports.peers import Peers
 from raylite.actors.routing.routing import Routing
 from raylite.policies.catalogue import DatabaseEntry, RoutingTable
 from raylite.policies.errors import DatabaseNotFound, Unreachable
@@ -37,7 +37,7 @@ def database(
     )
 
 
-class World(RayStatuses):
+class World:
     """Counts calls by method. Actors in `down` do not respond, and databases in `asleep` refuse queries."""
 
     def __init__(self) -> None:
@@ -47,8 +47,9 @@ class World(RayStatuses):
         self.calls = Counter[str]()
         self.routes_sent, self.version, self.kept, self.lose_response = 0, 0, b"", False
         self._told: dict[str, dict[str, str]] = {}
+        self.peers = Peers(self.call_process)
         self.routing = Routing(self)
-        self.runtime = Runtime(Settings("system", "", b"", Regions()), around=self)
+        self.runtime = Runtime(Settings("system", "", b"", Regions()), peers=self.peers)
         self.caller = self.runtime.caller("weur")
 
     async def publish(self, *entries: DatabaseEntry, gone: tuple[str, ...] = ()) -> None:
@@ -75,7 +76,7 @@ class World(RayStatuses):
         return None
 
     async def ask(self, actor: str, query: Query, seconds: float) -> Answer:
-        name, host = actor.split(":")[1], self.locations.host_of(actor)
+        name, host = actor.split(":")[1], self.peers.host_of(actor)
         if name in self.asleep or host in self.down or host != self.catalogue[name].hosts[actor]:
             raise Unreachable(actor, "refused")
         return Answer([], "", actor, "enam", True, False)

@@ -44,13 +44,13 @@ CREATE VIEW rich AS SELECT name, balance FROM customers WHERE balance > 3000
 
 @pytest.fixture(scope="module")
 def address():
-    with raylite.local(), patch("raylite.router.cli.insights.call", process.local.call):
+    with raylite.local(), patch("raylite.router.cli.insights.call", process.peers.call):
         shop = raylite.connect("shop", create=True)
         shop.exec(SHOP)
         watched = Watched(
             lambda _: SystemStatus(deepcopy(shop.info().actors), (), 0),
             lambda pattern, limit, after: background.run(
-                fetch_page(process.local.call, pattern, after=after, limit=limit)
+                fetch_page(process.peers.call, pattern, after=after, limit=limit)
             ),
         )
         server = uvicorn.Server(uvicorn.Config(application(watched, "key"), log_level="warning"))

@@ -15,7 +15,7 @@ def test_backup_holds_the_catalogue_and_writes_that_were_not_uploaded_yet(tmp_pa
     monkeypatch.setattr(limits, "COLD_SEGMENT_SECONDS", 3600.0)
     data, copy = tmp_path / "data", tmp_path / "copy"
     with raylite.local(data):
-        monkeypatch.setattr(handles, "call", process.around.call)
+        monkeypatch.setattr(handles, "call", process.peers.call)
         for name in ("dedicated", "shared"):
             database = raylite.connect(name, create=True, placement=name)
             database.exec("CREATE TABLE t (n)")

@@ -71,7 +71,7 @@ def values(shop):
 
 
 def primary():
-    return process.local._services["primary:shop"]
+    return process.local.system._services["primary:shop"]
 
 
 # Scripts

@@ -5,8 +5,8 @@ from datetime import UTC, datetime
 import pytest
 
 import raylite
-from raylite.router.client.catalogue import registry_actor
 from raylite.router.client.database import Desk
+from raylite.router.client.process import process
 from raylite.router.execution.background import background
 
 
@@ -44,8 +44,8 @@ def test_administrative_call_compares_the_id(old, method):
 def test_change_of_replication_compares_the_id(old):
     _, database_id, _ = old
     with pytest.raises(raylite.DatabaseNotFound):
-        background.run(registry_actor().replicate("shop", "disabled", database_id))
-    assert background.run(registry_actor().lookup("shop")).replication == "auto"
+        background.run(process.peers.registry(60).replicate("shop", "disabled", database_id))
+    assert background.run(process.peers.registry(60).lookup("shop")).replication == "auto"
 
 
 def test_import_and_export_compare_the_id(old, tmp_path):

@@ -30,7 +30,7 @@ def upload(path, before=None, *, closing=False):
     async def call(actor, method, *arguments, **options):
         if before is not None:
             await before(*(arguments[:2] if method == "call_guest" else (actor, method)))
-        return await process.around.call(actor, method, *arguments, **options)
+        return await process.peers.call(actor, method, *arguments, **options)
 
     registry_id = DataDirectory(path).holding().record.registry_id
     return background.run(final_upload.upload(call, registry_id, ["primary:a", "primary:b"], closing=closing))
@@ -62,7 +62,7 @@ def test_database_deleted_during_the_upload_is_no_failure(tmp_path):
     async def delete(actor, _method):
         calls.append(actor)
         if actor == "primary:a" and calls.count(actor) == 2:
-            await process.around.call("registry", "delete", "a")
+            await process.peers.call("registry", "delete", "a")
 
     assert upload(tmp_path, delete) == Report(Outcome.COMPLETE)
 

@@ -16,7 +16,8 @@ import msgspec
 import pytest
 
 import raylite
-from raylite.actors.local.system import HERE, LocalSystem, surroundings
+from raylite.actors.local.system import HERE, LocalSystem
+from raylite.actors.ports.peers import Peers
 from raylite.actors.registry.catalogue.catalogue import Catalogue
 from raylite.actors.storage.generation import Generation
 from raylite.policies import limits
@@ -116,9 +117,9 @@ def test_an_actor_that_fails_begins_anew_unless_the_system_ends(tmp_path: Path) 
     async def use() -> None:
         system = LocalSystem(tmp_path)
         settings = await system.start()
-        around = surroundings(system)
+        around = Peers(system.call_process)
         runtime = Runtime(
-            msgspec.structs.replace(settings, data_dir=str(tmp_path / "elsewhere")), around=around
+            msgspec.structs.replace(settings, data_dir=str(tmp_path / "elsewhere")), peers=around
         )
         entry = await around.call(REGISTRY, "create", "shop", "", HERE, "auto")
         database = open_handle(runtime, entry, HERE)
@@ -138,8 +139,8 @@ class World:
     """A system, and a client that reads no copy's file."""
 
     def __init__(self, system: LocalSystem, settings: Settings, elsewhere: Path) -> None:
-        self.around = surroundings(system)
-        self.runtime = Runtime(msgspec.structs.replace(settings, data_dir=str(elsewhere)), around=self.around)
+        self.around = Peers(system.call_process)
+        self.runtime = Runtime(msgspec.structs.replace(settings, data_dir=str(elsewhere)), peers=self.around)
 
     async def ask(self, method: str, *arguments: str) -> Any:
         """The registry's answer."""

@@ -7,7 +7,8 @@ import ray.data
 
 import raylite
 from raylite.policies import limits
-from raylite.router.client import api, catalogue
+from raylite.router.client import api
+from raylite.router.client.process import process
 from raylite.router.execution.background import background
 from raylite.router.query.router import Router
 from raylite.router.ray_data import fan_out
@@ -150,7 +151,7 @@ def test_deleted_database_is_left_out(monkeypatch):
 
     async def delete_first(entry):
         if entry.name == "tenant-gone":
-            await catalogue.registry_actor().delete(entry.name)
+            await process.peers.registry(60).delete(entry.name)
         return await open_entry(entry)
 
     monkeypatch.setattr(api, "open_entry", delete_first)

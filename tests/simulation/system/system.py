@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import contextvars
-import os
 import traceback
 from collections import Counter
 from collections.abc import Callable, Coroutine, Sequence
@@ -21,7 +20,6 @@ from tests.simulation.system.network import Connected
 from tests.simulation.system.store import ADDRESS, Bucket
 from tests.unit.log_disk import Disk
 
-from raylite.actors.cluster.handles import RayCluster, RayStatuses
 from raylite.actors.cold import marker
 from raylite.actors.core import messages as m
 from raylite.actors.follower.follower import Follower
@@ -29,11 +27,13 @@ from raylite.actors.follower.ownership import SEGMENT_SUFFIX
 from raylite.actors.host.host import Host
 from raylite.actors.platform import machine
 from raylite.actors.ports.cluster import Survey, Whereabouts
+from raylite.actors.ports.peers import Peers
+from raylite.actors.ports.rpc import NOT_RUNNING, remote, through_host
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.registry import Registry
 from raylite.actors.replica.replica import Replica
 from raylite.actors.routing.routing import Routing
-from raylite.actors.service.rpc import NOT_RUNNING
+from raylite.actors.startup.configs import follower_directory, registry_config, replica_config
 from raylite.actors.stream.codec import Payload, decode_payload, encode_payload
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, RoutingTable
@@ -45,14 +45,11 @@ from raylite.policies.quorum import Member, Members
 from raylite.policies.regions import Regions
 from raylite.policies.system import (
     REGISTRY,
-    REGISTRY_DATABASE,
     ROUTING,
     PrimaryConfig,
-    ReplicaConfig,
     Settings,
     Site,
     follower_name,
-    follower_number,
     primary_name,
     replica_name,
 )
@@ -168,7 +165,7 @@ class System:
         self.start_routing()
         self.start_registry()
 
-    async def told(self, around: Around, follower: str, message: m.ToFollower) -> Payload | None:
+    async def told(self, around: Peers, follower: str, message: m.ToFollower) -> Payload | None:
         """What a follower answers."""
         answer: bytes = await around.call(follower, "ask", encode_payload(message), seconds=60.0)
         return decode_payload(answer) if answer else None
@@ -186,7 +183,7 @@ class System:
         self.disks.setdefault(disk, SyncedDisk(self.loop, self.seed * NODES + len(self.disks)))
 
         def make(there: Node, around: Around) -> Follower:
-            directory = os.path.join("followers", str(follower_number(name)))
+            directory = follower_directory(name)
             return Follower(name, there.region, directory, self.settings_on(there), around, self.disks[disk])
 
         self.begin(name, make, self.nodes[node])
@@ -195,9 +192,8 @@ class System:
         sites = tuple(self.sites)
 
         def make(node: Node, around: Around) -> Registry:
-            directory = Beneath(self, self.settings).directory(REGISTRY_ID, "primary")
-            config = PrimaryConfig(REGISTRY_ID, REGISTRY_DATABASE, self.members, node.region, directory)
-            cluster = Beneath(self, self.settings)
+            config = registry_config(REGISTRY_ID, self.members, node.region)
+            cluster = Beneath(self)
             return Registry(config, self.settings_on(node), around, cluster, sites)
 
         self.begin(REGISTRY, make, self.somewhere("", avoid))
@@ -359,8 +355,15 @@ class System:
         actor = self.actors.get(process.name)
         return actor is not None and actor.process is process
 
-    async def call(self, caller: Process, actor: str, method: str, *arguments: object, seconds: float) -> Any:
-        """What an actor's method returns, by Ray: see `handles.call`."""
+    async def call(
+        self,
+        caller: Process,
+        actor: str,
+        method: str,
+        *arguments: object,
+        seconds: float = limits.CALL_SECONDS,
+    ) -> Any:
+        """Call an actor's method, with the delays and failures of a Ray call."""
         try:
             async with asyncio.timeout(seconds):
                 return await self._called(caller, actor, method, arguments)
@@ -399,16 +402,12 @@ async def _answered(service: Any, method: str, arguments: Sequence[object]) -> A
         raise Unreachable(method, f"{type(error).__name__}: {error}") from error
 
 
-class Around(RayStatuses):
-    """What one process sees of the cluster, and how it ends itself."""
+class Around:
+    """Implements `Surroundings` and `RoutingSurroundings` for one simulated process."""
 
     def __init__(self, system: System, process: Process) -> None:
         self._system, self._process = system, process
-
-    async def call_process(
-        self, actor: str, method: str, *arguments: object, seconds: float = limits.CALL_SECONDS
-    ) -> Any:
-        return await self._system.call(self._process, actor, method, *arguments, seconds=seconds)
+        self.peers = Peers(partial(system.call, process))
 
     def host(self) -> str:
         return self._process.node
@@ -444,12 +443,14 @@ class Around(RayStatuses):
         return b""
 
 
-class Beneath(RayCluster):
-    """What the registry has Ray do."""
+class Beneath:
+    """Implements `Cluster` on the simulated nodes."""
 
-    def __init__(self, system: System, settings: Settings) -> None:
-        super().__init__(settings)
+    def __init__(self, system: System) -> None:
         self._system = system
+
+    def actor(self, kind, name, *, host="", seconds=limits.CALL_SECONDS):
+        return remote(kind, through_host(self.call_process, host), name, seconds)
 
     async def call_process(
         self, actor: str, method: str, *arguments: object, seconds: float = limits.CALL_SECONDS
@@ -487,9 +488,7 @@ class Beneath(RayCluster):
     ) -> None:
         system = self._system
         await asyncio.sleep(system.network.latency())
-        config = ReplicaConfig(
-            entry.database_id, entry.name, region, self.directory(entry.database_id, f"replica-{region}")
-        )
+        config = replica_config(entry, region)
         system.begin(
             replica_name(entry.name, region),
             lambda node, around: Replica(config, system.settings_on(node), around),
@@ -516,7 +515,10 @@ class Beneath(RayCluster):
 
     async def publish(self, table: RoutingTable) -> None:
         self._system.start_routing()
-        await self.call(ROUTING, "publish", table)
+        await self.actor(Routing, ROUTING).publish(table)
+
+    async def published(self) -> int:
+        return await self.actor(Routing, ROUTING, seconds=limits.REGISTRY_SECONDS).published()
 
     async def replace_routing(self) -> None:
         await self.kill(ROUTING)
@@ -540,6 +542,9 @@ class Beneath(RayCluster):
     async def gateways(self):
         return []
 
+    async def move_gateway(self, name, node):
+        raise AssertionError("the simulation has no gateway")
+
     async def start_followers(self, sites: Sequence[Site]) -> None:
         """Start those that the registry has stopped. Killed ones begin again by themselves."""
         for site in sites:
@@ -562,10 +567,10 @@ class Driver:
     """A program that uses the system from a region, over the real router. All that it does is to run in `start`."""
 
     def __init__(self, system: System, process: Process, region: str, settings: Settings) -> None:
-        self.region, self.process, self.around = region, process, Around(system, process)
+        self.region, self.process, self.around = region, process, Peers(partial(system.call, process))
         self._loop, self._context = system.loop, contextvars.copy_context()
         self._context.run(running.set, process)
-        self._runtime: Runtime = self._context.run(partial(Runtime, settings, around=self.around))
+        self._runtime: Runtime = self._context.run(partial(Runtime, settings, peers=self.around))
 
     def start(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Runs this as the program's own."""

@@ -10,13 +10,14 @@ from typing import Any
 
 import pytest
 from tests.simulation.system.helpers import played
-from tests.simulation.system.system import Around, System
+from tests.simulation.system.system import System
 
 from raylite.actors.core import messages as m
 from raylite.actors.core.on_demand import IDLE_WINDOW_BYTES
 from raylite.actors.follower.log_store import LogStore
 from raylite.actors.host import followers
 from raylite.actors.host.host import Host
+from raylite.actors.ports.peers import Peers
 from raylite.actors.primary import primary as primary_module
 from raylite.actors.replica.replica import Replica
 from raylite.actors.stream.codec import decode_payload, encode_payload
@@ -53,11 +54,11 @@ class World:
                 self.seen.append((logs, payload))
             return receive(logs, payload)
 
-        async def report_silent(_: Around, database_ids: list[str]) -> list[str]:
+        async def report_silent(_: Peers, database_ids: list[str]) -> list[str]:
             self.reported += database_ids
             return []
 
-        LogStore.receive, Around.report_silent = record, report_silent  # each scenario has its own process
+        LogStore.receive, Peers.report_silent = record, report_silent  # each scenario has its own process
 
     async def create(self, name: str) -> None:
         database_id, members = f"{len(self.configs) + 1:032x}", []
@@ -263,9 +264,9 @@ def test_settled_guest_that_is_not_closed_asks_for_a_restart() -> None:
 def test_replicas_do_not_miss_an_idle_primary_and_a_fenced_one_serves_nothing() -> None:
     async def use(world: World) -> None:
         system, database_id = world.system, world.configs["shop"].database_id
-        endpoint, lookups, missed = Around.endpoint, [], []
+        endpoint, lookups, missed = Peers.endpoint, [], []
 
-        async def locate(around: Around, actor: str) -> Any:
+        async def locate(around: Peers, actor: str) -> Any:
             if actor != "primary:shop":
                 return await endpoint(around, actor)
             lookups.append(actor)
@@ -273,10 +274,10 @@ def test_replicas_do_not_miss_an_idle_primary_and_a_fenced_one_serves_nothing() 
                 raise Unreachable(actor, "it is closed")
             return await around.call_process(HOST, "call_guest", actor, "endpoint")
 
-        async def report_missing(_: Around, database: str) -> None:
+        async def report_missing(_: Peers, database: str) -> None:
             missed.append(database)
 
-        Around.endpoint, Around.report_missing = locate, report_missing
+        Peers.endpoint, Peers.report_missing = locate, report_missing
         guest, own = (ReplicaConfig(database_id, "shop", one, f"replica-{one}") for one in ("enam", "weur"))
         await world.call(OTHER, "assign", Assignments(50, (guest,)))
         await world.call(OTHER, "call_guest", "replica:shop:enam", "up")
@@ -354,14 +355,14 @@ def test_primary_keeps_working_until_it_owes_nothing(losing: int) -> None:
 def test_superseded_idle_primary_stops_without_a_query_and_drops_its_replica() -> None:
     async def use(world: World) -> None:
         followers.CHECK_SECONDS = 4.0
-        endpoint, hosts = Around.endpoint, [HOST]
+        endpoint, hosts = Peers.endpoint, [HOST]
 
-        async def locate(around: Around, actor: str) -> Any:
+        async def locate(around: Peers, actor: str) -> Any:
             if actor != "primary:shop":
                 return await endpoint(around, actor)
             return await around.call_process(hosts[-1], "call_guest", actor, "endpoint")
 
-        Around.endpoint = locate
+        Peers.endpoint = locate
         config = ReplicaConfig(world.configs["shop"].database_id, "shop", "weur", "replica-weur")
         system, node = world.system, world.system.nodes["node-1"]
         system.begin("own", lambda _, around: Replica(config, system.settings_on(node), around), node)

@@ -8,7 +8,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from raylite.actors.cluster import handles, head
+from raylite.actors.cluster import handle_cache, handles, head
+from raylite.actors.cluster.surroundings import ray_peers
 from raylite.policies import limits
 from raylite.policies.errors import Unreachable
 
@@ -47,16 +48,15 @@ def test_requests_fail_at_once_while_the_head_is_down(outage, monkeypatch):
 
 
 def test_first_connection_gets_the_endpoint_from_the_routing_actor(outage, monkeypatch):
-    class Around(handles.RaySurroundings):
-        async def call(self, actor, method, *arguments, seconds=0.0):
-            return actor, method, *arguments
+    async def call(actor, method, *arguments, seconds=0.0):
+        return actor, method, *arguments
 
-    monkeypatch.setattr(handles, "_handles", {"routing": object(), "primary:known": object()})
-    assert asyncio.run(Around().endpoint("primary:shop")) == ("primary:shop", "endpoint")
+    monkeypatch.setattr(handle_cache, "cache", {"routing": object(), "primary:known": object()})
+    assert asyncio.run(ray_peers(call).endpoint("primary:shop")) == ("primary:shop", "endpoint")
     head.watch.suspect()
     outage.now += limits.HEAD_SLOW_SECONDS
-    assert asyncio.run(Around().endpoint("primary:shop")) == ("routing", "endpoint_of", "primary:shop")
-    assert asyncio.run(Around().endpoint("primary:known")) == ("primary:known", "endpoint")
+    assert asyncio.run(ray_peers(call).endpoint("primary:shop")) == ("routing", "endpoint_of", "primary:shop")
+    assert asyncio.run(ray_peers(call).endpoint("primary:known")) == ("primary:known", "endpoint")
 
 
 def test_late_reply_of_the_registry_does_not_wait_for_the_head(monkeypatch):
@@ -67,7 +67,7 @@ def test_late_reply_of_the_registry_does_not_wait_for_the_head(monkeypatch):
             reply.set_result("the reply")
             await asyncio.Event().wait()
 
-        monkeypatch.setattr(handles, "_revive", check_that_needs_the_head)
+        monkeypatch.setattr(handles, "_check_registry", check_that_needs_the_head)
         assert await asyncio.wait_for(handles._unless_it_hangs(None, reply), 30) == "the reply"
 
     monkeypatch.setattr(limits, "REGISTRY_WAIT_SECONDS", 0.0)

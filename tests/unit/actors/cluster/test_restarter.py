@@ -7,7 +7,7 @@ from unittest import mock
 
 import pytest
 
-from raylite.actors.cluster import handles, ray_actors, restarter
+from raylite.actors.cluster import launch, ray_actors, restarter
 from raylite.actors.cluster.restarter import Recipe, Restarter
 from raylite.policies.restarts import Cause
 
@@ -160,7 +160,7 @@ def test_new_registry_sees_an_actor_that_awaits_its_restart(ray, monkeypatch):
     monkeypatch.setattr(restarter.RayActors, "keys", staticmethod(ray.keys))
     monkeypatch.setattr(ray_actors, "named", lambda _: [])
     ray.die("primary:shop", "NODE_DIED")
-    assert asyncio.run(handles.RayCluster(None).copies()) == ["primary:shop"]
+    assert asyncio.run(launch.RayCluster(None, None).copies()) == ["primary:shop"]
 
 
 def test_each_start_chooses_its_environment_and_reuses_the_class(monkeypatch):
@@ -184,6 +184,6 @@ def test_ray_restarts_only_the_routing_actor(monkeypatch):
     monkeypatch.setattr(restarter.RayActors, "id_of", str)
     monkeypatch.setattr(ray_actors, "find", fake.follow)
     for name in ("routing", "follower:0", "follower:0"):
-        ray_actors.actor(FakeRay, name, {}).remote()
+        ray_actors.NamedActor(FakeRay, name, {}).remote()
     assert [one.options["max_restarts"] for one in fake.created] == [-1, 0]
     assert [*fake.store] == [b"recipe/follower:0/2"]

@@ -8,9 +8,9 @@ from types import SimpleNamespace
 import pytest
 from tests.unit.virtual_loop import run
 
-from raylite.actors.cluster.locations import Locations
 from raylite.actors.host import guest, guests
 from raylite.actors.host.guests import Guests
+from raylite.actors.ports.peers import Peers
 from raylite.policies import limits
 from raylite.policies.errors import Unreachable
 from raylite.policies.hosting import Assignments
@@ -183,9 +183,9 @@ def test_lookups_of_many_guests_share_calls_to_the_registry():
         return ["host:enam:0"] * len(actors)
 
     async def case():
-        locations, names = Locations(call), [f"primary:{number}" for number in range(500)]
+        peers, names = Peers(call), [f"primary:{number}" for number in range(500)]
         for refresh, expected_calls in ((False, 1), (False, 1), (True, 2)):
-            found = await asyncio.gather(*(locations.process_of(one, refresh=refresh) for one in names))
+            found = await asyncio.gather(*(peers.process_of(one, refresh=refresh) for one in names))
             assert (set(found), len(calls)) == ({"host:enam:0"}, expected_calls)
 
     run(case())

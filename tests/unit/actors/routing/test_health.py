@@ -111,7 +111,7 @@ def test_idle_guests_cost_one_call_per_host_and_round(monkeypatch: pytest.Monkey
 def test_forgotten_database_leaves_no_health_behind() -> None:
     async def case(world: World) -> None:
         await world.add(entry := database("shop", "", OTHER_HOST))
-        watch = HealthWatch(world, lambda _: None, lambda: None)
+        watch = HealthWatch(world.peers, lambda _: None, lambda: None)
         watch.follow(entry.route)
         task = asyncio.create_task(watch.run())
         await asyncio.sleep(3)

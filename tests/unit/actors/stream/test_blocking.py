@@ -13,7 +13,7 @@ import pytest
 from tests.unit.actors.stream.test_tls import certified
 from tests.unit.stream_world import DIALLER, KEY, LISTENER, run_on, until
 
-from raylite.actors.cluster.locations import Locations
+from raylite.actors.ports.peers import Peers
 from raylite.actors.stream.blocking import BlockingConnection
 from raylite.actors.stream.codec import Payload
 from raylite.actors.stream.connection import Connection
@@ -125,16 +125,15 @@ def no_more_than(count: int) -> bool:
 def test_a_callers_threads_ask_by_themselves_until_that_fails_and_again_once_it_has_dialled() -> None:
     actor = LISTENER.actor
 
-    class Around:
+    class Around(Peers):
         endpoint_now: Endpoint
-        locations = Locations(None)  # type: ignore[arg-type]
 
         async def endpoint(self, _: str) -> Endpoint:
             return self.endpoint_now
 
     async def body() -> None:
-        around = Around()
-        runtime = Runtime(Settings("system", "", KEY, Regions()), around=around)  # type: ignore[arg-type]
+        around = Around(None)
+        runtime = Runtime(Settings("system", "", KEY, Regions()), peers=around)
         caller = runtime.caller("weur")
 
         async def asks_blocking(what: object, seconds: float = 5.0) -> Answer | None:

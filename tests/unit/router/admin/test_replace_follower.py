@@ -46,7 +46,7 @@ def calls(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> li
             raise Unreachable(actor, "it is ill")
         return "" if "elsewhere" in actor else "follower:3"
 
-    monkeypatch.setattr(handles, "call", call)
+    monkeypatch.setattr(handles.peers, "call", call)
     monkeypatch.setattr(nodes, "recall", lambda: SimpleNamespace(sites=[Site("follower:7", "gone", "enam")]))
     return made
 
@@ -96,7 +96,7 @@ def test_rebalance_takes_nodes_and_waits_for_their_followers(monkeypatch):
         answers = {"take_nodes": ["follower:5"], "crowded": {"_registry": ("follower:0",)}}
         return answers.get(method, "follower:5")
 
-    monkeypatch.setattr(handles, "call", call)
+    monkeypatch.setattr(handles.peers, "call", call)
     assert rebalance() == {"_registry": "follower:5"}
     assert made[:3] == [("registry", "take_nodes"), ("follower:5", "endpoint"), ("registry", "crowded")]
 

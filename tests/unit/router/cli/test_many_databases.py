@@ -10,8 +10,8 @@ from tests.unit.virtual_loop import VirtualLoop
 
 from raylite.actors.cluster import final_upload, gateways, handles, nodes, system
 from raylite.actors.cluster.final_upload import Outcome
-from raylite.actors.cluster.listing import PAGE_ENTRIES, fetch_page
 from raylite.actors.host.uploads import FLUSHES_AT_ONCE
+from raylite.actors.ports.listing import PAGE_ENTRIES, fetch_page
 from raylite.policies.catalogue import DatabaseEntry, DatabasePage
 from raylite.policies.errors import Unreachable
 from raylite.policies.hosting import GuestMissing

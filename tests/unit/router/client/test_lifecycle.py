@@ -14,7 +14,8 @@ from raylite.actors.cluster import nodes, system
 from raylite.policies.config import DEFAULT_CONFIG
 from raylite.policies.regions import Regions
 from raylite.policies.system import Settings
-from raylite.router.client import api, handle_router, lifecycle
+from raylite.router import backends
+from raylite.router.client import api, handle_router
 from raylite.router.client.handle_router import SystemReference
 from raylite.router.client.process import process
 
@@ -79,7 +80,7 @@ def test_init_keeps_its_options_after_ray_shutdown(ray, tmp_path):
 def test_failed_reconnection_keeps_the_options_until_shutdown(ray, tmp_path, monkeypatch):
     raylite.init(HEAD, data_dir=tmp_path)
     ray.shutdown()
-    monkeypatch.setattr(lifecycle, "_start_node", lambda: ray.connect("embedded", {}))
+    monkeypatch.setattr(backends.ray(), "_start_node", lambda: ray.connect("embedded", {}))
     with monkeypatch.context() as outage:
         outage.setattr(nodes, "connect", Mock(side_effect=ConnectionError))
         with pytest.raises(raylite.Unreachable):

@@ -8,7 +8,7 @@ from collections import deque
 import pytest
 from tests.unit import virtual_loop
 
-from raylite.actors.cluster.locations import Locations
+from raylite.actors.ports.peers import Peers
 from raylite.actors.stream.hello import Endpoint
 from raylite.policies import limits
 from raylite.policies.backoff import Backoff
@@ -100,14 +100,12 @@ def test_a_connection_that_says_nothing_at_first_is_closed_and_nothing_was_asked
     async def connect(*_: object, **__: object) -> FakeConnection:
         return silent
 
-    class Around:
-        locations = Locations(None)  # type: ignore[arg-type]
-
+    class Around(Peers):
         async def endpoint(self, actor: str) -> Endpoint:
             return Endpoint("127.0.0.1", 1, "primary:shop", "enam")
 
     async def case() -> None:
-        runtime = Runtime(Settings("system", "", b"", Regions()), around=Around())  # type: ignore[arg-type]
+        runtime = Runtime(Settings("system", "", b"", Regions()), peers=Around(None))
         asked = Query("shop", Mode.RUN, (Statement("INSERT INTO t VALUES (1)"),), "", 1.0)
         with pytest.raises(Unreachable, match="Nothing was applied"):
             await runtime.caller("enam").ask("primary:shop", asked, 1.0)

@@ -14,7 +14,7 @@ from tests.services.local_system import LocalSurroundings
 from tests.unit.actors.stream.test_tls import certified
 from tests.unit.stream_world import KEY, LARGE, append, run_on, until
 
-from raylite.actors.cluster.locations import Locations
+from raylite.actors.ports.peers import Peers
 from raylite.actors.service import service as services
 from raylite.actors.service.service import Service
 from raylite.actors.stream import trunk_pool
@@ -64,7 +64,8 @@ class World(LocalSurroundings):
         super().__init__()
         self.lookups: list[str] = []
         self.started: list[Service] = []
-        self.locations = Locations(cast("Any", None))
+        hosts = Peers(cast("Any", None))
+        self.host_of, self.remember_host = hosts.host_of, hosts.remember_host
         self.round_trips = RoundTrips(lambda: None)
         self.client = ConnectionPool(SETTINGS, "enam", cast("Any", self), self.round_trips)
         self.first_host = Echo(HOST, self)
@@ -74,7 +75,7 @@ class World(LocalSurroundings):
         return await super().endpoint(actor)
 
     def guest(self, name: str) -> Echo:
-        self.locations.remember(name, HOST)
+        self.remember_host(name, HOST)
         return Echo(name, self, self.first_host)
 
 
@@ -302,7 +303,7 @@ def test_client_follows_a_database_out_of_a_host_and_back() -> None:
                 with pytest.raises(Unreachable):
                     await world.client.acquire("primary:a", 3600)
             assert world.lookups == [HOST]
-            world.locations.remember("primary:a", "")  # as the refreshed route does
+            world.remember_host("primary:a", "")  # as the refreshed route does
             await leave(dedicated)
             await leave(Echo("primary:a", world, world.first_host))  # no route names the host
             assert not world.client._blocking

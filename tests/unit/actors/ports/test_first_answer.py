@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from raylite.actors.cluster.ray_actors import first_answer
+from raylite.actors.ports.peers import first_answer
 from raylite.policies import limits
 from raylite.policies.errors import Unreachable
 

@@ -1,0 +1,171 @@
+"""The client's backend for Ray: joins a cluster or starts an embedded node, and starts a system there if necessary."""
+
+from __future__ import annotations
+
+import os
+import sys
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from raylite.actors.cluster import drain_requests, handles, nodes, ray_actors, ray_private, system
+from raylite.actors.cluster.head import asked
+from raylite.actors.ports.client import StartOptions
+from raylite.actors.startup import cold_location, data_format
+from raylite.actors.startup.data_directory import DataDirectory
+from raylite.policies import limits
+from raylite.policies.placement.draining import NodeNames
+from raylite.policies.placement.node_report import NodeReport
+from raylite.policies.system import Settings
+
+
+class RayConnection:
+    """Implements `RayBackend`. The caller lets one thread at a time connect or close.
+
+    Attributes:
+        _cluster: The name of the connected cluster. See `nodes.cluster_name`.
+        _address: The address of the cluster that was last connected.
+        _owns_connection: Whether raylite called `ray.init`, and must therefore call `ray.shutdown`.
+        _node: How to join the Ray node that this process started.
+        _locked: The data directory that this process has locked for an embedded node.
+    """
+
+    peers = handles.peers
+    send = staticmethod(ray_actors.send)
+
+    def __init__(self) -> None:
+        self._cluster = self._address = ""
+        self._owns_connection = False
+        self._node: system.ClusterFile | None = None
+        self._locked: DataDirectory | None = None
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether the process has neither left its Ray cluster nor changed to another."""
+        return nodes.cluster_name() == self._cluster
+
+    @property
+    def runs_node(self) -> bool:
+        """Whether this process has started a Ray node."""
+        return self._node is not None
+
+    def can_join(self, path: Path, *, use_current: bool) -> bool:
+        """Return whether a Ray cluster is running for this data directory."""
+        system.check_not_ray_client()
+        if (use_current and nodes.is_connected()) or "RAY_ADDRESS" in os.environ:
+            return True
+        recorded = system.read_cluster_file(path)
+        if recorded is None:
+            return False
+        if recorded.lives:
+            return True
+        recorded.check_stopped(path)
+        return False
+
+    def connect(self, address: str | None, path: Path, cold: str = "") -> None:
+        """Connect this process to Ray, unless the program has done so, and record the cluster."""
+        if not nodes.is_connected():
+            self._init_ray(address or os.environ.get("RAY_ADDRESS"), path, cold)
+        self._cluster, self._address = nodes.cluster_name(), nodes.address()
+
+    def _init_ray(self, address: str | None, path: Path, cold: str) -> None:
+        system.check_not_ray_client(address or "")
+        self._owns_connection = True
+        recorded = system.read_cluster_file(path)
+        if recorded is not None and (address is None or recorded.is_at(address)) and recorded.lives:
+            system.join(recorded)  # with its token
+            return
+        if address is not None and address != "local":
+            system.start_ray(address)
+            return
+        data_format.check(path, cold_location.absolute(cold))
+        if address is None:
+            directory = DataDirectory(path)
+            directory.own()
+            self._locked = directory
+            if (recorded := system.read_cluster_file(path)) is not None:  # read again, now under the lock
+                recorded.check_stopped(path)
+        self._start_node()
+
+    def _start_node(self) -> None:
+        system.start_ray("local")
+        self._node = system.ClusterFile(
+            nodes.address(), ray_private.cluster_token(), (), python_prefix=sys.prefix
+        )
+
+    def running_settings(self) -> Settings | None:
+        """Return the settings of the system in the connected cluster, or None."""
+        return system.running_settings()
+
+    def start(self, path: Path, options: StartOptions) -> Settings:
+        """Start a system, or join the one that another process of the cluster starts at the same time."""
+        is_embedded = self._locked is not None
+        start = partial(
+            system.start_system,
+            virtual=options.region_names if is_embedded or options.always_simulate else (),
+            regions=options.regions,
+            wan=options.wan,
+            cold=options.cold,
+            hibernate_seconds=options.hibernate_seconds,
+            retention_seconds=options.retention_seconds,
+            overrides=options.overrides,
+        )
+        if self._node is None:  # otherwise it was checked before the node started
+            data_format.check(path, cold_location.absolute(options.cold))
+        path.mkdir(mode=0o700, parents=True, exist_ok=True)
+        if self._locked is None:
+            with nodes.only_one("the start of the system", limits.FOUNDING_SECONDS):
+                return system.running_settings() or start(DataDirectory(path))
+        settings = start(self._locked)
+        assert self._node is not None, "the owner of a directory has started a node"
+        system.write_cluster_file(path, self._node)
+        return settings
+
+    def previous_address(self) -> str:
+        """Return the address of the cluster that was last connected, if something still listens there."""
+        return self._address if system.is_listening(self._address) else ""
+
+    def disown_connection(self) -> None:
+        """Make `close` leave Ray connected."""
+        self._owns_connection = False
+
+    def flush(self) -> str:
+        """Upload the acknowledged writes if this process runs the node. Return a warning if that fails."""
+        if self._node is None or not self.is_connected:  # the program may have shut Ray down itself
+            return ""
+        from raylite.actors.cluster import final_upload  # noqa: PLC0415 - it imports the primary's code
+
+        report = final_upload.run(self._node, closing=True)
+        return str(report) if report.reason else ""
+
+    def close(self) -> None:
+        """Disconnect from Ray if raylite has connected, which stops an embedded node. Unlock the data directory."""
+        if self._owns_connection:
+            system.leave()
+            self._owns_connection = False
+        node, self._node = self._node, None
+        if self._locked is not None:
+            if node is not None:
+                system.forget_cluster_file(self._locked.path, node)
+            self._locked.disown()
+            self._locked = None
+
+    async def node_names(self) -> list[NodeNames]:
+        """Return the names of all nodes that Ray remembers."""
+        return await asked(drain_requests.node_names)
+
+    async def node_regions(self) -> list[str]:
+        """Return the regions of the live nodes."""
+        return sorted({node.region for node in await asked(nodes.live_nodes)})
+
+    async def node_report(self) -> NodeReport:
+        """Return the nodes that raylite holds, with the reasons."""
+        return await asked(nodes.report)
+
+    async def followers(self) -> list[str]:
+        """Return the names of the followers in the system's plan."""
+        plan = await asked(nodes.recall)
+        return [site.follower for site in plan.sites] if plan else []
+
+
+backend: Final = RayConnection()

@@ -1,0 +1,226 @@
+"""Starts and stops raylite's actors on Ray.
+
+An actor's class is imported only by the function that starts it, so that a client or a follower does not load the code
+of the other actors. Every actor is handed `call_process`, with which it calls the others.
+"""
+
+# ruff: noqa: PLC0415
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Any, TypeVar
+
+from raylite.actors.cluster import compatibility, drain_requests, nodes, ray_actors, restarter
+from raylite.actors.cluster.head import asked
+from raylite.actors.cluster.ray_actors import find, forwarder, kill_named, named, named_or_restarting, on_node
+from raylite.actors.cluster.scheduling import on_held_nodes
+from raylite.actors.cluster.surroundings import RaySurroundings
+from raylite.actors.cluster.survey import followers_of
+from raylite.actors.ports.cluster import Survey, Whereabouts
+from raylite.actors.ports.rpc import Call, is_not_running, remote, through_host
+from raylite.actors.startup.configs import follower_directory, registry_config, replica_config
+from raylite.policies import limits
+from raylite.policies.catalogue import DatabaseEntry, RoutingTable
+from raylite.policies.errors import Error, Unreachable
+from raylite.policies.hosting import HOST_PREFIX
+from raylite.policies.placement.storage_nodes import HELD_NODES, SurveyScope
+from raylite.policies.quorum import Members
+from raylite.policies.system import (
+    REGISTRY,
+    ROUTING,
+    Node,
+    PrimaryConfig,
+    RegistryPlan,
+    Settings,
+    Site,
+    primary_name,
+    replica_name,
+)
+
+T = TypeVar("T")
+
+
+class RayCluster:
+    """Implements `Cluster`, which documents the methods."""
+
+    def __init__(self, settings: Settings, call_process: Call) -> None:
+        self._settings, self._call = settings, call_process
+
+    def actor(
+        self, kind: Callable[..., T], name: str, *, host: str = "", seconds: float = limits.CALL_SECONDS
+    ) -> T:
+        """Return a typed proxy for an actor, or for a guest of `host`."""
+        return remote(kind, through_host(self._call, host), name, seconds)
+
+    async def start_host(
+        self, name: str, region: str, node: str = "", avoid: str = "", *, strictly: bool = False
+    ) -> None:
+        """Start a host on a node that raylite holds."""
+        from raylite.actors.host.host import Host
+
+        options = await asked(partial(on_held_nodes, region, avoid, strictly=strictly, node=node))
+        await self._start(Host, name, options, name, region)
+
+    async def start_primary(
+        self, config: PrimaryConfig, avoid: str = "", *, strictly: bool = False, node: str = ""
+    ) -> None:
+        """Start a dedicated primary on a node that raylite holds."""
+        from raylite.actors.primary.primary import Primary
+
+        options = await asked(partial(on_held_nodes, config.region, avoid, strictly=strictly, node=node))
+        await self._start(Primary, primary_name(config.database), options, config)
+
+    async def start_replica(
+        self, entry: DatabaseEntry, region: str, avoid: str = "", *, strictly: bool = False
+    ) -> None:
+        """Start a dedicated replica. It may run on the head, where drivers can read its file in-process."""
+        from raylite.actors.replica.replica import Replica
+
+        options = await asked(partial(on_held_nodes, region, avoid, strictly=strictly, off_head=False))
+        await self._start(Replica, replica_name(entry.name, region), options, replica_config(entry, region))
+
+    async def _start(self, service: type, name: str, options: dict[str, Any], *arguments: object) -> None:
+        actor = ray_actors.NamedActor(forwarder(service), name, options)
+        await asked(actor.remote, *arguments, self._settings, RaySurroundings(self._call))
+
+    async def start_followers(self, sites: Sequence[Site]) -> None:
+        """Start those of the followers that have no actor."""
+        running = await asked(named, "follower:")
+        for site in sites:
+            if site.follower not in running:
+                await asked(start_follower, site, self._settings, self._call)
+
+    async def kill(self, actor: str) -> None:
+        """Kill the named actor permanently, and delete its recipe."""
+        await asked(kill_named, actor)
+
+    async def hosts(self) -> Sequence[str]:
+        """Return the names of the hosts that run or have a recipe."""
+        return await asked(named_or_restarting, HOST_PREFIX)
+
+    async def copies(self) -> Sequence[str]:
+        """Return the names of the dedicated primaries and replicas that run or have a recipe."""
+        kinds = "primary:", "replica:"
+        return [name for kind in kinds for name in await asked(named_or_restarting, kind)]
+
+    async def whereabouts(self, actor: str) -> Whereabouts:
+        """Return the named actor's state in Ray. A dead actor that has a recipe counts as starting."""
+
+        def look_up() -> Whereabouts:
+            if (handle := find(actor)) is not None:
+                return nodes.whereabouts(handle)
+            return Whereabouts(starting=restarter.has_recipe(actor))
+
+        return await asked(look_up)
+
+    async def publish(self, table: RoutingTable) -> None:
+        """Send a routing table to the routing actor. Start that actor if it does not exist."""
+        try:
+            await self._call(ROUTING, "publish", table)
+        except Unreachable as error:
+            if not is_not_running(error):
+                raise
+            await asked(start_routing, self._call)
+            await self._call(ROUTING, "publish", table)
+
+    async def published(self) -> int:
+        """Return the version of the routing actor's table."""
+        return int(await self._call(ROUTING, "published", seconds=limits.REGISTRY_SECONDS))
+
+    async def replace_routing(self) -> None:
+        """Kill the routing actor and start another, on another node if there is one."""
+        node = (await self.whereabouts(ROUTING)).node
+        await self.kill(ROUTING)
+        await asked(start_routing, self._call, node)
+
+    async def nodes(self) -> list[Node]:
+        """Return the nodes that Ray regards as alive."""
+        return await asked(nodes.live_nodes)
+
+    async def survey(self, sites: Sequence[Site], *, spare: bool, scope: SurveyScope = HELD_NODES) -> Survey:
+        """Scan the nodes' disks with Ray tasks, and start the followers that are needed."""
+        start = partial(start_follower, settings=self._settings, call_process=self._call)
+        return await asked(
+            partial(followers_of, spare=spare, scope=scope), tuple(sites), self._settings, start
+        )
+
+    async def note_registry_members(self, members: Members) -> None:
+        """Store the catalogue's members in the GCS."""
+        await asked(nodes.remember_members, members)
+
+    async def draining(self) -> Mapping[str, bool]:
+        """Return the ids of the draining nodes, each with whether Ray itself drains it."""
+        return await asked(drain_requests.draining)
+
+    async def request_drain(self, node: str, is_requested: bool) -> None:
+        """Record or withdraw, in the GCS, a request to drain a node."""
+        await asked(drain_requests.set_requested, node, is_requested)
+
+    async def gateways(self) -> Sequence[str]:
+        """Return the names of all HTTP gateways."""
+        return await asked(named, "gateway:")
+
+    async def move_gateway(self, name: str, node: str) -> None:
+        """Have a gateway hand its work over to a successor on `node`, and kill it."""
+        with contextlib.suppress(Error):  # a gateway that does not respond must go too
+            await self._call(name, "hand_over", node, seconds=limits.START_SECONDS + limits.CALL_SECONDS)
+        await self.kill(name)
+
+
+class RayRoutingSurroundings(RaySurroundings):
+    """Implements `RoutingSurroundings`."""
+
+    async def replace_registry(self, node: str) -> None:
+        """Move the registry off a node. If this process dies midway, the registry's next caller starts it."""
+
+        def replace() -> None:
+            plan, handle = nodes.recall(), find(REGISTRY)
+            if plan is not None and handle is not None and nodes.node_of(handle) == node:
+                ray_actors.kill(handle)
+                start_registry(plan, self._call_process, node)
+
+        await asked(replace)
+
+    async def keep_policy(self, policy: bytes) -> None:
+        """Store a pickled routing policy in the GCS."""
+        await asked(nodes.keep_policy, policy)
+
+    async def kept_policy(self) -> bytes:
+        """Return the routing policy in the GCS, or b""."""
+        return await asked(nodes.kept_policy)
+
+
+def start_follower(site: Site, settings: Settings, call_process: Call) -> Any:
+    """Return the handle of a follower. Start it if necessary, on the node that has or gets its directory. Blocks."""
+    from raylite.actors.follower.follower import Follower
+
+    actor = ray_actors.NamedActor(forwarder(Follower), site.follower, on_node(site.node))
+    directory = follower_directory(site.follower)
+    return actor.remote(site.follower, site.region, directory, settings, RaySurroundings(call_process))
+
+
+def start_registry(plan: RegistryPlan, call_process: Call, avoid: str = "") -> Any:
+    """Return the handle of the registry. Start it if necessary, off the node `avoid` if there is another. Blocks."""
+    from raylite.actors.registry.registry import Registry
+
+    config = registry_config(plan.record.registry_id, plan.members, plan.sites[0].region)
+    surroundings, cluster = RaySurroundings(call_process), RayCluster(plan.settings, call_process)
+    arguments = config, plan.settings, surroundings, cluster, plan.sites, plan.record.rebuilt
+    return _start_guarded(Registry, REGISTRY, on_held_nodes(avoid=avoid), *arguments)
+
+
+def start_routing(call_process: Call, avoid: str = "", sites: Sequence[Site] = ()) -> Any:
+    """Start the routing actor, as `start_registry` starts the registry. See `on_held_nodes` for `sites`."""
+    from raylite.actors.routing.routing import Routing
+
+    options = on_held_nodes(avoid=avoid, sites=sites)
+    return _start_guarded(Routing, ROUTING, options, RayRoutingSurroundings(call_process))
+
+
+def _start_guarded(service: type, name: str, options: dict[str, Any], *arguments: object) -> Any:
+    """Start an actor that refuses calls without the keyword `protocol=PROTOCOL`."""
+    actor = ray_actors.NamedActor(compatibility.guarded(service), name, options)
+    return actor.remote(service, compatibility.refusal_of_unversioned, *arguments)

@@ -1,0 +1,77 @@
+"""The surroundings of an actor that has its own Ray worker process."""
+
+from __future__ import annotations
+
+import os
+import sys
+import traceback
+from functools import cached_property, partial
+from pathlib import Path
+from typing import Any
+
+import ray as _ray
+
+from raylite.actors.cluster import handle_cache, head, nodes, ray_actors
+from raylite.actors.cluster.head import asked
+from raylite.actors.platform import log
+from raylite.actors.ports.peers import Peers
+from raylite.actors.ports.rpc import Call
+from raylite.policies import limits
+from raylite.policies.system import ROUTING
+
+ray: Any = _ray  # Ray leaves parts of its API untyped
+
+
+def ray_peers(call_process: Call) -> Peers:
+    """Return `Peers` that ask the routing actor for endpoints while Ray's head is slow."""
+    return Peers(call_process, _is_lookup_slow)
+
+
+def _is_lookup_slow(actor: str) -> bool:
+    """Return whether to avoid the first call of this actor, which needs Ray's head."""
+    cache = handle_cache.cache
+    return head.watch.is_slow and cache.get(actor) is None and cache.get(ROUTING) is not None
+
+
+class RaySurroundings:
+    """Implements `Surroundings`. An instance is pickled as an argument of its actor."""
+
+    def __init__(self, call_process: Call) -> None:
+        self._call_process = call_process
+
+    @cached_property
+    def peers(self) -> Peers:
+        """The other actors. They are created in the actor's process."""
+        return ray_peers(self._call_process)
+
+    def host(self) -> str:
+        """Return the address at which other nodes reach this node."""
+        return str(ray.util.get_node_ip_address())
+
+    async def keep_spare(self, marker: Path) -> None:
+        """Have Ray keep an idle worker process on this node."""
+        await ray_actors.keep_spare(marker, partial(asked, nodes.run_in_new_worker))
+
+    def gauge(self, name: str, value: float, **tags: str) -> None:
+        """Set a metric that Ray exports."""
+        ray_actors.set_gauge(name, value, tags)
+
+    def keep_log(self, folder: Path, actor: str) -> None:
+        """Write this process's log to a file in `folder`."""
+        log.keep(folder, actor)
+
+    def leave(self) -> None:
+        """End this actor without a restart. Ray accepts such an exit only inside one of the actor's own calls."""
+        ray.get_runtime_context().current_actor.leave.remote()
+
+    def exit(self) -> None:
+        """Exit the actor. Must be called inside one of its methods."""
+        ray.actor.exit_actor()
+
+    def crash(self, error: BaseException) -> None:
+        """End this process at once, with the error in its log. The actor is then restarted."""
+        log.note(log.Event("end", f"{type(error).__name__}: {error}"))
+        log.close(limits.LAST_WORDS_SECONDS)
+        traceback.print_exception(error, file=sys.stderr)
+        sys.stderr.flush()
+        os._exit(1)

@@ -1,0 +1,39 @@
+"""The client's backend for a system inside its own process."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine, Mapping
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from raylite.actors.local.system import LocalSystem
+from raylite.actors.ports.peers import Peers
+from raylite.policies import limits
+from raylite.policies.system import Settings
+
+
+class InProcessBackend:
+    """Implements `LocalBackend`. `run` runs a coroutine on the actors' event loop, and waits for it with a timeout."""
+
+    is_connected = True
+
+    def __init__(self, path: Path, run: Callable[[Coroutine[Any, Any, Any], float], Any]) -> None:
+        self.path, self._run = path, run
+        self.system = LocalSystem(path)
+        self.peers = Peers(self.system.call_process)
+
+    def start(self, overrides: Mapping[str, Any]) -> Settings:
+        """Start the system, and return the settings for its clients."""
+        settings: Settings = self._run(self.system.start(overrides), limits.START_SECONDS)
+        # A directory that does not exist makes clients query the replicas instead of reading their files.
+        return msgspec.structs.replace(settings, data_dir=str(self.path / "elsewhere"))
+
+    def flush(self) -> str:
+        """Upload nothing. The writes stay in the data directory, and the next start uploads them."""
+        return ""
+
+    def close(self) -> None:
+        """Stop all actors, and unlock the data directory."""
+        self._run(self.system.stop(), limits.START_SECONDS)

@@ -1,0 +1,183 @@
+"""The methods of the actors that are called from outside their own package, for use with `rpc.remote`.
+
+A caller that names one of these interfaces does not import the actor's code. The actor's class documents each method
+in full. `actors/local/system.py` has the type checker confirm that the classes implement the interfaces.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Protocol
+
+from raylite.actors.stream.hello import Endpoint
+from raylite.policies.catalogue import DatabaseEntry, DatabasePage, Fork
+from raylite.policies.hosting import GuestBookmarks
+from raylite.policies.placement.draining import DrainStatus
+from raylite.policies.quorum import Members
+from raylite.policies.rebuilt import RebuiltDatabase
+from raylite.policies.routes import RouteChanges
+from raylite.policies.status import ActorStatus, Overview, Restored, TimeSpan, Verified
+
+
+class ServiceMethods(Protocol):
+    """The methods of every actor that has a stream server."""
+
+    async def endpoint(self) -> Endpoint:
+        """Return the endpoint at which the actor listens."""
+
+    async def status(self) -> ActorStatus:
+        """Return the actor's status."""
+
+
+class PrimaryMethods(ServiceMethods, Protocol):
+    """The administrative methods of a primary. A method that takes a database id rejects any other database."""
+
+    async def moment(self, database_id: str, time_us: int, /) -> str:
+        """Return the bookmark for a point in time."""
+
+    async def span(self, database_id: str, /) -> TimeSpan:
+        """Return the period that time travel can reach."""
+
+    async def prepare(self, database_id: str, bookmark: str, /) -> None:
+        """Download the state at a bookmark, without changing the database."""
+
+    async def restore(self, database_id: str, bookmark: str, /) -> Restored:
+        """Restore the database to a bookmark."""
+
+    async def fork(self, database_id: str, bookmark: str, /) -> tuple[str, Fork]:
+        """Write the first snapshot of a fork to cold storage. Return the fork's id and origin."""
+
+    async def verify(self, database_id: str, /) -> Verified:
+        """Compare the database with a restore from cold storage."""
+
+    async def flush(self) -> None:
+        """Return once cold storage holds every committed entry."""
+
+    async def replace_follower(self, follower: str, other: str = "", /) -> str:
+        """Replace a member of the database's log. Return the new member, or "" if `follower` is no member."""
+
+    async def resolve_followers(self, others: Sequence[str], /) -> list[str]:
+        """Accept the loss of committed entries that this primary's log lacks. Return what was done."""
+
+    async def resolve_cold_storage(self, take: bool, /) -> list[str]:
+        """Report an archive that ends in another history, or take it over. Return what was done."""
+
+
+class HostMethods(ServiceMethods, Protocol):
+    """The methods of a host that the routing actor calls."""
+
+    async def bookmarks(self, source: str, version: int, /) -> GuestBookmarks:
+        """Return the guests' bookmarks that changed after the response with this source and version."""
+
+
+class RoutingMethods(Protocol):
+    """The methods of the routing actor that clients call."""
+
+    async def watch(self, subscription: str = "", version: int = 0, /) -> RouteChanges:
+        """Wait for the changes of a subscription's routes after the response with this version."""
+
+    async def subscribe(
+        self, subscription: str, sequence: int, add: Sequence[str], remove: Sequence[str], /
+    ) -> None:
+        """Change the databases of a subscription."""
+
+    async def set_policy(self, policy: bytes, /) -> None:
+        """Store a pickled routing policy, and send it to every client."""
+
+    async def endpoint_of(self, actor: str, /) -> Endpoint:
+        """Return where another actor listens."""
+
+
+class RegistryMethods(Protocol):
+    """The methods of the registry that clients call."""
+
+    async def lookup(self, name: str, /) -> DatabaseEntry:
+        """Return the database with this id or name."""
+
+    async def page(
+        self, pattern: str, after: str, limit: int, offset: int = 0, awake: bool = False, /
+    ) -> DatabasePage:
+        """Return up to `limit` databases whose names match a GLOB pattern and sort after `after`."""
+
+    async def locate(self, actor: str, /) -> str:
+        """Return the host of a primary or replica, or "" if it is not a guest."""
+
+    async def locate_all(self, actors: Sequence[str], /) -> list[str]:
+        """Return the result of `locate` for each actor."""
+
+    async def overview(self) -> Overview:
+        """Return the actors that should run, and how many nodes may be lost."""
+
+    async def create(
+        self,
+        name: str,
+        location_hint: str,
+        client_region: str,
+        replication: str,
+        database_id: str = "",
+        fork: Fork | None = None,
+        former: str = "",
+        placement: str = "auto",
+        /,
+    ) -> DatabaseEntry:
+        """Create a database."""
+
+    async def ensure(
+        self, name: str, location_hint: str, client_region: str, placement: str = "auto", /
+    ) -> DatabaseEntry:
+        """Return a database, and create it if it does not exist."""
+
+    async def wake(self, name: str, /) -> DatabaseEntry:
+        """Return a database, and start its primary if it hibernates."""
+
+    async def set_placement(self, name: str, placement: str, database_id: str = "", /) -> DatabaseEntry:
+        """Set a database's `PlacementMode`."""
+
+    async def delete(self, name: str, database_id: str = "", /) -> None:
+        """Delete a database."""
+
+    async def undelete(self, name: str, new_name: str = "", /) -> DatabaseEntry:
+        """Restore a deleted database from cold storage."""
+
+    async def recover(self, name: str, gone: Sequence[str] = (), /) -> RebuiltDatabase:
+        """Rebuild a database that has lost its quorum."""
+
+    async def drain(self, node: str, /) -> DrainStatus:
+        """Start to take raylite off a node, and return the progress."""
+
+    async def drain_status(self, node: str, /) -> DrainStatus | None:
+        """Return the progress of a node's drain, or None for a live node that does not drain."""
+
+    async def undrain(self, node: str, /) -> None:
+        """Let raylite use a drained node again."""
+
+    async def take_nodes(self) -> list[str]:
+        """Take all the nodes that raylite can use. Return the new followers."""
+
+    async def crowded(self) -> dict[str, tuple[str, ...]]:
+        """Return by database name the followers that should move to less used nodes."""
+
+
+class Registrar(Protocol):
+    """The registry operations that primaries and followers use.
+
+    Every method raises an `Error` if the registry does not respond in time.
+    """
+
+    async def substitute(self, database_id: str, beside: Sequence[str], without: Sequence[str]) -> str:
+        """Return a follower to replace a lost one, or "" if there is none.
+
+        `beside` names the followers that stay. `without` names those that must not be chosen.
+        """
+
+    async def note_members(self, database_id: str, members: Members) -> None:
+        """Durably record a database's members, which its next primary contacts first."""
+
+    async def members_of(self, database_id: str) -> Members | None:
+        """Return the last recorded members, or None for an unknown database. They are a hint, not a quorum."""
+
+    async def held_by_others(self, follower: str, database_ids: Sequence[str]) -> Sequence[str]:
+        """Return those of the databases of which the follower is certainly no longer a member."""
+
+    async def rest(self, database_id: str) -> bool:
+        """Ask to hibernate an idle database. Return whether its actors were stopped."""

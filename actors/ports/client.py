@@ -1,0 +1,167 @@
+"""The ports through which a client uses its cluster. `router/backends.py` chooses their implementations."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Protocol
+
+from raylite.actors.ports.peers import Peers
+from raylite.actors.stream.codec import Payload
+from raylite.policies.bookmark import Bookmark
+from raylite.policies.errors import Error
+from raylite.policies.placement.draining import NodeNames
+from raylite.policies.placement.node_report import NodeReport
+from raylite.policies.query import Query, Rows
+from raylite.policies.read_counts import ReadCounts
+from raylite.policies.regions import Regions
+from raylite.policies.system import Settings
+
+
+class Backend(Protocol):
+    """A process's connection to a system. This is all that a connected client needs of any cluster."""
+
+    @property
+    def peers(self) -> Peers:
+        """The actors of the system."""
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether the connection is intact. Never blocks."""
+
+    def flush(self) -> str:
+        """Upload the acknowledged writes of a system that `close` will stop. Return a warning, or "". Blocks."""
+
+    def close(self) -> None:
+        """Disconnect, and stop whatever this backend has started. Also safe after a failed start. Blocks."""
+
+
+class LocalBackend(Backend, Protocol):
+    """The backend of `raylite.local`."""
+
+    @property
+    def path(self) -> Path:
+        """The system's data directory."""
+
+    def start(self, overrides: Mapping[str, Any]) -> Settings:
+        """Create the system or reopen the stored one, with these changes to its settings. Blocks."""
+
+
+@dataclass(frozen=True)
+class StartOptions:
+    """The validated arguments of `raylite.init`, for a system that has to be started.
+
+    Attributes:
+        region_names: The regions to simulate on an embedded node.
+        always_simulate: Whether to simulate those regions on any other node too.
+        regions: The coordinates of the regions.
+        overrides: The settings that the caller has set.
+    """
+
+    region_names: Sequence[str]
+    always_simulate: bool
+    regions: Regions
+    wan: bool
+    cold: str
+    hibernate_seconds: float
+    retention_seconds: float
+    overrides: Mapping[str, Any]
+
+
+class RayBackend(Backend, Protocol):
+    """The backend for a Ray cluster. A process has one, and reuses it after `close`. `path` is the data directory."""
+
+    def can_join(self, path: Path, *, use_current: bool) -> bool:
+        """Return whether `connect` would find a running Ray cluster, at `RAY_ADDRESS` or recorded in `path`.
+
+        With `use_current`, the cluster that this process is already in counts too.
+
+        Raises:
+            NotAllowed: This process uses Ray Client.
+            Unreachable: The recorded cluster still has processes, but does not respond.
+        """
+
+    def connect(self, address: str | None, path: Path, cold: str = "") -> None:
+        """Connect this process to Ray, and start an embedded node if there is no cluster. See `raylite.init`."""
+
+    def running_settings(self) -> Settings | None:
+        """Return the settings of the system that runs in the connected cluster, or None. Blocks."""
+
+    def start(self, path: Path, options: StartOptions) -> Settings:
+        """Start a system. If several processes of one Ray cluster try, the first starts it and the others join it."""
+
+    @property
+    def runs_node(self) -> bool:
+        """Whether `connect` started a Ray node, which must be stopped before this process exits."""
+
+    def previous_address(self) -> str:
+        """Return the address of the cluster that was last connected, or "" if nothing listens there any more."""
+
+    def disown_connection(self) -> None:
+        """Make `close` leave Ray connected, because the program has replaced the connection with its own."""
+
+    async def send(self, actor: str, payload: Payload, seconds: float) -> Payload | None:
+        """Send a request to a dedicated actor as a Ray call, instead of over a stream connection.
+
+        Raises:
+            Unreachable: The request was not sent.
+            NoReply: The actor may have received the request.
+        """
+
+    async def node_names(self) -> list[NodeNames]:
+        """Return the names of all nodes that Ray remembers."""
+
+    async def node_regions(self) -> list[str]:
+        """Return the regions of the live nodes, sorted and without duplicates."""
+
+    async def node_report(self) -> NodeReport:
+        """Return the nodes that raylite holds, with the reasons. This needs no raylite actor."""
+
+    async def followers(self) -> list[str]:
+        """Return the names of all followers, including replaced ones whose nodes are gone."""
+
+
+class QueryOutcome(Protocol):
+    """The outcome of running a query, for code that does not import the SQL engine. See `Execution`."""
+
+    @property
+    def results(self) -> list[Rows]:
+        """One `Rows` for each statement that succeeded."""
+
+    @property
+    def wrote(self) -> bool:
+        """Whether any statement was not read-only."""
+
+    @property
+    def error(self) -> Error | None:
+        """The error that ended the query."""
+
+    @property
+    def cursor(self) -> str:
+        """The id of the cursor that holds the later rows, or ""."""
+
+
+class ReadTally(Protocol):
+    """Counts a client's in-process reads of one replica."""
+
+    def take(self) -> ReadCounts:
+        """Return the counts since the previous call."""
+
+
+class ReplicaReader(Protocol):
+    """Reads the database file of a replica on this node, in the client's process. Any thread may use it."""
+
+    @property
+    def lives(self) -> bool:
+        """Whether the file is open, and its replica was running a moment ago."""
+
+    @property
+    def counter(self) -> ReadTally:
+        """The reads that have yet to be reported to the replica."""
+
+    def read(self, query: Query, seen: Bookmark | None, /) -> tuple[QueryOutcome, Bookmark] | None:
+        """Run a read that must reflect `seen`. Return its outcome and bookmark, or None if the replica must run it."""
+
+    def close(self) -> None:
+        """Close the file."""

@@ -1,0 +1,47 @@
+"""Reads the catalogue of databases from the registry, in pages."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raylite.actors.ports.actors import RegistryMethods
+from raylite.actors.ports.rpc import Call, remote
+from raylite.policies import limits
+from raylite.policies.catalogue import DatabaseEntry, DatabasePage
+from raylite.policies.system import REGISTRY
+
+PAGE_ENTRIES: Final = 500
+"""Databases that one call fetches, so that a long list does not stall the registry."""
+
+
+async def list_databases(
+    call: Call, pattern: str = "", *, awake: bool = False, seconds: float = limits.CALL_SECONDS
+) -> list[DatabaseEntry]:
+    """Return all databases that match. See `fetch_page`."""
+    return [*(await fetch_page(call, pattern, awake=awake, seconds=seconds)).entries]
+
+
+async def fetch_page(
+    call: Call,
+    pattern: str = "",
+    *,
+    after: str = "",
+    limit: int | None = None,
+    offset: int = 0,
+    awake: bool = False,
+    seconds: float = limits.CALL_SECONDS,
+) -> DatabasePage:
+    """Return the result of `Registry.page`, with as many calls as the limit needs.
+
+    Each call may take `seconds`. The result is not a snapshot: a database that is created or deleted meanwhile
+    may or may not be in it.
+    """
+    registry = remote(RegistryMethods, call, REGISTRY, seconds)
+    entries: list[DatabaseEntry] = []
+    while True:
+        count = PAGE_ENTRIES if limit is None else min(PAGE_ENTRIES, limit - len(entries))
+        page = await registry.page(pattern, after, count, offset, awake)
+        entries += page.entries
+        if len(page.entries) < count or len(entries) == limit:
+            return DatabasePage(tuple(entries), page.total)
+        after, offset = entries[-1].name, 0

@@ -1,0 +1,169 @@
+"""Finds and calls the actors of a system by name. Every cluster shares this code, and hands it its own way to call."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Coroutine, Sequence
+from functools import partial
+from typing import Any, Final, TypeVar
+
+from raylite.actors.platform.machine import boottime
+from raylite.actors.ports.actors import Registrar, RegistryMethods, RoutingMethods, ServiceMethods
+from raylite.actors.ports.rpc import Call, actor_in_words, is_not_running, remote, through_host
+from raylite.actors.stream.hello import Endpoint
+from raylite.policies import limits
+from raylite.policies.errors import Error, Unreachable
+from raylite.policies.hosting import is_copy
+from raylite.policies.lru import SqlCache
+from raylite.policies.system import REGISTRY, ROUTING
+
+T = TypeVar("T")
+
+_REMEMBERED_GUESTS: Final = 10_000
+"""The number of primaries and replicas whose hosts a process caches."""
+_BATCH_SECONDS: Final = 0.1
+"""Pause after a batch of lookups, during which the next batch gathers."""
+
+
+class Peers:
+    """The actors of a system, as one client or actor sees them. A guest is called through its host.
+
+    Args:
+        call_process: The cluster's call of an actor that has a process of its own.
+        is_lookup_slow: Returns whether the cluster would be slow to find this actor, but not the routing actor.
+    """
+
+    def __init__(self, call_process: Call, is_lookup_slow: Callable[[str], bool] = lambda _: False) -> None:
+        self.call_process, self._is_lookup_slow = call_process, is_lookup_slow
+        self._hosts: SqlCache[str] = SqlCache(_REMEMBERED_GUESTS)
+        self._pending: dict[str, None] = {}
+        self._batch: asyncio.Task[None] | None = None
+        self._sending = asyncio.Lock()
+        self._sent_at = -_BATCH_SECONDS
+
+    async def call(
+        self, actor: str, method: str, /, *arguments: object, seconds: float = limits.CALL_SECONDS
+    ) -> Any:
+        """Call any actor or guest. Ask the registry only if a primary or replica is not where it was last."""
+        cached = self.host_of(actor)
+        try:
+            return await through_host(self.call_process, cached)(actor, method, *arguments, seconds=seconds)
+        except Unreachable as error:
+            if not (is_copy(actor) and is_not_running(error)):
+                raise
+            try:
+                host = await self.registry(min(seconds, limits.REGISTRY_SECONDS)).locate(actor)
+            except Unreachable:
+                raise error from None
+            if host == cached:
+                raise
+        self.remember_host(actor, host)
+        return await through_host(self.call_process, host)(actor, method, *arguments, seconds=seconds)
+
+    # The hosts of guests
+
+    def remember_host(self, actor: str, host: str) -> None:
+        """Record where a primary or replica runs. The host of a dedicated actor is ""."""
+        self._hosts.put(actor, host)
+
+    def host_of(self, actor: str) -> str:
+        """Return the last known host of a primary or replica, or ""."""
+        return self._hosts.get(actor, "")
+
+    async def process_of(self, actor: str, *, refresh: bool) -> str:
+        """Return the host of a primary or replica, or its own name if it is dedicated. Never raises.
+
+        Without `refresh`, or if the registry does not respond, the result is the last known location. Use this method
+        on one event loop only.
+
+        Lookups share calls to the registry. Hundreds of replicas lose their primaries together when a host dies, and
+        a call for each would starve the registry.
+        """
+        if refresh or actor not in self._hosts:
+            self._pending[actor] = None
+            if self._batch is None:
+                self._batch = asyncio.create_task(self._look_up_pending())
+            await asyncio.shield(self._batch)
+        return self.host_of(actor) or actor
+
+    async def _look_up_pending(self) -> None:
+        async with self._sending:
+            await asyncio.sleep(self._sent_at + _BATCH_SECONDS - boottime())
+            actors, self._pending, self._batch = tuple(self._pending), {}, None
+            with contextlib.suppress(Error):  # the last known locations stay
+                hosts = await self.registry(limits.REGISTRY_SECONDS).locate_all(actors)
+                for actor, host in zip(actors, hosts, strict=True):
+                    self.remember_host(actor, host)
+            self._sent_at = boottime()
+
+    # Endpoints
+
+    async def endpoint(self, actor: str) -> Endpoint:
+        """Return the named actor's current endpoint, or raise `Unreachable`.
+
+        A call that is sent before Ray has noticed the death of an actor's process fails only a second or two later,
+        when the next process may be listening already. This method therefore sends further calls meanwhile.
+        """
+        return await first_answer(partial(self._endpoint, actor), actor)
+
+    async def _endpoint(self, actor: str) -> Endpoint:
+        if self._is_lookup_slow(actor):  # the routing actor has called every primary, replica and host
+            return await remote(RoutingMethods, self.call, ROUTING, limits.CONNECT_SECONDS).endpoint_of(actor)
+        return await self.ask_endpoint(actor)
+
+    async def ask_endpoint(self, actor: str) -> Endpoint:
+        """Ask an actor once where it listens. Raises `Unreachable`."""
+        return await remote(ServiceMethods, self.call, actor, limits.CONNECT_SECONDS).endpoint()
+
+    # The registry
+
+    def registry(self, seconds: float = limits.CALL_SECONDS) -> RegistryMethods:
+        """Return a proxy for the registry whose calls time out after `seconds`."""
+        return remote(RegistryMethods, self.call, REGISTRY, seconds)
+
+    def registrar(self, seconds: float = limits.CALL_SECONDS) -> Registrar:
+        """Return a proxy for the registry's methods that primaries and followers use."""
+        return remote(Registrar, self.call, REGISTRY, seconds)
+
+    async def report_missing(self, database: str) -> None:
+        """Tell the registry that the database's primary is unreachable. Never raises."""
+        with contextlib.suppress(Error):
+            await self.call(REGISTRY, "report_missing", database)
+
+    async def report_silent(self, database_ids: Sequence[str]) -> Sequence[str]:
+        """Report silent primaries to the registry, and return the ids that it does not know. Never raises."""
+        try:
+            unknown: Sequence[str] = await self.call(REGISTRY, "report_silent", tuple(database_ids))
+        except Error:
+            return ()
+        return unknown
+
+    async def report_lost(self, replica: str) -> None:
+        """Report an unresponsive replica to the registry. Never raises."""
+        with contextlib.suppress(Error):
+            await self.call(REGISTRY, "report_lost", replica)
+
+
+async def first_answer(attempt: Callable[[], Coroutine[object, object, T]], actor: str) -> T:
+    """Start another attempt every `ASK_ANOTHER_SECONDS`, and return the result of the first one that succeeds.
+
+    If all attempts that were started have failed, raise the last one's error. Raise `Unreachable` at the deadline.
+    """
+    running: set[asyncio.Task[T]] = set()
+    try:
+        async with asyncio.timeout(limits.CONNECT_SECONDS):
+            while True:
+                running.add(asyncio.create_task(attempt()))
+                done, running = await asyncio.wait(
+                    running, timeout=limits.ASK_ANOTHER_SECONDS, return_when=asyncio.FIRST_COMPLETED
+                )
+                succeeded = [one for one in done if one.exception() is None]
+                if succeeded or (done and not running):
+                    return (succeeded or list(done))[0].result()
+    except TimeoutError as error:
+        reason = f"the actor did not report its network address within {limits.CONNECT_SECONDS:g} s"
+        raise Unreachable(actor_in_words(actor), reason) from error
+    finally:
+        for one in running:
+            one.cancel()

@@ -1,0 +1,86 @@
+"""Typed calls of actors' methods, by the actor's name."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Awaitable, Callable, Generator
+from functools import partial
+from typing import Any, Final, Protocol, TypeVar, cast
+
+from raylite.policies import limits
+from raylite.policies.errors import OutcomeUnknown, Unreachable
+from raylite.policies.hosting import GuestMissing
+from raylite.policies.system import REGISTRY, ROUTING
+
+T = TypeVar("T")
+
+NOT_RUNNING: Final = "the actor is not running"
+"""The reason of the `Unreachable` error for a name that no actor has. Such a call was never sent."""
+
+
+class Call(Protocol):
+    """Calls a method of a named actor. Raises the method's `Error`, or `Unreachable`.
+
+    The method may have run when the call raises `Unreachable`.
+    """
+
+    def __call__(
+        self, actor: str, method: str, /, *arguments: object, seconds: float = ...
+    ) -> Awaitable[Any]:
+        """Return the method's result within `seconds`."""
+
+
+def remote(kind: Callable[..., T], call: Call, actor: str, seconds: float = limits.CALL_SECONDS) -> T:
+    """Return a proxy for an actor of the class or interface `kind`, so that a type checker sees each call.
+
+    Only coroutine methods can be called, and only with positional arguments.
+    """
+    return cast("T", _Proxy(call, actor, seconds))
+
+
+class _Proxy:
+    def __init__(self, call: Call, actor: str, seconds: float) -> None:
+        self._call, self._actor, self._seconds = call, actor, seconds
+
+    def __getattr__(self, method: str) -> Callable[..., Awaitable[Any]]:
+        return partial(self._call, self._actor, method, seconds=self._seconds)
+
+
+def through_host(call: Call, host: str) -> Call:
+    """Return a function that calls the guests of one host. Without a host, return `call`."""
+
+    async def call_guest(
+        actor: str, method: str, /, *arguments: object, seconds: float = limits.CALL_SECONDS
+    ) -> Any:
+        try:
+            result = await call(host, "call_guest", actor, method, *arguments, seconds=seconds)
+        except Unreachable as error:
+            if error.what != host:
+                raise
+            raise Unreachable(actor, error.reason) from error
+        if isinstance(result, GuestMissing):
+            raise Unreachable(actor, NOT_RUNNING)
+        return result
+
+    return call_guest if host else call
+
+
+def is_not_running(error: Unreachable) -> bool:
+    """Return whether a call failed because no actor has the name."""
+    return error.reason == NOT_RUNNING
+
+
+@contextlib.contextmanager
+def changing(name: str) -> Generator[None]:
+    """Wrap a call that changes the named database. It may have run, so turn `Unreachable` into `OutcomeUnknown`."""
+    try:
+        yield
+    except Unreachable as error:
+        raise OutcomeUnknown(
+            name, f"raylite could not confirm the requested change ({error.summary})"
+        ) from error
+
+
+def actor_in_words(actor: str) -> str:
+    """Return how an error message names an actor. Names such as `primary:shop` are unchanged."""
+    return {REGISTRY: "the registry", ROUTING: "the routing actor"}.get(actor, actor)

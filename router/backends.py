@@ -1,0 +1,63 @@
+"""Chooses the implementations of the client's ports, and imports each of them on first use.
+
+No other module of the client imports Ray or the server's code.
+"""
+
+# ruff: noqa: PLC0415 - late imports are this module's purpose
+
+from __future__ import annotations
+
+import sys
+from functools import cache
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Coroutine
+    from typing import Any
+
+    from raylite.actors.ports.client import LocalBackend, RayBackend, ReplicaReader
+    from raylite.policies.config import Config
+
+_READER_MODULE: Final = "raylite.actors.replica.in_process"
+
+
+@cache
+def ray() -> RayBackend:
+    """Return this process's backend for Ray. The first call imports Ray, so do not make it on an event loop."""
+    from raylite.actors.cluster.backend import backend
+
+    return backend
+
+
+def local(path: Path, run: Callable[[Coroutine[Any, Any, Any], float], Any]) -> LocalBackend:
+    """Return a backend for a system inside this process. `run` runs a coroutine on the actors' loop, with a timeout."""
+    from raylite.actors.local.backend import InProcessBackend
+
+    return InProcessBackend(path, run)
+
+
+def node_region() -> str:
+    """Return the region label of this process's Ray node, or "" if there is none. Makes no request."""
+    if "ray" not in sys.modules:
+        return ""
+    from raylite.actors.cluster import nodes
+
+    return nodes.own_region_label() if nodes.is_connected() else ""
+
+
+def find_replica(directory: Path, config: Config) -> ReplicaReader | None:
+    """Open the live replica that has this directory on this node. Return None if there is none."""
+    if _READER_MODULE not in sys.modules and not any(directory.parent.glob(f"{directory.name}*")):
+        return None  # a client without a replica on its node never loads the SQL engine
+    from raylite.actors.replica.in_process import InProcessReplica
+
+    return InProcessReplica.find(directory, config)
+
+
+def close_dead_replicas() -> None:
+    """Close the files of the replicas that have stopped, which frees their disk space."""
+    if _READER_MODULE in sys.modules:
+        from raylite.actors.replica.in_process import InProcessReplica
+
+        InProcessReplica.close_dead()
