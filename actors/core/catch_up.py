@@ -12,15 +12,15 @@ import msgspec
 from raylite.actors.core import messages as m
 from raylite.actors.core.chunk import Chunk
 from raylite.actors.core.log_index import LogBase
-from raylite.actors.core.progress import Peer, State
+from raylite.actors.core.progress import PeerProgress, PeerState
 from raylite.actors.core.quorum import CommitIndex
-from raylite.actors.core.sending import AppendSender, Ship
+from raylite.actors.core.sending import AppendSender, SendAppend
 from raylite.actors.core.window import Window
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.quorum import Member
 
 
-class Fetch(msgspec.Struct, frozen=True):
+class FetchChunks(msgspec.Struct, frozen=True):
     """Read the chunks after `after` from `source`, on behalf of `peer`. Pass the reply to `Leader.fetched`."""
 
     peer: str
@@ -28,7 +28,7 @@ class Fetch(msgspec.Struct, frozen=True):
     after: Bookmark
 
 
-class Forward(msgspec.Struct, frozen=True):
+class ForwardChunks(msgspec.Struct, frozen=True):
     """Send `peer` an `Append` with the chunks that were fetched for it from another follower."""
 
     peer: str
@@ -39,7 +39,7 @@ class Forward(msgspec.Struct, frozen=True):
     committed: Bookmark
 
 
-class Rebase(msgspec.Struct, frozen=True):
+class SendRebase(msgspec.Struct, frozen=True):
     """Restart a follower's log after `base`, because the other followers have compacted the entries that it lacks."""
 
     peer: str
@@ -51,12 +51,12 @@ class CatchUp:
     """Chooses the follower to read from, and checks which of its chunks are safe to forward."""
 
     def __init__(
-        self, window: Window, peers: dict[str, Peer], commit_index: CommitIndex, sender: AppendSender
+        self, window: Window, peers: dict[str, PeerProgress], commit_index: CommitIndex, sender: AppendSender
     ) -> None:
         self._window, self._peers = window, peers
         self._commit_index, self._sender = commit_index, sender
 
-    def begin(self, peer: Peer, after: Bookmark, now: float) -> list[Fetch]:
+    def begin(self, peer: PeerProgress, after: Bookmark, now: float) -> list[FetchChunks]:
         """Fetch the chunks that follow `after` for this peer. If there is no source, the next tick retries."""
         peer.catch_up(after, now)
         peer.matched = self._window.start
@@ -64,25 +64,27 @@ class CatchUp:
         if source is None:
             peer.stall()
             return []
-        return [Fetch(peer.id, source, after)]
+        return [FetchChunks(peer.id, source, after)]
 
-    def begin_for_lagging_peers(self, now: float) -> list[Fetch]:
+    def begin_for_lagging_peers(self, now: float) -> list[FetchChunks]:
         """Start a catch-up for each streaming peer whose next chunk has left the window."""
         behind = [
             peer
             for peer in self._peers.values()
-            if peer.state is State.STREAMING and peer.next < self._window.first
+            if peer.state is PeerState.STREAMING and peer.next < self._window.first
         ]
         return [fetch for peer in behind for fetch in self.begin(peer, peer.next_position, now)]
 
-    def on_appended(self, peer: Peer, reply: m.Appended, now: float) -> list[Fetch]:
+    def on_appended(self, peer: PeerProgress, reply: m.Appended, now: float) -> list[FetchChunks]:
         """Continue the catch-up after an acknowledgement outside the window. Stale replies are ignored."""
-        probed = peer.state is State.PROBING and peer.expects(reply.number)
-        if probed or (peer.state is State.CATCHING_UP and reply.position == peer.sent):
+        probed = peer.state is PeerState.PROBING and peer.expects(reply.number)
+        if probed or (peer.state is PeerState.CATCHING_UP and reply.position == peer.sent):
             return self.begin(peer, reply.position, now)
         return []
 
-    def forward(self, peer: Peer, reply: m.Chunks, chunks: Sequence[Chunk], now: float) -> list[Forward]:
+    def forward(
+        self, peer: PeerProgress, reply: m.Chunks, chunks: Sequence[Chunk], now: float
+    ) -> list[ForwardChunks]:
         """Forward the fetched chunks that are known to belong to this leader's log."""
         count = next(
             (i for i, chunk in enumerate(chunks) if not self.is_in_own_log(chunk.position, peer.matched)),
@@ -95,17 +97,17 @@ class CatchUp:
         number, position = self._sender.number, chunks[count - 1].position
         peer.record_forward(number, position, now)
         commit_position = self._commit_position_for(chunks[:count])
-        return [Forward(peer.id, number, reply.after, reply.chunks[:count], position, commit_position)]
+        return [ForwardChunks(peer.id, number, reply.after, reply.chunks[:count], position, commit_position)]
 
-    def rebase(self, peer: Peer, base: LogBase, now: float) -> list[Rebase]:
+    def rebase(self, peer: PeerProgress, base: LogBase, now: float) -> list[SendRebase]:
         """Restart the peer's log after the committed entry `base`. Only cold storage has the earlier entries."""
         self._sender.number += 1
         peer.record_forward(self._sender.number, base.position, now)
-        return [Rebase(peer.id, self._sender.number, base)]
+        return [SendRebase(peer.id, self._sender.number, base)]
 
-    def rebased(self, peer: Peer, reply: m.Rebased, now: float) -> Sequence[Fetch | Ship]:
+    def rebased(self, peer: PeerProgress, reply: m.Rebased, now: float) -> Sequence[FetchChunks | SendAppend]:
         """Continue with the entries after the peer's new base, if there are any."""
-        if peer.state is not State.CATCHING_UP or not peer.expects(reply.number):
+        if peer.state is not PeerState.CATCHING_UP or not peer.expects(reply.number):
             return []
         peer.record_reply(now)
         ordinal = self._window.find(reply.position)
@@ -120,7 +122,7 @@ class CatchUp:
         whole = next((chunk.position for chunk in reversed(chunks) if chunk.last), committed)
         return min(whole, committed, key=lambda position: position.sequence)
 
-    def _choose_source(self, peer: Peer, after: Bookmark) -> Member | None:
+    def _choose_source(self, peer: PeerProgress, after: Bookmark) -> Member | None:
         """Return a follower whose log matches the leader's up to the window, and up to `after` if that is later."""
         needed = max(self._window.first, self._window.find(after) or 0)
         sources = [
@@ -129,7 +131,7 @@ class CatchUp:
             if one.member
             and one.member != peer.member
             and one.acked >= needed
-            and one.state is State.STREAMING
+            and one.state is PeerState.STREAMING
         ]
         return sources[self._sender.number % len(sources)] if sources else None
 

@@ -14,7 +14,7 @@ import msgspec
 from raylite.actors.core import messages as m
 from raylite.actors.core.chunk import Chunk, check_end, describe_all
 from raylite.actors.core.history import History
-from raylite.actors.core.log import HeldLog
+from raylite.actors.core.log import StoredLog
 from raylite.actors.core.log_effects import Store, StoreDiscarded, StoreDropped, StorePromise
 from raylite.actors.core.log_index import LogIndex, RecordLocation
 from raylite.policies.bookmark import Bookmark
@@ -22,7 +22,7 @@ from raylite.policies.config import DEFAULT_CONFIG
 from raylite.policies.errors import Corrupt
 
 
-class Reply(msgspec.Struct, frozen=True):
+class SendReply(msgspec.Struct, frozen=True):
     """Send `message` in reply to the request `to`, once everything stored before it has been fsynced."""
 
     to: object
@@ -50,7 +50,7 @@ class ReadUnindexed(msgspec.Struct, frozen=True):
     committed: Bookmark
 
 
-Effect = Store | Reply | ReadIndexed | ReadUnindexed
+Effect = Store | SendReply | ReadIndexed | ReadUnindexed
 
 
 def disk_full_reply(message: m.ToFollower) -> m.DiskFull | None:
@@ -82,7 +82,7 @@ class FollowerLog:
         self,
         database: str,
         incarnation: str,
-        stored: HeldLog,
+        stored: StoredLog,
         *,
         promised: int = 0,
         discarded: bool = False,
@@ -147,11 +147,11 @@ class FollowerLog:
                 self._joined_at = now
                 return [self._joined(to)]
             case m.Inspect():
-                return [Reply(to, self._status(now))]
+                return [SendReply(to, self._status(now))]
             case m.Drop():
                 return self._drop(to, now)
             case _ if not self._has_log_for(message.incarnation):
-                return [Reply(to, self._no_such_log(getattr(message, "number", 0)))]
+                return [SendReply(to, self._no_such_log(getattr(message, "number", 0)))]
             case m.Bootstrap():
                 return self._bootstrap(message, to)
             case m.Promise():
@@ -163,10 +163,10 @@ class FollowerLog:
             case m.Rebase():
                 return self._rebase(message, to)
             case m.Compact():
-                return [*self._compact(message), Reply(to, m.Compacted(self.database, self.base))]
-            case m.Release():
+                return [*self._compact(message), SendReply(to, m.Compacted(self.database, self.base))]
+            case m.ReleaseLease():
                 self.promise_state.release(message.epoch, now)
-                return [Reply(to, m.LeaseReleased(self.database)), *self.tick(now)]
+                return [SendReply(to, m.LeaseReleased(self.database)), *self.tick(now)]
 
     def conflicts_with(self, history: History) -> bool:
         """Return whether this log and a committed history have diverged, so that neither continues the other."""
@@ -199,10 +199,10 @@ class FollowerLog:
     def _no_such_log(self, number: int) -> m.Unknown:
         return m.Unknown(self.database, number, self.discarded, self.dropped)
 
-    def _joined(self, to: object) -> Reply:
+    def _joined(self, to: object) -> SendReply:
         if not self._has_log_for(self.incarnation):
-            return Reply(to, self._no_such_log(0))
-        return Reply(to, m.Joined(self.database, self.incarnation))
+            return SendReply(to, self._no_such_log(0))
+        return SendReply(to, m.Joined(self.database, self.incarnation))
 
     def _status(self, now: float) -> m.FromFollower:
         members, tail, lease = self.index.members, self.index.tail, self.lease_seconds(now)
@@ -211,7 +211,7 @@ class FollowerLog:
         return m.Holding(self.database, self.incarnation, self.promised, tail, self.committed, members, lease)
 
     def _drop(self, to: object, now: float) -> list[Effect]:
-        done = Reply(to, m.Dropped(self.database))
+        done = SendReply(to, m.Dropped(self.database))
         if self.dropped:
             return [done]
         self.dropped, self.discarded = True, False
@@ -228,7 +228,7 @@ class FollowerLog:
         """Bootstrap the log. If it starts after a base, also promise the epoch of that entry."""
         followed = self._promise_if_higher(message.base.position.epoch) if message.base else []
         changes = self.stored.bootstrap(message.members, message.base)
-        return [*followed, *changes, Reply(to, m.Bootstrapped(self.database))]
+        return [*followed, *changes, SendReply(to, m.Bootstrapped(self.database))]
 
     # Promises
 
@@ -240,10 +240,10 @@ class FollowerLog:
     def _answer_promise(self, request: PendingPromise, now: float) -> list[Effect]:
         epoch, number = request.message.epoch, request.message.number
         if epoch <= self.promised:
-            return [Reply(request.to, self._stale_epoch(number))]
+            return [SendReply(request.to, self._stale_epoch(number))]
         members = self.index.members
         if members is None:
-            return [Reply(request.to, m.Unknown(self.database, number))]
+            return [SendReply(request.to, m.Unknown(self.database, number))]
         changes = self.promise_state.promise(epoch)
         index, tail = self.index, self._promised_tail()
         unverified_seconds = None if self._unverified_since is None else now - self._unverified_since
@@ -251,7 +251,7 @@ class FollowerLog:
             self.database, number, epoch, tail, self.committed, self.base, members, tuple(index.epochs),
             index.tail_us, self.wall_us, unverified_seconds,
         )  # fmt: skip
-        return [*changes, Reply(request.to, answer)]
+        return [*changes, SendReply(request.to, answer)]
 
     def _promised_tail(self) -> Bookmark:
         return self.index.tail
@@ -263,7 +263,7 @@ class FollowerLog:
 
     def _append(self, message: m.Append, to: object, now: float) -> list[Effect]:
         if message.epoch < self.promise_state.promised:
-            return [Reply(to, m.StaleEpoch(self.database, message.number, self.promised, self.committed))]
+            return [SendReply(to, m.StaleEpoch(self.database, message.number, self.promised, self.committed))]
         chunks = self.describe(message.previous, message.chunks)
         check_end(chunks, message.position)
         effects: list[Effect] = []
@@ -273,14 +273,14 @@ class FollowerLog:
         self._on_demand = message.on_demand
         start = self.stored.index.find(message.previous)
         if start is None:
-            return [*effects, Reply(to, self._mismatch(message))]
+            return [*effects, SendReply(to, self._mismatch(message))]
         try:
             effects += self.stored.extend(start, chunks, message.chunks)
         except Corrupt:
             if self.stored.would_truncate_committed(start, chunks):
                 # The leader lacks acknowledged writes, and this log may be their last copy.
-                return [*effects, Reply(to, self._mismatch(message))]
-            return [*self._discard(), Reply(to, m.Unknown(self.database, message.number, True))]
+                return [*effects, SendReply(to, self._mismatch(message))]
+            return [*self._discard(), SendReply(to, m.Unknown(self.database, message.number, True))]
         effects += self.stored.advance_commit(message)
         if self._unverified_since is not None and self._is_up_to_date(message):
             self._unverified_since = None
@@ -297,7 +297,7 @@ class FollowerLog:
             bootstrapped,
             self.wall_us,
         )
-        return [*effects, Reply(to, answer)]
+        return [*effects, SendReply(to, answer)]
 
     def _is_up_to_date(self, message: m.Append) -> bool:
         """Return whether this append proves that the log has every committed entry.
@@ -317,15 +317,15 @@ class FollowerLog:
         """Promise `epoch` if it is higher than the promised epoch. A message from its leader implies the promise."""
         return self.promise_state.promise(epoch) if epoch > self.promised else []
 
-    def _mismatch(self, message: m.Append) -> m.Mismatch:
-        return m.Mismatch(self.database, message.number, message.epoch, self.index.tail, self.committed)
+    def _mismatch(self, message: m.Append) -> m.LogMismatch:
+        return m.LogMismatch(self.database, message.number, message.epoch, self.index.tail, self.committed)
 
     def _rebase(self, message: m.Rebase, to: object) -> list[Effect]:
         if message.epoch < self.promised:
-            return [Reply(to, self._stale_epoch(message.number))]
+            return [SendReply(to, self._stale_epoch(message.number))]
         changes = [*self._promise_if_higher(message.epoch), *self.stored.rebase(message.base)]
         position = message.base.position
-        return [*changes, Reply(to, m.Rebased(self.database, message.number, message.epoch, position))]
+        return [*changes, SendReply(to, m.Rebased(self.database, message.number, message.epoch, position))]
 
     def _read(self, message: m.Read, to: object) -> Effect:
         after, index, chosen = message.after, self.index, self.stored.read(message.after, message.limit)
@@ -334,7 +334,7 @@ class FollowerLog:
             return ReadIndexed(to, after, chunks, locations, index.tail, self.committed)
         if self.stored.unindexed_range_after(after):
             return ReadUnindexed(to, after, message.limit, index.tail, self.committed)
-        return Reply(to, self.position_not_found(after))
+        return SendReply(to, self.position_not_found(after))
 
     def position_not_found(self, after: Bookmark) -> m.Missing:
         """Return the reply to a read after a position that is not in the log. It states the range of the log."""

@@ -118,7 +118,7 @@ class Waiting(msgspec.Struct, frozen=True):
     since: float | None = None
 
 
-class Queries:
+class QueryGate:
     """Admits a primary's queries and releases their responses. After `end`, it releases only errors.
 
     `awaiting_lease` holds responses that are committed but wait for the lease. The quorum check is cached until
@@ -183,7 +183,7 @@ class Queries:
     def _check_quorum(self, now: float) -> None:
         """Raise if too few followers are available to run a query."""
         voters, self._next_check_at = self._leader.voters, now
-        self._responsive_count = voters.answering(now)
+        self._responsive_count = voters.responsive_count(now)
         if not voters.has_quorum(now):
             raise self._no_quorum()
         if self._leader.commit_index.uncommitted and not voters.can_store(now):
@@ -248,7 +248,7 @@ class Queries:
     def _has_timed_out(self, waiting: Waiting, now: float) -> bool:
         if waiting.deadline <= now or waiting.since is None:
             return waiting.deadline <= now
-        return now - max(waiting.since, self._leader.commit_index.agreed_at) >= limits.CONFIRM_SECONDS
+        return now - max(waiting.since, self._leader.commit_index.advanced_at) >= limits.CONFIRM_SECONDS
 
     # Errors
 
@@ -262,7 +262,7 @@ class Queries:
                 self.name,
                 "the database's primary stopped or was replaced before a quorum confirmed the write",
             )
-        low = ", ".join(self._leader.voters.low)
+        low = ", ".join(self._leader.voters.low_space)
         full = f" (no disk space left on {low})" if low else ""
         return OutcomeUnknown(
             self.name, f"too few of the database's durability followers confirmed the write in time{full}"
@@ -271,7 +271,7 @@ class Queries:
     def _unavailable(self) -> Unavailable | StorageFull:
         if self._stopped:
             return self._not_primary()
-        return self._full() if self._leader.voters.low else self._no_quorum()
+        return self._full() if self._leader.voters.low_space else self._no_quorum()
 
     def _not_primary(self) -> NotPrimary:
         return NotPrimary(self.name, self._leader.epoch)
@@ -280,7 +280,7 @@ class Queries:
         return NoQuorum(self.name, self._responsive_count, majority(len(self._leader.members.current)))
 
     def _full(self) -> StorageFull:
-        names = ", ".join(self._leader.voters.low)
+        names = ", ".join(self._leader.voters.low_space)
         return StorageFull(
             f"the durability followers of database {self.name!r}", f"no disk space left on {names}"
         )

@@ -16,11 +16,11 @@ from collections.abc import Sequence
 import msgspec
 
 from raylite.actors.core import messages as m
-from raylite.actors.core.catch_up import CatchUp, Fetch, Forward, Rebase
+from raylite.actors.core.catch_up import CatchUp, FetchChunks, ForwardChunks, SendRebase
 from raylite.actors.core.chunk import Chunk
-from raylite.actors.core.progress import Peer, State, peer_of
+from raylite.actors.core.progress import PeerProgress, PeerState, follower_peer_id
 from raylite.actors.core.quorum import CommitIndex, Voters
-from raylite.actors.core.sending import DEFAULT_BOUNDS, AppendSender, FlowBounds, Ship
+from raylite.actors.core.sending import DEFAULT_BOUNDS, AppendSender, FlowBounds, SendAppend
 from raylite.actors.core.takeover import Adopted
 from raylite.actors.core.window import Window
 from raylite.policies.bookmark import Bookmark
@@ -28,7 +28,7 @@ from raylite.policies.limits import CLOCK_SECONDS
 from raylite.policies.quorum import Member, Members, is_quorum
 
 
-class Propose(msgspec.Struct, frozen=True):
+class ProposeMembers(msgspec.Struct, frozen=True):
     """Create a MEMBERS entry with this membership, and pass it to `Leader.propose`."""
 
     members: Members
@@ -40,90 +40,94 @@ class MembershipChange:
     Attributes:
         target: The new member set, while its new followers are catching up.
         _proposed: The membership whose entry has been requested but not yet written.
-        _written: The ordinal at which the newest MEMBERS entry ends, or 0 once that entry is committed.
-        _begins: Nothing is committed in this epoch yet, so the only copy of the adopted log may be on a follower that
-            is no longer a member.
-        _is_named: A MEMBERS entry has been written in this epoch.
+        _uncommitted_ordinal: The ordinal at which the newest MEMBERS entry ends, or 0 once that entry is committed.
+        _awaits_first_commit: Nothing is committed in this epoch yet, so the only copy of the adopted log may be on a
+            follower that is no longer a member.
+        _written_in_epoch: A MEMBERS entry has been written in this epoch.
     """
 
     def __init__(self, voters: Voters, commit_index: CommitIndex) -> None:
         self._voters, self._commit_index = voters, commit_index
         self.target: tuple[Member, ...] = ()
         self._proposed: Members | None = None
-        self._written = 0
-        self._begins = True
-        self._is_named = False
+        self._uncommitted_ordinal = 0
+        self._awaits_first_commit = True
+        self._written_in_epoch = False
 
     @property
-    def awaited(self) -> tuple[Member, Member] | None:
+    def pending_replacement(self) -> tuple[Member, Member] | None:
         """The member to be replaced and its replacement, while the replacement is catching up. Otherwise None."""
         pairs = zip(self._voters.members.current, self.target, strict=False)
         return next((pair for pair in pairs if pair[0] != pair[1]), None)
 
     @property
-    def is_under_way(self) -> bool:
+    def in_progress(self) -> bool:
         """Whether a change begun by this leader or an earlier one is not yet known to be complete and committed."""
         changes = self.target or self._proposed or self._voters.members.following
-        return bool(changes or self._written or self._begins)
+        return bool(changes or self._uncommitted_ordinal or self._awaits_first_commit)
 
-    def change(self, following: tuple[Member, ...], now: float) -> list[Propose]:
+    def change(self, following: tuple[Member, ...], now: float) -> list[ProposeMembers]:
         """Start to replace the members by `following`. New followers must first store every committed entry.
 
         Nothing happens while another change is in the log. A change that still waits for its new followers is
         superseded by this one, or cancelled if `following` equals the current members.
         """
-        under_way = self._voters.members.following or self._proposed is not None
-        if under_way or not self._commit_index.has_committed_in_epoch:
+        is_in_log = self._voters.members.following or self._proposed is not None
+        if is_in_log or not self._commit_index.has_committed_in_epoch:
             return []
         self.target = following if following != self._voters.members.current else ()
         self._voters.drop_former(following)
         self._voters.add(following, now)
-        return self.newcomers_heard()
+        return self.propose_if_caught_up()
 
-    def newcomers_heard(self) -> list[Propose]:
+    def propose_if_caught_up(self) -> list[ProposeMembers]:
         """Propose the joint membership if every new follower has stored all committed entries."""
-        if not self.target or self._proposed is not None or not self._are_ready():
+        if not self.target or self._proposed is not None or not self._are_newcomers_caught_up():
             return []
         target, self.target = self.target, ()
         return self._propose(Members(self._voters.members.current, target))
 
-    def propose_current_members(self) -> list[Propose]:
+    def propose_current_members(self) -> list[ProposeMembers]:
         """Propose the current membership again, for a member that missed its bootstrap and so knows no members.
 
         One such entry per epoch is enough, because it reaches every follower.
         """
-        if self._is_named or self._proposed is not None or not self._commit_index.has_committed_in_epoch:
+        if (
+            self._written_in_epoch
+            or self._proposed is not None
+            or not self._commit_index.has_committed_in_epoch
+        ):
             return []
         return self._propose(self._voters.members)
 
     def written(self, members: Members, ordinal: int, now: float) -> None:
         """Switch to `members`, whose log entry is now in the window and ends at `ordinal`."""
-        self._is_named = True
-        self._proposed, self._written = None, ordinal
+        self._written_in_epoch = True
+        self._proposed, self._uncommitted_ordinal = None, ordinal
         self._voters.use(members, now)
 
-    def committed(self) -> list[Propose]:
+    def committed(self) -> list[ProposeMembers]:
         """Take the next step of the change, if any, after the commit index has advanced."""
         following = self._voters.members.following
-        if self._written > self._commit_index.ordinal:
+        if self._uncommitted_ordinal > self._commit_index.ordinal:
             return []
-        if not (self._written or self.target or following or self._begins):
+        if not (self._uncommitted_ordinal or self.target or following or self._awaits_first_commit):
             return []
-        self._written, self._begins = 0, False
+        self._uncommitted_ordinal, self._awaits_first_commit = 0, False
         if following:
             return self._propose(Members(following)) if self._proposed is None else []
         self._voters.drop_former(self.target)
-        return self.newcomers_heard()
+        return self.propose_if_caught_up()
 
-    def _are_ready(self) -> bool:
+    def _are_newcomers_caught_up(self) -> bool:
         current = self._voters.members.current
         newcomers = [member for member in self.target if member not in current]
         committed = self._commit_index.ordinal
         return self.target != current and all(self._voters.acked(one) >= committed for one in newcomers)
 
-    def _propose(self, members: Members) -> list[Propose]:
+    def _propose(self, members: Members) -> list[ProposeMembers]:
         self._proposed = members
-        return [Propose(members)]
+        return [ProposeMembers(members)]
 
 
 class Committed(msgspec.Struct, frozen=True):
@@ -138,13 +142,15 @@ class Fenced(msgspec.Struct, frozen=True):
     epoch: int
 
 
-class Diverge(msgspec.Struct, frozen=True):
+class SendDiverged(msgspec.Struct, frozen=True):
     """Tell a replica that its last entry is not in the leader's log."""
 
     peer: str
 
 
-Effect = Ship | Forward | Fetch | Rebase | Committed | Fenced | Diverge | Propose
+Effect = (
+    SendAppend | ForwardChunks | FetchChunks | SendRebase | Committed | Fenced | SendDiverged | ProposeMembers
+)
 
 
 class Leader:
@@ -166,7 +172,7 @@ class Leader:
         self.clock_us, self._clock_is_exact = adopted.clock_us, False
         self.fenced = self.lacks_space = False
         self.window = Window(adopted.tail)
-        self.peers: dict[str, Peer] = {}
+        self.peers: dict[str, PeerProgress] = {}
         self.voters = self._make_voters(adopted.members, now)
         # The adopted log may exist only on its source, and end with the entry that removes that follower.
         self.voters.add((adopted.source,), now)
@@ -179,8 +185,8 @@ class Leader:
     def _make_voters(self, members: Members, now: float) -> Voters:
         return Voters(members, self.peers, self.window, now)
 
-    def _make_replica(self, replica: str, committed: Bookmark, now: float) -> Peer:
-        return Peer(replica, None, committed, now)
+    def _make_replica(self, replica: str, committed: Bookmark, now: float) -> PeerProgress:
+        return PeerProgress(replica, None, committed, now)
 
     def _make_membership(self) -> MembershipChange:
         return MembershipChange(self.voters, self.commit_index)
@@ -201,22 +207,22 @@ class Leader:
     @property
     def changes_members(self) -> bool:
         """Whether a membership change is in progress, or the membership is not yet known to be committed."""
-        return self._membership.is_under_way
+        return self._membership.in_progress
 
     @property
-    def awaited(self) -> tuple[Member, Member] | None:
+    def pending_replacement(self) -> tuple[Member, Member] | None:
         """The member to be replaced and its replacement, while the replacement is catching up. Otherwise None."""
-        return self._membership.awaited
+        return self._membership.pending_replacement
 
-    def gets_on(self, newcomer: Member, now: float) -> bool:
+    def is_progressing(self, newcomer: Member, now: float) -> bool:
         """Return whether a new follower is responsive and accepts appends."""
-        peer = self.peers[peer_of(newcomer)]
-        return peer.answers(now) and not (peer.disk_full or peer.refuses)
+        peer = self.peers[follower_peer_id(newcomer)]
+        return peer.is_responsive(now) and not (peer.disk_full or peer.has_no_log)
 
     @property
     def heals(self) -> bool:
         """Whether a follower is about to rejoin or to be replaced, for which this leader must keep running."""
-        return self.changes_members or any(one.refuses for one in self.peers.values())
+        return self.changes_members or any(one.has_no_log for one in self.peers.values())
 
     @property
     def conflicts(self) -> dict[Member, Bookmark]:
@@ -229,15 +235,15 @@ class Leader:
         return self.commit_index.position
 
     @property
-    def agreeing(self) -> list[Member]:
+    def matching_followers(self) -> list[Member]:
         """The followers whose logs match this leader's at least up to the start of its window."""
         return self.voters.with_acked(self.window.first)
 
     def is_stranded(self, now: float) -> bool:
         """Return whether a quorum reports that it lacks the adopted log, and no responsive follower has it."""
         there = [peer for peer in self.peers.values() if peer.member is not None and peer.connected]
-        without = [peer.member for peer in there if peer.member and peer.state is State.CATCHING_UP]
-        has_log = any(peer.acked >= self.window.first and peer.answers(now) for peer in there)
+        without = [peer.member for peer in there if peer.member and peer.state is PeerState.CATCHING_UP]
+        has_log = any(peer.acked >= self.window.first and peer.is_responsive(now) for peer in there)
         return not has_log and is_quorum(self.members, without)
 
     def has_committed(self, position: Bookmark, matched: Bookmark) -> bool:
@@ -298,7 +304,7 @@ class Leader:
         peer.record_reply(now)
         peer.isolate(committed)
 
-    def missing(self, peer_id: str, first: int, now: float) -> Sequence[Effect]:
+    def chunks_unavailable(self, peer_id: str, first: int, now: float) -> Sequence[Effect]:
         """Fetch the chunks from ordinal `first` from a follower, because the caller no longer has their bytes."""
         peer = self.peers.get(peer_id)
         if peer is None:
@@ -310,7 +316,7 @@ class Leader:
     def tick(self, now: float) -> list[Effect]:
         """Send due heartbeats, and retry overdue probes and fetches. Call this at least ten times per lease."""
         self._set_clock(now)
-        self.lacks_space = any(peer.low for peer in self.peers.values())
+        self.lacks_space = any(peer.low_space for peer in self.peers.values())
         effects: list[Effect] = []
         for peer in self.peers.values():
             if peer.is_stuck(now):
@@ -321,7 +327,7 @@ class Leader:
                 effects += self._catch_up.begin(peer, peer.position, now)
         return effects
 
-    def _wants_heartbeat(self, peer: Peer, now: float) -> bool:
+    def _wants_heartbeat(self, peer: PeerProgress, now: float) -> bool:
         return peer.wants_heartbeat(now)
 
     def _set_clock(self, now: float) -> None:
@@ -347,14 +353,14 @@ class Leader:
         match reply:
             case m.Appended() if reply.epoch == self.epoch and peer.conflict is None:
                 return self._appended(peer, reply, now)
-            case m.Mismatch() if reply.epoch == self.epoch:
+            case m.LogMismatch() if reply.epoch == self.epoch:
                 return self._mismatch(peer, reply, now)
             case m.Rebased() if reply.epoch == self.epoch:
                 return self._catch_up.rebased(peer, reply, now)
             case m.DiskFull() if reply.epoch == self.epoch:
                 return self._disk_full(peer, reply, now)
             case m.Unknown():
-                peer.refuses, peer.conflict = True, None
+                peer.has_no_log, peer.conflict = True, None
                 return []
             case m.StaleEpoch() if reply.epoch > self.epoch:
                 self.fenced = True
@@ -367,7 +373,7 @@ class Leader:
     ) -> Sequence[Effect]:
         """Handle a follower's reply to `FetchChunks`. `chunks` is the metadata of `reply.chunks`."""
         peer = self.peers.get(peer_id)
-        if peer is None or peer.state is not State.CATCHING_UP or peer.position is None:
+        if peer is None or peer.state is not PeerState.CATCHING_UP or peer.position is None:
             return []
         match reply:
             case m.Chunks() if reply.after == peer.position:
@@ -380,7 +386,7 @@ class Leader:
                 peer.stall()
                 return []
 
-    def _position_not_found(self, peer: Peer, reply: m.Missing, now: float) -> Sequence[Effect]:
+    def _position_not_found(self, peer: PeerProgress, reply: m.Missing, now: float) -> Sequence[Effect]:
         """Handle a fetch whose start position is not in the source's log, usually because it was compacted.
 
         A lagging follower restarts its log at the source's base, and a replica rebuilds its database file. The peer's
@@ -395,15 +401,17 @@ class Leader:
         peer.stall()
         return []
 
-    def _appended(self, peer: Peer, reply: m.Appended, now: float) -> Sequence[Effect]:
-        peer.acknowledge(reply.number, now, leased=reply.leased, room=reply.room, wall_us=reply.wall_us)
-        self.lacks_space = self.lacks_space or not reply.room
+    def _appended(self, peer: PeerProgress, reply: m.Appended, now: float) -> Sequence[Effect]:
+        peer.acknowledge(
+            reply.number, now, leased=reply.leased, has_space=reply.has_space, wall_us=reply.wall_us
+        )
+        self.lacks_space = self.lacks_space or not reply.has_space
         ordinal = self.window.find(reply.position)
         if ordinal is None:
             peer.acked_before_window = reply.position
             return self._catch_up.on_appended(peer, reply, now)
         peer.acked = max(peer.acked, ordinal)
-        if peer.state is not State.STREAMING and peer.expects(reply.number):
+        if peer.state is not PeerState.STREAMING and peer.expects(reply.number):
             peer.stream_from(ordinal, reply.position)
         effects: list[Effect] = []
         if peer.member is not None and ordinal > self.commit_index.ordinal:
@@ -412,7 +420,7 @@ class Leader:
         if not reply.bootstrapped and peer.member in self.members.everyone:
             effects += self._membership.propose_current_members()
         if self._membership.target:
-            effects += self._membership.newcomers_heard()
+            effects += self._membership.propose_if_caught_up()
         return effects
 
     def _advance_commit(self, now: float) -> Sequence[Effect]:
@@ -424,11 +432,11 @@ class Leader:
             self.window.shrink(self._bounds.window_bytes, self.commit_index.ordinal)
             effects += self._catch_up.begin_for_lagging_peers(now)
         for peer in self.peers.values():
-            if peer.member is None and peer.state is State.STREAMING:
+            if peer.member is None and peer.state is PeerState.STREAMING:
                 effects += self._sender.send_or_heartbeat(peer, now)
         return [*effects, *self._membership.committed()]
 
-    def _mismatch(self, peer: Peer, reply: m.Mismatch, now: float) -> Sequence[Effect]:
+    def _mismatch(self, peer: PeerProgress, reply: m.LogMismatch, now: float) -> Sequence[Effect]:
         if not peer.expects(reply.number):
             return []
         peer.record_reply(now)
@@ -443,19 +451,19 @@ class Leader:
         after = max(reply.committed, reached, key=lambda position: position.sequence)
         return self._catch_up.begin(peer, after, now)
 
-    def _disk_full(self, peer: Peer, reply: m.DiskFull, now: float) -> Sequence[Effect]:
+    def _disk_full(self, peer: PeerProgress, reply: m.DiskFull, now: float) -> Sequence[Effect]:
         """Handle a peer's full disk: probe its log once, then send only heartbeats until it reports free space."""
         peer.record_disk_full(now)
         self.lacks_space = True
-        if peer.state is State.CATCHING_UP and peer.position is not None and peer.expects(reply.number):
+        if peer.state is PeerState.CATCHING_UP and peer.position is not None and peer.expects(reply.number):
             return self._catch_up.begin(peer, peer.position, now)
-        if peer.state is State.STREAMING and peer.expects(reply.number):
+        if peer.state is PeerState.STREAMING and peer.expects(reply.number):
             return [self._sender.probe(peer, now)]
         return []
 
     def _lacks(self, position: Bookmark) -> bool:
         return self.window.find(position) is None
 
-    def _diverge(self, peer: Peer) -> list[Effect]:
+    def _diverge(self, peer: PeerProgress) -> list[Effect]:
         del self.peers[peer.id]
-        return [Diverge(peer.id)]
+        return [SendDiverged(peer.id)]

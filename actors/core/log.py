@@ -35,7 +35,7 @@ class UnindexedRange(msgspec.Struct, frozen=True):
     last: int
 
 
-class HeldLog:
+class StoredLog:
     """A follower's log of one database, and its commit position.
 
     Attributes:

@@ -124,7 +124,7 @@ class Compact(Message, frozen=True):
     epochs: tuple[tuple[int, int], ...] = ()
 
 
-class Release(Message, frozen=True):
+class ReleaseLease(Message, frozen=True):
     """Tell a follower that the leader of `epoch` releases its lease and will answer no more queries."""
 
     incarnation: str
@@ -210,8 +210,8 @@ class Appended(Message, frozen=True):
 
     Attributes:
         leased: The append renewed the lease. It does not while a request for a higher epoch waits for the lease to end.
-        room: The disk has ample free space. If not, the leader should start no new writes, but appends in flight may
-            still be stored.
+        has_space: The disk has ample free space. If not, the leader should start no new writes, but appends in flight
+            may still be stored.
         bootstrapped: The log has a membership. Without one, this follower cannot promise an epoch.
         wall_us: The follower's wall clock when the append arrived, or 0 if it is not reported.
     """
@@ -220,7 +220,7 @@ class Appended(Message, frozen=True):
     epoch: int
     position: Bookmark
     leased: bool = True
-    room: bool = True
+    has_space: bool = True
     bootstrapped: bool = True
     wall_us: int = 0
 
@@ -232,7 +232,7 @@ class DiskFull(Message, frozen=True):
     epoch: int
 
 
-class Mismatch(Message, frozen=True):
+class LogMismatch(Message, frozen=True):
     """The reply to an append that was not stored: the log lacks `previous`, or committed entries would be replaced.
 
     Attributes:
@@ -341,14 +341,14 @@ class Dropped(Message, frozen=True):
     """The reply to `Drop`: the log is durably deleted, and the node has no files of the database left."""
 
 
-ToFollower = Join | Bootstrap | Promise | Append | Read | Rebase | Compact | Release | Inspect | Drop
+ToFollower = Join | Bootstrap | Promise | Append | Read | Rebase | Compact | ReleaseLease | Inspect | Drop
 FromFollower = (
     Joined
     | Bootstrapped
     | Promised
     | Appended
     | DiskFull
-    | Mismatch
+    | LogMismatch
     | StaleEpoch
     | Unknown
     | Chunks

@@ -10,7 +10,7 @@ import math
 from typing import Final
 
 from raylite.actors.core.leader import Effect, Leader
-from raylite.actors.core.progress import Peer, State
+from raylite.actors.core.progress import PeerProgress, PeerState
 from raylite.actors.core.quorum import Voters
 from raylite.actors.core.sending import FlowBounds
 from raylite.actors.core.takeover import Adopted
@@ -25,7 +25,7 @@ GUEST_BOUNDS: Final = FlowBounds(window_bytes=4 << 20, inflight_bytes=4 << 20)
 """The flow limits of a hosted primary. A host has hundreds of windows, so each is smaller than a dedicated one."""
 
 
-class OnDemandPeer(Peer):
+class OnDemandPeer(PeerProgress):
     """A peer that is silent only while a reply is due. Time without messages does not count."""
 
     def __init__(self, peer_id: str, member: Member | None, position: Bookmark, now: float) -> None:
@@ -48,7 +48,7 @@ class OnDemandPeer(Peer):
 
     def presume_alive(self) -> None:
         """Forget the silence of a peer that responds to the host, unless a message to it is still unanswered."""
-        if not self._inflight and not self.refuses:
+        if not self._inflight and not self.has_no_log:
             self._due_since = math.inf
 
     def record_send(self, number: int, size: int, now: float) -> None:
@@ -57,10 +57,10 @@ class OnDemandPeer(Peer):
         self._due_since = min(self._due_since, now)
 
     def acknowledge(
-        self, number: int, now: float, *, leased: bool, room: bool = True, wall_us: int = 0
+        self, number: int, now: float, *, leased: bool, has_space: bool = True, wall_us: int = 0
     ) -> None:
         """Record an acknowledgement. Another reply is due only if more messages are in flight."""
-        super().acknowledge(number, now, leased=leased, room=room, wall_us=wall_us)
+        super().acknowledge(number, now, leased=leased, has_space=has_space, wall_us=wall_us)
         self._due_since = now if self._inflight else math.inf
 
     def record_reply(self, now: float) -> None:
@@ -70,7 +70,7 @@ class OnDemandPeer(Peer):
 
 
 class _OnDemandVoters(Voters):
-    def _make_peer(self, member: Member, now: float) -> Peer:
+    def _make_peer(self, member: Member, now: float) -> PeerProgress:
         return OnDemandPeer(super()._make_peer(member, now).id, member, self._window.start, now)
 
 
@@ -86,13 +86,13 @@ class OnDemandLeader(Leader):
     def _make_voters(self, members: Members, now: float) -> Voters:
         return _OnDemandVoters(members, self.peers, self.window, now)
 
-    def _make_replica(self, replica: str, committed: Bookmark, now: float) -> Peer:
+    def _make_replica(self, replica: str, committed: Bookmark, now: float) -> PeerProgress:
         return OnDemandPeer(replica, None, committed, now)
 
     def has_work(self, now: float) -> bool:
         """Return whether a timer is needed. A silent peer alone needs none, because the host watches it."""
         return self.changes_members or any(
-            (peer.refuses and peer.connected) or (peer.answers(now) and self._needs_messages(peer))
+            (peer.has_no_log and peer.connected) or (peer.is_responsive(now) and self._needs_messages(peer))
             for peer in self.peers.values()
         )
 
@@ -116,7 +116,7 @@ class OnDemandLeader(Leader):
     def expect_absent(self, now: float) -> None:
         """Expect the followers without a connection to connect, because there is something to send to them."""
         for peer in self.peers.values():
-            if peer.state is State.DISCONNECTED and isinstance(peer, OnDemandPeer):
+            if peer.state is PeerState.DISCONNECTED and isinstance(peer, OnDemandPeer):
                 peer.expect(now)
 
     def spread_commit(self, now: float) -> list[Effect]:
@@ -124,7 +124,7 @@ class OnDemandLeader(Leader):
         return [
             self._sender.heartbeat(peer, now)
             for peer in self.peers.values()
-            if peer.state is State.STREAMING and peer.told != self.committed
+            if peer.state is PeerState.STREAMING and peer.sent_commit != self.committed
         ]
 
     def follower(self, name: str) -> list[OnDemandPeer]:
@@ -143,13 +143,13 @@ class OnDemandLeader(Leader):
             effects += self._catch_up.begin_for_lagging_peers(now)
         return effects
 
-    def _wants_heartbeat(self, peer: Peer, now: float) -> bool:
-        return peer.wants_heartbeat(now) and peer.answers(now) and self._needs_messages(peer)
+    def _wants_heartbeat(self, peer: PeerProgress, now: float) -> bool:
+        return peer.wants_heartbeat(now) and peer.is_responsive(now) and self._needs_messages(peer)
 
-    def _needs_messages(self, peer: Peer) -> bool:
+    def _needs_messages(self, peer: PeerProgress) -> bool:
         """Return whether the peer owes a reply, lacks an entry or the commit position, or is short of disk space."""
         if isinstance(peer, OnDemandPeer) and peer.is_awaited:
             return True
         return peer.connected and (
-            peer.state is not State.STREAMING or peer.told != self.committed or peer.low
+            peer.state is not PeerState.STREAMING or peer.sent_commit != self.committed or peer.low_space
         )

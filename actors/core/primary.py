@@ -21,11 +21,11 @@ from raylite.actors.core import leader as lead
 from raylite.actors.core import messages as m
 from raylite.actors.core import takeover as take
 from raylite.actors.core.chunk import Chunk
-from raylite.actors.core.gate import Queries, Respond, Waiting
+from raylite.actors.core.gate import QueryGate, Respond, Waiting
 from raylite.actors.core.history import History
-from raylite.actors.core.leader import Leader, Propose
+from raylite.actors.core.leader import Leader, ProposeMembers
 from raylite.actors.core.on_demand import OnDemandLeader
-from raylite.actors.core.progress import peer_of
+from raylite.actors.core.progress import follower_peer_id
 from raylite.actors.core.sending import DEFAULT_BOUNDS, FlowBounds
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.config import DEFAULT_CONFIG
@@ -45,19 +45,19 @@ class Phase(enum.Enum):
     OVER = enum.auto()
 
 
-class Begin(msgspec.Struct, frozen=True):
+class BeginEpoch(msgspec.Struct, frozen=True):
     """Create the epoch's first entry, an EMPTY one after the adopted tail, and pass it to `PrimaryCore.replicate`."""
 
     adopted: take.Adopted
 
 
-class Replay(msgspec.Struct, frozen=True):
+class StartReplay(msgspec.Struct, frozen=True):
     """Bring the database file up to this committed entry, then call `replayed`."""
 
     position: Bookmark
 
 
-Effect = lead.Effect | take.Ask | Begin | Replay | Respond
+Effect = lead.Effect | take.RequestPromise | BeginEpoch | StartReplay | Respond
 
 
 class PrimaryCore:
@@ -86,7 +86,7 @@ class PrimaryCore:
         self.takeover = self._make_takeover(members, jitter)
         self.leader: lead.Leader | None = None
         self.history: History | None = None
-        self.queries: Queries | None = None
+        self.queries: QueryGate | None = None
         self._connected: set[str] = set()
         self._stranded_at = math.inf
         self._proposed: list[Effect] = []
@@ -169,14 +169,16 @@ class PrimaryCore:
         probes: list[Effect] = []
         # A promise has already told where the follower's log ends, so a probe would only add a round trip.
         matching = {
-            peer_of(one) for one, reported in self.takeover.promises.items() if reported.tail == adopted.tail
+            follower_peer_id(one)
+            for one, reported in self.takeover.promises.items()
+            if reported.tail == adopted.tail
         }
         for peer in sorted(self._connected):
             if self.on_demand and peer in matching and peer in self.leader.peers:
                 self.leader.peers[peer].stream_from(0, adopted.tail)
             else:
                 probes += self.leader.connected(peer, now)
-        return [Begin(adopted), *probes]
+        return [BeginEpoch(adopted), *probes]
 
     def connected(self, peer_id: str, now: float) -> list[Effect]:
         """Handle a new connection to a follower."""
@@ -185,7 +187,7 @@ class PrimaryCore:
             return []
         if self.leader:
             return self._with_consequences(self.leader.connected(peer_id, now), now)
-        found = [one for one in self.members.everyone if peer_of(one) == peer_id]
+        found = [one for one in self.members.everyone if follower_peer_id(one) == peer_id]
         return [effect for one in found for effect in self.takeover.connected(one)]
 
     def lost(self, peer_id: str) -> None:
@@ -208,13 +210,13 @@ class PrimaryCore:
         if self.phase is Phase.OVER:
             return []
         if self.leader:
-            if isinstance(reply, (m.Mismatch, m.StaleEpoch)) and (
+            if isinstance(reply, (m.LogMismatch, m.StaleEpoch)) and (
                 lost := self._lost_entry(self.leader, peer_id, reply, now)
             ):
                 self.leader.isolate(peer_id, lost, now)
                 return []
             return self._with_consequences(self.leader.received(peer_id, reply, now), now)
-        found = [one for one in self.members.everyone if peer_of(one) == peer_id]
+        found = [one for one in self.members.everyone if follower_peer_id(one) == peer_id]
         for member in found:
             adopted = self.takeover.received(member, reply, now)
             if adopted:
@@ -229,11 +231,11 @@ class PrimaryCore:
             return []
         return self._with_consequences(self.leader.fetched(peer_id, reply, chunks, now), now)
 
-    def missing(self, peer_id: str, first: int, now: float) -> list[Effect]:
+    def chunks_unavailable(self, peer_id: str, first: int, now: float) -> list[Effect]:
         """Handle a send that failed because the data of ordinal `first` is no longer available locally."""
         if self.leader is None or self.phase is Phase.OVER:
             return []
-        return self._with_consequences(self.leader.missing(peer_id, first, now), now)
+        return self._with_consequences(self.leader.chunks_unavailable(peer_id, first, now), now)
 
     def replicate(self, chunks: Sequence[Chunk], now: float) -> list[Effect]:
         """Replicate new chunks from the database thread, in order."""
@@ -247,13 +249,13 @@ class PrimaryCore:
         return self._with_consequences(self.leader.propose(chunks, now), now)
 
     def finished(self, waiting: Waiting, now: float) -> Sequence[Effect]:
-        """Hold the response of a finished query until it is safe to send. See `Queries.finished`."""
+        """Hold the response of a finished query until it is safe to send. See `QueryGate.finished`."""
         assert self.queries is not None, "a query runs only after the takeover"
         released = self.queries.finished(waiting, now)
         return [*released, *self.renew(now)] if self.queries.awaiting_lease else released
 
     def replayed(self) -> list[Effect]:
-        """Open for queries now that the file has reached the `Replay` position. Return deferred proposals."""
+        """Open for queries now that the file has reached the `StartReplay` position. Return deferred proposals."""
         if self.phase is not Phase.REPLAYING:
             return []
         self.phase = Phase.OPEN
@@ -300,7 +302,7 @@ class PrimaryCore:
     # Steps
 
     def _lost_entry(
-        self, leader: Leader, peer_id: str, reply: m.Mismatch | m.StaleEpoch, now: float
+        self, leader: Leader, peer_id: str, reply: m.LogMismatch | m.StaleEpoch, now: float
     ) -> Bookmark | None:
         """Return the follower's commit position if this log lacks it and no newer primary can have written it.
 
@@ -323,14 +325,14 @@ class PrimaryCore:
         kind = OnDemandLeader if self.on_demand else lead.Leader
         return kind(self.database, adopted, now, self._bounds)
 
-    def _make_queries(self, leader: lead.Leader, history: History) -> Queries:
-        return Queries(self.name, leader, history)
+    def _make_queries(self, leader: lead.Leader, history: History) -> QueryGate:
+        return QueryGate(self.name, leader, history)
 
     def _with_consequences(self, effects: Sequence[lead.Effect], now: float) -> list[Effect]:
         """Return the leader's effects together with the phase changes and responses that they cause."""
         carried: list[Effect] = []
         for effect in effects:
-            if isinstance(effect, Propose) and self.phase is not Phase.OPEN:
+            if isinstance(effect, ProposeMembers) and self.phase is not Phase.OPEN:
                 self._proposed.append(effect)
                 continue
             carried.append(effect)
@@ -338,7 +340,7 @@ class PrimaryCore:
                 carried += self._end()
             elif isinstance(effect, lead.Committed) and self.phase is Phase.COMMITTING:
                 self.phase = Phase.REPLAYING
-                carried.append(Replay(effect.position))
+                carried.append(StartReplay(effect.position))
             elif isinstance(effect, lead.Committed) and self.queries:
                 carried += self.queries.committed(effect.position, now)
         if self.queries and self.queries.awaiting_lease:

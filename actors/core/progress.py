@@ -10,12 +10,12 @@ from raylite.policies.limits import CLOCK_SECONDS, HEARTBEAT_SECONDS, PEER_SILEN
 from raylite.policies.quorum import Member
 
 
-class State(enum.Enum):
+class PeerState(enum.Enum):
     """The replication state of a peer.
 
     DISCONNECTED: There is no connection.
     PROBING: The leader has asked where the peer's log ends.
-    STREAMING: The peer receives chunks from the window, starting at `Peer.next`.
+    STREAMING: The peer receives chunks from the window, starting at `PeerProgress.next`.
     CATCHING_UP: The peer receives chunks that are read from another follower.
     """
 
@@ -25,12 +25,12 @@ class State(enum.Enum):
     CATCHING_UP = enum.auto()
 
 
-def peer_of(member: Member) -> str:
+def follower_peer_id(member: Member) -> str:
     """Return a follower's peer id. Each incarnation is unique, so no two logs share an id."""
     return f"{member.follower}/{member.incarnation}"
 
 
-class Peer:
+class PeerProgress:
     """The replication progress of one follower or replica.
 
     Replies to messages sent before the latest probe update only `acked` and the lease.
@@ -41,14 +41,14 @@ class Peer:
         next_position: The position before that chunk.
         acked: The peer holds all chunks below this ordinal. A follower has also fsynced them.
         min_reply_number: The message number of the latest probe.
-        refuses: The peer does not know the database, or has discarded its log.
-        low: The peer reports low disk space.
+        has_no_log: The peer does not know the database, or has discarded its log.
+        low_space: The peer reports low disk space.
         disk_full: The peer rejected a message for lack of space. It gets no chunks until it reports free space.
         clock_us: The offset from the leader's monotonic clock to the peer's wall clock.
         acked_before_window: A position before the window that the peer acknowledged on this connection.
         matched: The start of the window when the latest catch-up read was requested. The source's log matches the
             leader's up to there, even if the window has moved since.
-        told: The commit position in the latest append from the window.
+        sent_commit: The commit position in the latest append from the window.
         conflict: The follower's commit position, if the leader's log lacks that entry. Such a follower is only
             probed.
     """
@@ -56,7 +56,7 @@ class Peer:
     def __init__(self, peer_id: str, member: Member | None, position: Bookmark, now: float) -> None:
         self.id, self.member = peer_id, member
         self.next_position = position
-        self.state = State.DISCONNECTED
+        self.state = PeerState.DISCONNECTED
         self.next = 0
         self.acked = -1
         self.clock_us: int | None = None
@@ -69,20 +69,22 @@ class Peer:
         self._inflight: deque[tuple[int, int, float]] = deque()
         self._inflight_bytes = 0
         self._stalled = False
-        self.refuses = self.low = self.disk_full = False
+        self.has_no_log = self.low_space = self.disk_full = False
         self.acked_before_window: Bookmark | None = None
         self.matched = position
-        self.told: Bookmark | None = None
+        self.sent_commit: Bookmark | None = None
         self.conflict: Bookmark | None = None
 
     @property
     def connected(self) -> bool:
         """Whether the leader has a connection to this peer."""
-        return self.state is not State.DISCONNECTED
+        return self.state is not PeerState.DISCONNECTED
 
     def can_send(self, inflight_bytes: int) -> bool:
         """Return whether flow control allows another append. One chunk is allowed whatever its size."""
-        return self.state is State.STREAMING and self._inflight_bytes < inflight_bytes and not self.disk_full
+        return (
+            self.state is PeerState.STREAMING and self._inflight_bytes < inflight_bytes and not self.disk_full
+        )
 
     def expects(self, number: int) -> bool:
         """Return whether this message was sent at or after the latest probe."""
@@ -92,50 +94,50 @@ class Peer:
         """Return for how many seconds the peer has not replied."""
         return now - self.heard_at
 
-    def answers(self, now: float) -> bool:
+    def is_responsive(self, now: float) -> bool:
         """Return whether the peer has replied recently. An isolated follower never counts."""
         return self.silence(now) < PEER_SILENCE_SECONDS and self.conflict is None
 
     def is_stuck(self, now: float) -> bool:
         """Return whether a reply is overdue."""
         since = self._inflight[0][2] if self._inflight else now
-        if self.state in (State.CATCHING_UP, State.PROBING):
+        if self.state in (PeerState.CATCHING_UP, PeerState.PROBING):
             since = self._sent_at
         return self.connected and now - max(since, self.heard_at) > 4 * RETRY_SECONDS
 
     def wants_heartbeat(self, now: float) -> bool:
         """Return whether a heartbeat is due. A lagging peer with a full disk receives only heartbeats."""
-        idle = self.state is State.STREAMING or (self.disk_full and self.state is State.CATCHING_UP)
+        idle = self.state is PeerState.STREAMING or (self.disk_full and self.state is PeerState.CATCHING_UP)
         return idle and now - self._sent_at >= HEARTBEAT_SECONDS
 
     def wants_fetch(self) -> bool:
         """Return whether a failed catch-up read should be retried."""
-        return self.state is State.CATCHING_UP and self._stalled and not self.disk_full
+        return self.state is PeerState.CATCHING_UP and self._stalled and not self.disk_full
 
     def disconnect(self) -> None:
         """Forget the messages in flight, and `acked_before_window`: a restarted peer drops an incomplete entry."""
         self.acked_before_window = None
-        self._reset(State.DISCONNECTED)
+        self._reset(PeerState.DISCONNECTED)
 
     def probe(self, end: int, position: Bookmark, number: int, now: float) -> None:
         """Start a probe with message `number`: does the peer hold the log up to ordinal `end`, at `position`?"""
-        self._reset(State.PROBING)
+        self._reset(PeerState.PROBING)
         self.next, self.next_position = end, position
         self.min_reply_number, self._sent_at = number, now
 
     def stream_from(self, ordinal: int, position: Bookmark) -> None:
         """Start streaming at `ordinal`. The peer holds the log up to `position`."""
-        self.state, self.next, self.next_position = State.STREAMING, ordinal, position
+        self.state, self.next, self.next_position = PeerState.STREAMING, ordinal, position
         self.position = self.sent = None
 
     def catch_up(self, after: Bookmark, now: float) -> None:
         """Start a catch-up from the position `after`."""
-        self._reset(State.CATCHING_UP)
+        self._reset(PeerState.CATCHING_UP)
         self.position, self._sent_at = after, now
 
     def isolate(self, committed: Bookmark) -> None:
         """Stop sending entries to a follower that has committed another history, and stop reading from it."""
-        self._reset(State.PROBING if self.connected else State.DISCONNECTED)
+        self._reset(PeerState.PROBING if self.connected else PeerState.DISCONNECTED)
         self.conflict, self.acked = committed, -1
 
     def stall(self) -> None:
@@ -153,14 +155,14 @@ class Peer:
         self.sent, self.min_reply_number, self._sent_at = position, number, now
 
     def acknowledge(
-        self, number: int, now: float, *, leased: bool, room: bool = True, wall_us: int = 0
+        self, number: int, now: float, *, leased: bool, has_space: bool = True, wall_us: int = 0
     ) -> None:
         """Record the reply to message `number`. Connections are ordered, so it covers all earlier messages.
 
-        See `Appended` for `leased`, `room` and `wall_us`.
+        See `Appended` for `leased`, `has_space` and `wall_us`.
         """
-        self.heard_at, self.refuses = now, False
-        self.low, self.disk_full = not room, self.disk_full and not room
+        self.heard_at, self.has_no_log = now, False
+        self.low_space, self.disk_full = not has_space, self.disk_full and not has_space
         while self._inflight and self._inflight[0][0] <= number:
             answered, size, sent_at = self._inflight.popleft()
             self._inflight_bytes -= size
@@ -172,13 +174,13 @@ class Peer:
     def record_disk_full(self, now: float) -> None:
         """Record that the peer rejected a message because its disk is full."""
         self.record_reply(now)
-        self.low = self.disk_full = True
+        self.low_space = self.disk_full = True
 
     def record_reply(self, now: float) -> None:
         """Record a reply of any kind."""
-        self.heard_at, self.refuses = now, False
+        self.heard_at, self.has_no_log = now, False
 
-    def _reset(self, state: State) -> None:
+    def _reset(self, state: PeerState) -> None:
         self.state = state
         self._inflight.clear()
         self._inflight_bytes = 0

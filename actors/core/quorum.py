@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from raylite.actors.core.messages import MIN_LEASE_SECONDS
-from raylite.actors.core.progress import Peer, peer_of
+from raylite.actors.core.progress import PeerProgress, follower_peer_id
 from raylite.actors.core.window import Window
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
@@ -19,10 +19,10 @@ class Voters:
     replicas.
     """
 
-    def __init__(self, members: Members, peers: dict[str, Peer], window: Window, now: float) -> None:
+    def __init__(self, members: Members, peers: dict[str, PeerProgress], window: Window, now: float) -> None:
         self.members = members
         self._peers, self._window = peers, window
-        self._followers: dict[Member, Peer] = {}
+        self._followers: dict[Member, PeerProgress] = {}
         self.add(members.everyone, now)
 
     def use(self, members: Members, now: float) -> None:
@@ -37,8 +37,8 @@ class Voters:
                 peer = self._make_peer(member, now)
                 self._followers[member] = self._peers[peer.id] = peer
 
-    def _make_peer(self, member: Member, now: float) -> Peer:
-        return Peer(peer_of(member), member, self._window.start, now)
+    def _make_peer(self, member: Member, now: float) -> PeerProgress:
+        return PeerProgress(follower_peer_id(member), member, self._window.start, now)
 
     def drop_former(self, newcomers: Iterable[Member]) -> None:
         """Forget the followers that are neither members nor `newcomers`."""
@@ -65,15 +65,15 @@ class Voters:
 
     # Health
 
-    def answering(self, now: float) -> int:
+    def responsive_count(self, now: float) -> int:
         """Return the number of members that have replied recently."""
-        return sum(self._followers[member].answers(now) for member in self.members.everyone)
+        return sum(self._followers[member].is_responsive(now) for member in self.members.everyone)
 
     def clock_us(self, now: float) -> int | None:
         """Return the median offset of the followers' wall clocks, or None if no quorum has reported one."""
         if not self._is_quorum(lambda peer: peer.clock_us is not None, now):
             return None
-        answering = [peer for peer in self._followers.values() if peer.answers(now)]
+        answering = [peer for peer in self._followers.values() if peer.is_responsive(now)]
         clocks = sorted(peer.clock_us for peer in answering if peer.clock_us is not None)
         return clocks[len(clocks) // 2]
 
@@ -83,19 +83,23 @@ class Voters:
 
     def has_room(self, now: float) -> bool:
         """Return whether a responsive quorum has enough disk space for new writes."""
-        return self._is_quorum(lambda peer: not peer.low, now)
+        return self._is_quorum(lambda peer: not peer.low_space, now)
 
     def can_store(self, now: float) -> bool:
         """Return whether a responsive quorum still accepts appends."""
         return self._is_quorum(lambda peer: not peer.disk_full, now)
 
     @property
-    def low(self) -> list[str]:
+    def low_space(self) -> list[str]:
         """The members that report low disk space."""
-        return sorted(member.follower for member in self.members.everyone if self._followers[member].low)
+        return sorted(
+            member.follower for member in self.members.everyone if self._followers[member].low_space
+        )
 
-    def _is_quorum(self, fits: Callable[[Peer], bool], now: float) -> bool:
-        chosen = [member for member, peer in self._followers.items() if peer.answers(now) and fits(peer)]
+    def _is_quorum(self, fits: Callable[[PeerProgress], bool], now: float) -> bool:
+        chosen = [
+            member for member, peer in self._followers.items() if peer.is_responsive(now) and fits(peer)
+        ]
         return is_quorum(self._quorum_sets(), chosen)
 
     def _quorum_sets(self) -> Members:
@@ -114,21 +118,21 @@ class CommitIndex:
         position: The end of the newest committed entry. It never decreases. Until the first commit of this epoch, it is
             the position learned during takeover.
         agreed: A quorum has stored all chunks below this ordinal, which may be inside an entry.
-        agreed_at: When `agreed` last advanced.
+        advanced_at: When `agreed` last advanced.
     """
 
     def __init__(self, window: Window, voters: Voters, position: Bookmark, now: float) -> None:
         self._window, self._voters = window, voters
         self.position, self.ordinal = position, 0
-        self.agreed_at = now
-        self.agreed = 0
+        self.advanced_at = now
+        self.quorum_ordinal = 0
 
     def advance(self, now: float) -> bool:
         """Apply the latest acknowledgements. Return whether the commit position advanced."""
-        former, ordinal = self.agreed, int(agreed(self._voters.members, self._voters.acked))
+        former, ordinal = self.quorum_ordinal, int(agreed(self._voters.members, self._voters.acked))
         if ordinal <= former:
             return False
-        self.agreed, self.agreed_at = ordinal, now
+        self.quorum_ordinal, self.advanced_at = ordinal, now
         while not (chunk := self._window.chunk(ordinal - 1)).last:
             ordinal -= 1
             if ordinal == former:  # an earlier call has handled every entry that ends by here

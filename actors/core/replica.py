@@ -106,8 +106,8 @@ class ReplicaLog:
         self.unpublished.clear()
         self.published = published
 
-    def _mismatch(self, message: m.Append) -> m.Mismatch:
-        return m.Mismatch(self.database, message.number, message.epoch, self.tail, self.published)
+    def _mismatch(self, message: m.Append) -> m.LogMismatch:
+        return m.LogMismatch(self.database, message.number, message.epoch, self.tail, self.published)
 
     def _start(self, previous: Bookmark, chunks: Sequence[Chunk]) -> tuple[int, int] | None:
         """Locate an append in this log, or return None if it does not connect to it.

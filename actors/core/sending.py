@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import msgspec
 
-from raylite.actors.core.progress import Peer
+from raylite.actors.core.progress import PeerProgress
 from raylite.actors.core.quorum import CommitIndex
 from raylite.actors.core.window import Window
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 
 
-class Ship(msgspec.Struct, frozen=True):
+class SendAppend(msgspec.Struct, frozen=True):
     """Send an `Append` with the window's chunks `first` to `end - 1`. An empty range makes it a heartbeat."""
 
     peer: str
@@ -49,13 +49,13 @@ class AppendSender:
         self._window, self._commit_index, self._bounds = window, commit_index, bounds
         self.number = 0
 
-    def send_pending(self, peer: Peer, now: float) -> list[Ship]:
+    def send_pending(self, peer: PeerProgress, now: float) -> list[SendAppend]:
         """Return the appends that the peer lacks and that flow control allows.
 
         Unless the backlog is large, a replica receives an entry only once it is committed. One message then carries
         both the entry and its commit.
         """
-        appends: list[Ship] = []
+        appends: list[SendAppend] = []
         ahead = peer.member is not None or self._commit_index.uncommitted > self._bounds.ahead_chunks
         limit = self._window.end if ahead else self._commit_index.ordinal
         while peer.next < limit and peer.can_send(self._bounds.inflight_bytes):
@@ -70,29 +70,31 @@ class AppendSender:
             self.number += 1
             peer.record_send(self.number, size, now)
             peer.next, peer.next_position = end, last.position
-            commit_position = peer.told = self._commit_position_for(peer, end)
-            appends.append(Ship(peer.id, self.number, previous, first, end, last.position, commit_position))
+            commit_position = peer.sent_commit = self._commit_position_for(peer, end)
+            appends.append(
+                SendAppend(peer.id, self.number, previous, first, end, last.position, commit_position)
+            )
         return appends
 
-    def send_or_heartbeat(self, peer: Peer, now: float) -> list[Ship]:
+    def send_or_heartbeat(self, peer: PeerProgress, now: float) -> list[SendAppend]:
         """Return the pending appends or else a heartbeat, so that the peer learns the commit position immediately."""
         return self.send_pending(peer, now) or [self.heartbeat(peer, now)]
 
-    def heartbeat(self, peer: Peer, now: float) -> Ship:
+    def heartbeat(self, peer: PeerProgress, now: float) -> SendAppend:
         """Return an append without chunks, which renews the lease and carries the commit position."""
         self.number += 1
         peer.record_send(self.number, 0, now)
         position = peer.next_position if peer.position is None else peer.position
-        commit_position = peer.told = self._commit_position_for(peer, peer.next)
-        return Ship(peer.id, self.number, position, peer.next, peer.next, position, commit_position)
+        commit_position = peer.sent_commit = self._commit_position_for(peer, peer.next)
+        return SendAppend(peer.id, self.number, position, peer.next, peer.next, position, commit_position)
 
-    def probe(self, peer: Peer, now: float) -> Ship:
+    def probe(self, peer: PeerProgress, now: float) -> SendAppend:
         """Ask the peer whether it holds the whole log."""
         end = self._window.end
         peer.probe(end, self._window.position(end), self.number + 1, now)
         return self.heartbeat(peer, now)
 
-    def _commit_position_for(self, peer: Peer, end: int) -> Bookmark:
+    def _commit_position_for(self, peer: PeerProgress, end: int) -> Bookmark:
         """Return the commit position for a message that ends at `end`. For a replica it is capped at `end`."""
         if peer.member is not None or end >= self._commit_index.ordinal:
             return self._commit_index.position

@@ -16,7 +16,7 @@ from raylite.policies.limits import RETRY_SECONDS
 from raylite.policies.quorum import Member, Members, is_quorum, may_agree
 
 
-class Ask(msgspec.Struct, frozen=True):
+class RequestPromise(msgspec.Struct, frozen=True):
     """Send this promise request to a follower."""
 
     member: Member
@@ -65,7 +65,7 @@ class Takeover:
     that wait ends, it adopts only a log that reaches the `required` entry, and in a much higher epoch.
 
     Attributes:
-        awaited: The absent members that the takeover waits for. Empty if the promises suffice.
+        awaited_members: The absent members that the takeover waits for. Empty if the promises suffice.
         expects_evidence: Set by a caller that will call `require` once members are awaited.
         conflicting: The followers that have committed a different history from the best log.
     """
@@ -96,7 +96,7 @@ class Takeover:
         self._first = True
         self._next_attempt = 0.0
         self._next_ask = 0.0
-        self.awaited: tuple[Member, ...] = ()
+        self.awaited_members: tuple[Member, ...] = ()
         self.conflicting: tuple[Member, ...] = ()
         self.expects_evidence = False
         self.required: Bookmark | None = None
@@ -109,7 +109,7 @@ class Takeover:
     @property
     def is_blocked(self) -> bool:
         """Whether only the absent members can have the `required` entry."""
-        if self._wait is _WaitStage.FOR_MEMBERS or not self.awaited or self.required is None:
+        if self._wait is _WaitStage.FOR_MEMBERS or not self.awaited_members or self.required is None:
             return False
         return all(_rank(one.tail) < _rank(self.required) for one in self.promises.values())
 
@@ -123,9 +123,9 @@ class Takeover:
 
     def decide(self, now: float) -> Adopted | None:
         """Return the adopted log if the wait for absent members is over. Call it before each `tick`."""
-        return self._adopt(now) if self.awaited and self.adopted is None else None
+        return self._adopt(now) if self.awaited_members and self.adopted is None else None
 
-    def tick(self, now: float) -> list[Ask]:
+    def tick(self, now: float) -> list[RequestPromise]:
         """Repeat the requests that have no reply yet, or start a new attempt after a rejection."""
         if self.adopted is not None:
             return []
@@ -144,7 +144,7 @@ class Takeover:
             self.members = members
             self._next_ask = 0.0
 
-    def connected(self, member: Member) -> list[Ask]:
+    def connected(self, member: Member) -> list[RequestPromise]:
         """Repeat the request to a member that has just connected, as it may have been lost with an old connection."""
         if self.adopted or self.epoch <= self._highest or member in self.promises:
             return []
@@ -176,13 +176,13 @@ class Takeover:
     def _begin(self, now: float) -> None:
         self.epoch = self._highest + 1
         self.promises, self._clocks = {}, {}
-        self.awaited, self._wait_until = (), None
+        self.awaited_members, self._wait_until = (), None
         self._next_ask = now
 
-    def _request_promise(self, member: Member) -> Ask:
+    def _request_promise(self, member: Member) -> RequestPromise:
         self._number += 1
         message = m.Promise(self.database, member.incarnation, self._number, self.epoch, self.directory)
-        return Ask(member, message)
+        return RequestPromise(member, message)
 
     def _rejected(self, promised: int, now: float) -> None:
         if promised > self._highest:
@@ -209,8 +209,8 @@ class Takeover:
             or not is_quorum(self.members, supporters)
         ):
             return None
-        self.awaited = self._find_awaited()
-        if self.awaited and not self._may_proceed(now):
+        self.awaited_members = self._find_awaited_members()
+        if self.awaited_members and not self._may_proceed(now):
             return None
         clocks = sorted(self._clocks.values())
         clock_us = clocks[len(clocks) // 2] if clocks else None
@@ -234,7 +234,7 @@ class Takeover:
             or one.committed.sequence > one.tail.sequence
         ]
 
-    def _find_awaited(self) -> tuple[Member, ...]:
+    def _find_awaited_members(self) -> tuple[Member, ...]:
         verified = [member for member, one in self.promises.items() if one.unverified_seconds is None]
         if not may_agree(self.members, verified):
             return ()
@@ -265,7 +265,7 @@ class Takeover:
                 if self._wait_until is None:
                     self._wait_until = now + limits.RESTART_WAIT_SECONDS
                 # A member that promised in an earlier attempt is only slower, and may hold the longest log.
-                is_over = now >= self._wait_until or self._ever_promised.isdisjoint(self.awaited)
+                is_over = now >= self._wait_until or self._ever_promised.isdisjoint(self.awaited_members)
                 return is_over and not self.is_blocked
         return False
 

@@ -17,7 +17,7 @@ from typing import Protocol
 
 import msgspec
 
-from raylite.actors.core.log import HeldLog
+from raylite.actors.core.log import StoredLog
 from raylite.actors.core.log_index import LogBase
 from raylite.actors.storage.files import Files, full_as_error
 from raylite.policies.bookmark import Bookmark, origin
@@ -67,7 +67,7 @@ class LogState(Protocol):
 
     database: str
     incarnation: str
-    stored: HeldLog
+    stored: StoredLog
     discarded: bool
     dropped: bool
 

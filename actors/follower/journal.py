@@ -16,7 +16,7 @@ from contextlib import ExitStack, contextmanager
 from itertools import groupby
 from pathlib import Path
 
-from raylite.actors.core.log import HeldLog, UnindexedRange
+from raylite.actors.core.log import StoredLog, UnindexedRange
 from raylite.actors.core.log_index import RecordLocation
 from raylite.actors.follower import checkpoint as log_checkpoint
 from raylite.actors.follower import quarantine
@@ -83,7 +83,7 @@ class Journal:
         self._segment_bytes, self._salt = segment_bytes, salt
         self.newest_segment, self.has_room = current.header.number, True
         self._prepared = False
-        self._scanned_range: tuple[UnindexedRange, HeldLog] | None = None
+        self._scanned_range: tuple[UnindexedRange, StoredLog] | None = None
         self._broken = ""
         self.syncs, self.sync_seconds = 0, 0.0
 
@@ -246,7 +246,7 @@ class Journal:
         chosen = log.read(after, limit)
         return None if chosen is None else self.read_many(log.index.locations[chosen])
 
-    def _scan_range(self, database: str, part: UnindexedRange) -> HeldLog:
+    def _scan_range(self, database: str, part: UnindexedRange) -> StoredLog:
         """Rebuild the index of a range by replaying the database's records in its segments, including truncations."""
         base, some = part.start, "an incarnation"
         state = RecoveredLog.from_checkpoint(

@@ -18,7 +18,7 @@ import msgspec
 from raylite.actors.core import follower as core
 from raylite.actors.core import messages as m
 from raylite.actors.core.history import History
-from raylite.actors.core.log import HeldLog
+from raylite.actors.core.log import StoredLog
 from raylite.actors.core.log_effects import (
     StoreBase,
     StoreChunk,
@@ -49,7 +49,7 @@ from raylite.policies.query import to_failure
 
 Crash = Callable[[BaseException], None]
 """A function that ends the process after a disk failure. Only the next start can tell what the disk holds."""
-_REPLY_EFFECTS = (core.Reply, core.ReadIndexed, core.ReadUnindexed)
+_REPLY_EFFECTS = (core.SendReply, core.ReadIndexed, core.ReadUnindexed)
 _MAX_EXTRA_RECORDS = 4
 """The maximum number of records that a request writes in addition to its chunks."""
 
@@ -276,7 +276,7 @@ class LogStore:
         self.conflicts.pop(database, None)
         (location,) = self.journal.write([JournalRecord(database, StoreJoined(incarnation))])
         self._unlist(database)
-        held = HeldLog(LogIndex(origin(database), None), join_segment=location.segment)
+        held = StoredLog(LogIndex(origin(database), None), join_segment=location.segment)
         self._logs[database] = core.FollowerLog(
             database, incarnation, held, started=boottime(), lease_seconds=self._lease_seconds
         )
@@ -308,7 +308,7 @@ class LogStore:
             if not log.dropped:
                 self._changed(log)
         for effect in effects:  # a failed write has raised above, so it sends no reply
-            if isinstance(effect, core.Reply):
+            if isinstance(effect, core.SendReply):
                 self._answer(cast("Later[Payload]", effect.to), effect.message)
             elif isinstance(effect, core.ReadIndexed):
                 self._hold(self._read_indexed(log, effect))

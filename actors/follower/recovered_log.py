@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raylite.actors.core.chunk import describe
-from raylite.actors.core.log import HeldLog
+from raylite.actors.core.log import StoredLog
 from raylite.actors.core.log_effects import (
     StoreBase,
     StoreBootstrap,
@@ -47,7 +47,7 @@ class RecoveredLog:
 
     def _begin(self, incarnation: str, segment: int) -> None:
         self.incarnation, self.promised = incarnation, 0
-        self.stored = HeldLog(LogIndex(origin(self.database), None), join_segment=segment)
+        self.stored = StoredLog(LogIndex(origin(self.database), None), join_segment=segment)
         self.discarded = self.discard_recorded = False
         self._awaited, self._detached, self._replay_finished = AwaitedRecord.NOTHING, False, True
 
@@ -63,7 +63,7 @@ class RecoveredLog:
         state.discarded = state.discard_recorded = entry.discarded
         state.dropped = entry.dropped
         if entry.base:
-            state.stored = HeldLog(LogIndex.starting_after(entry.base))
+            state.stored = StoredLog(LogIndex.starting_after(entry.base))
         state._awaited, state._detached, state._replay_finished = entry.awaited, True, False
         return state
 
@@ -127,7 +127,7 @@ class RecoveredLog:
             return
         self.discarded = True
         self._awaited = AwaitedRecord.NOTHING
-        self.stored = HeldLog(LogIndex(origin(self.database), None), join_segment=self.stored.join_segment)
+        self.stored = StoredLog(LogIndex(origin(self.database), None), join_segment=self.stored.join_segment)
 
     def _follows_base(self, payload: memoryview, location: RecordLocation) -> bool:
         """Return whether a chunk directly follows the base, which proves that the log ended there at that time."""

@@ -7,7 +7,7 @@ from functools import partial
 
 from raylite.actors.core import messages as m
 from raylite.actors.core.primary import PrimaryCore
-from raylite.actors.core.progress import Peer, State
+from raylite.actors.core.progress import PeerProgress, PeerState
 from raylite.actors.service.links import Link
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.quorum import Member
@@ -44,11 +44,11 @@ class Compaction:
                 if peer.id in self._due and _knows(peer, self._held):
                     self._send(peer, self._held)
 
-    def _peers(self) -> list[Peer]:
+    def _peers(self) -> list[PeerProgress]:
         leader = self._core.leader
         return [one for one in leader.peers.values() if one.member and not one.conflict] if leader else []
 
-    def _send(self, peer: Peer, held: Bookmark) -> None:
+    def _send(self, peer: PeerProgress, held: Bookmark) -> None:
         assert peer.member is not None, "only followers compact"
         assert self._core.history is not None, "a leader has a history"
         is_complete = _knows(peer, held)
@@ -61,8 +61,8 @@ class Compaction:
             self._done.add(peer_id)
 
 
-def _knows(peer: Peer, held: Bookmark) -> bool:
+def _knows(peer: PeerProgress, held: Bookmark) -> bool:
     """Return whether the follower was sent this entry and its commit."""
-    if peer.state is not State.STREAMING or peer.told is None:
+    if peer.state is not PeerState.STREAMING or peer.sent_commit is None:
         return False
-    return min(peer.told.sequence, peer.next_position.sequence) >= held.sequence
+    return min(peer.sent_commit.sequence, peer.next_position.sequence) >= held.sequence

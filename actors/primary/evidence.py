@@ -24,11 +24,11 @@ async def supply_evidence(takeover: Takeover, service: Service, name: str) -> No
     """Give the takeover the newest committed entry, if it asks for one. An ordinary takeover reads nothing."""
     takeover.expects_evidence = True
     while takeover.adopted is None:
-        if takeover.awaited and takeover.expects_evidence:
+        if takeover.awaited_members and takeover.expects_evidence:
             takeover.require(await newest_committed(service, takeover.database))
         await asyncio.sleep(limits.RETRY_SECONDS)
-    if takeover.awaited:
-        absent = ", ".join(one.follower for one in takeover.awaited)
+    if takeover.awaited_members:
+        absent = ", ".join(one.follower for one in takeover.awaited_members)
         text = (
             f"The primary took over without {absent} after other followers restarted. If a follower's disk was "
             f"restored from a snapshot, acknowledged writes after {takeover.adopted.tail} may be missing."

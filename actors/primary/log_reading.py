@@ -52,7 +52,7 @@ class LogReading:
         while True:
             found: m.Chunks | m.Missing | None = None
             leader = self._core.leader
-            agreeing, agreed = (leader.agreeing, leader.window.start) if leader else ([], after)
+            agreeing, agreed = (leader.matching_followers, leader.window.start) if leader else ([], after)
             for member in sorted(agreeing, key=lambda one: one in self._silent):
                 if isinstance(found, m.Missing) and member in self._silent:
                     break

@@ -15,7 +15,7 @@ from typing import Final
 from raylite.actors.core import messages as m
 from raylite.actors.core.leader import Leader
 from raylite.actors.core.primary import Phase
-from raylite.actors.core.progress import peer_of
+from raylite.actors.core.progress import follower_peer_id
 from raylite.actors.core.takeover import Takeover
 from raylite.actors.platform.machine import boottime
 from raylite.actors.primary.replicator import Replicator
@@ -133,9 +133,9 @@ class Replacing:
                 await self._registrar.note_members(leader.database, members)
                 self._noted = members
             gone, now = self._gone(leader), boottime()
-            if gone is None and leader.awaited is not None:
-                former, newcomer = leader.awaited
-                if leader.gets_on(former, now) and not leader.gets_on(newcomer, now):
+            if gone is None and leader.pending_replacement is not None:
+                former, newcomer = leader.pending_replacement
+                if leader.is_progressing(former, now) and not leader.is_progressing(newcomer, now):
                     self._replicator.keep_members()
             self.problem = await self._replace(leader, gone) if gone else ""
         except Error as error:
@@ -150,7 +150,7 @@ class Replacing:
 
         def silence(member: Member) -> float:
             # Replacing a follower with a conflicting log would end the report of data loss.
-            peer = leader.peers[peer_of(member)]
+            peer = leader.peers[follower_peer_id(member)]
             return 0.0 if peer.conflict else peer.silence(now)
 
         longest = max(current, key=silence)
@@ -159,10 +159,10 @@ class Replacing:
     async def _replace(self, leader: Leader, gone: Member) -> str:
         """Start a replacement, unless some new follower is catching up. Return why it cannot start, or ""."""
         wanted = self._wanted.get(gone.follower, "")
-        if leader.awaited is not None:
-            former, newcomer = leader.awaited
+        if leader.pending_replacement is not None:
+            former, newcomer = leader.pending_replacement
             is_another = former == gone and wanted not in ("", newcomer.follower)
-            if leader.gets_on(newcomer, boottime()) and not is_another:
+            if leader.is_progressing(newcomer, boottime()) and not is_another:
                 return ""
             self._passed_over.add(newcomer.follower)
         name = wanted or await self._choose(leader, gone)
@@ -248,14 +248,16 @@ class Rejoining:
             leader = self._replicator.core.leader
             if leader is not None and not leader.members.following:
                 lost = self._lost(leader)
-                is_under_way = leader.awaited and leader.gets_on(leader.awaited[1], boottime())
-                if lost is not None and not is_under_way:
+                in_progress = leader.pending_replacement and leader.is_progressing(
+                    leader.pending_replacement[1], boottime()
+                )
+                if lost is not None and not in_progress:
                     await self._replace(leader, lost)
 
     def _lost(self, leader: Leader) -> Member | None:
         """Return the member that has refused appends longest, unless it may only be starting."""
         now = boottime()
-        refusing = [one for one in leader.members.current if leader.peers[peer_of(one)].refuses]
+        refusing = [one for one in leader.members.current if leader.peers[follower_peer_id(one)].has_no_log]
         self._since = {one: self._since.get(one, now) for one in refusing}
         longest = min(self._since, key=self._since.__getitem__, default=None)
         return longest if longest and now - self._since[longest] >= limits.REJOIN_SECONDS else None

@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 from raylite.actors.core.chunk import describe
 from raylite.actors.core.entry_writer import NewChunk, Span
-from raylite.actors.core.sending import Ship
+from raylite.actors.core.sending import SendAppend
 from raylite.actors.core.window import Window
 from raylite.actors.platform import threads
 from raylite.actors.platform.executor import DaemonExecutor
@@ -17,7 +17,7 @@ from raylite.policies.errors import Corrupt
 
 _readers = DaemonExecutor(2, "chunks")
 """The threads that read chunks from the WAL. Heartbeats wait for them, so no file copy or export may share them."""
-Send = Callable[[Ship, list[bytes]], None]
+Send = Callable[[SendAppend, list[bytes]], None]
 Missing = Callable[[str, int], None]
 
 
@@ -29,10 +29,10 @@ class Outbox:
 
     def __init__(self, window: Window, send: Send, missing: Missing, hold: Hold) -> None:
         self._window, self._send, self._missing, self._hold = window, send, missing, hold
-        self._waiting: deque[Ship] = deque()
+        self._waiting: deque[SendAppend] = deque()
         self._draining = False
 
-    def ship(self, ship: Ship) -> None:
+    def ship(self, ship: SendAppend) -> None:
         """Send the message now if its chunks are in memory and the queue is empty, and otherwise once they are read."""
         if not self._waiting and (ship.first >= self._window.first or ship.first == ship.end):
             made = self._window.run(ship.first, ship.end)
@@ -65,7 +65,7 @@ class Outbox:
                 self._send(ship, chunks)
         self._draining = False
 
-    async def _load(self, ship: Ship) -> list[bytes] | None:
+    async def _load(self, ship: SendAppend) -> list[bytes] | None:
         """Load the message's chunks. Return None if one has left the window or its WAL has restarted."""
         chunks: list[bytes] = []
         for ordinal in range(ship.first, ship.end):

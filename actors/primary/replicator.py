@@ -10,14 +10,14 @@ from typing import Protocol, cast
 from raylite.actors.core import leader as lead
 from raylite.actors.core import messages as m
 from raylite.actors.core import primary as core
-from raylite.actors.core.catch_up import Fetch, Forward, Rebase
+from raylite.actors.core.catch_up import FetchChunks, ForwardChunks, SendRebase
 from raylite.actors.core.chunk import describe_all
 from raylite.actors.core.entry_writer import NewChunk
 from raylite.actors.core.gate import Respond, Waiting
-from raylite.actors.core.leader import Propose
-from raylite.actors.core.progress import State, peer_of
-from raylite.actors.core.sending import Ship
-from raylite.actors.core.takeover import Adopted, Ask
+from raylite.actors.core.leader import ProposeMembers
+from raylite.actors.core.progress import PeerState, follower_peer_id
+from raylite.actors.core.sending import SendAppend
+from raylite.actors.core.takeover import Adopted, RequestPromise
 from raylite.actors.platform.machine import boottime, wall_us
 from raylite.actors.primary.compaction import Compaction
 from raylite.actors.primary.evidence import supply_evidence
@@ -102,8 +102,8 @@ class Replicator:
     async def release(self) -> None:
         """Release the lease, so that the next primary need not wait for it to expire."""
         for member in self.core.members.everyone:
-            release = m.Release(self.core.database, member.incarnation, self.core.epoch)
-            if (link := self._links.get(peer_of(member))) is not None:
+            release = m.ReleaseLease(self.core.database, member.incarnation, self.core.epoch)
+            if (link := self._links.get(follower_peer_id(member))) is not None:
                 link.post(release, lambda reply: None)
         await asyncio.sleep(0)
 
@@ -117,7 +117,9 @@ class Replicator:
         self._carry_out(self.core.spread_commit(boottime()))
         leader, deadline = self.core.leader, boottime() + limits.RETRY_SECONDS
         while self.core.on_demand and leader is not None and (now := boottime()) < deadline:
-            if all(one.state is State.STREAMING for one in leader.peers.values() if one.answers(now)):
+            if all(
+                one.state is PeerState.STREAMING for one in leader.peers.values() if one.is_responsive(now)
+            ):
                 return
             await asyncio.sleep(_RECONNECT_POLL_SECONDS)
 
@@ -157,7 +159,7 @@ class Replicator:
         if leader is None:
             return False
         return leader.commit_index.uncommitted > 0 or any(
-            not one.answers(boottime()) or self._trims.is_owed(one.id)
+            not one.is_responsive(boottime()) or self._trims.is_owed(one.id)
             for one in leader.peers.values()
             if one.member is not None and one.member.follower == follower
         )
@@ -206,7 +208,7 @@ class Replicator:
         self._carry_out(effects)
 
     def _link(self, member: Member) -> Link:
-        peer = peer_of(member)
+        peer = follower_peer_id(member)
         if peer not in self._links:
             self._links[peer] = Link(
                 self._service,
@@ -252,7 +254,7 @@ class Replicator:
             match effect:
                 case Respond():
                     cast("Told", effect.token)(effect.bookmark, effect.error)
-                case Ship():
+                case SendAppend():
                     self.cork.flush()
                     if effect.peer not in self._outboxes:
                         assert self.core.leader is not None, "only a leader ships chunks"
@@ -260,15 +262,15 @@ class Replicator:
                         outbox = Outbox(window, self._append, self._missing, self._service.hold)
                         self._outboxes[effect.peer] = outbox
                     self._outboxes[effect.peer].ship(effect)
-                case Ask():
+                case RequestPromise():
                     self._ask(effect)
-                case Forward():
+                case ForwardChunks():
                     self._append(effect, list(effect.chunks))
-                case Fetch():
+                case FetchChunks():
                     self._fetch(effect)
-                case Rebase():
+                case SendRebase():
                     self._rebase(effect)
-                case lead.Diverge():
+                case lead.SendDiverged():
                     self._diverge(effect.peer)
                 case lead.Committed():
                     self._committed_us = wall_us()
@@ -286,11 +288,11 @@ class Replicator:
 
     def _tell_owner(self, effect: core.Effect) -> None:
         match effect:
-            case core.Begin():
+            case core.BeginEpoch():
                 self._owner.begin(effect.adopted)
-            case core.Replay():
+            case core.StartReplay():
                 self._owner.replay(effect.position)
-            case Propose():
+            case ProposeMembers():
                 self._owner.propose(effect.members)
                 self.review_members()
             case lead.Fenced():
@@ -298,14 +300,14 @@ class Replicator:
             case _:
                 raise TypeError(f"no one carries out {effect}")
 
-    def _ask(self, effect: Ask) -> None:
-        peer = peer_of(effect.member)
+    def _ask(self, effect: RequestPromise) -> None:
+        peer = follower_peer_id(effect.member)
         self._link(effect.member).post(effect.message, lambda reply: self._received(peer, reply))
 
     def _missing(self, peer: str, first: int) -> None:
-        self._carry_out(self.core.missing(peer, first, boottime()))
+        self._carry_out(self.core.chunks_unavailable(peer, first, boottime()))
 
-    def _append(self, effect: Ship | Forward, chunks: list[bytes]) -> None:
+    def _append(self, effect: SendAppend | ForwardChunks, chunks: list[bytes]) -> None:
         leader = self.core.leader
         peer = effect.peer
         if leader is None or peer not in leader.peers or self.core.phase is core.Phase.OVER:
@@ -339,17 +341,17 @@ class Replicator:
         )
         connection.post(message, partial(self._received, peer))
 
-    def _fetch(self, effect: Fetch) -> None:
+    def _fetch(self, effect: FetchChunks) -> None:
         request = m.Read(self.core.database, effect.source.incarnation, effect.after, limits.READ_BYTES)
         self._link(effect.source).post(request, lambda reply: self._fetched(effect, reply))
 
-    def _fetched(self, effect: Fetch, reply: Payload | Error | None) -> None:
+    def _fetched(self, effect: FetchChunks, reply: Payload | Error | None) -> None:
         if not isinstance(reply, m.FromFollower):
             reply = m.Unknown(self.core.database, 0)
         chunks = describe_all(reply.after, reply.chunks) if isinstance(reply, m.Chunks) else []
         self._carry_out(self.core.fetched(effect.peer, reply, chunks, boottime()))
 
-    def _rebase(self, effect: Rebase) -> None:
+    def _rebase(self, effect: SendRebase) -> None:
         leader = self.core.leader
         member = leader.peers[effect.peer].member if leader and effect.peer in leader.peers else None
         if leader is not None and member is not None:
@@ -370,7 +372,7 @@ class Replicator:
         while True:
             for member in self.core.contacts:
                 self._link(member).want()
-            self._forget_former({peer_of(member) for member in self.core.contacts})
+            self._forget_former({follower_peer_id(member) for member in self.core.contacts})
             self._carry_out(self.core.tick(boottime()))
             if self.core.is_stranded(boottime()):
                 raise Unreachable(

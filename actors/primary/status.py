@@ -41,7 +41,7 @@ def primary_status(
         str(leader.committed) if leader else "",
         None,
         wal_bytes,
-        answering=leader.voters.answering(boottime()) if leader else 0,
+        answering=leader.voters.responsive_count(boottime()) if leader else 0,
         needed=majority(len(core.members.current)) if core else 0,
         problems=tuple(one for one in problems if one),
         cold=uploads.held if uploads else "",
@@ -67,13 +67,13 @@ def _takeover_problem(core: PrimaryCore | None) -> str:
             f"data loss: the committed log entries on {names} conflict with those on the other followers. "
             "Start all of the database's followers"
         )
-    if not core.takeover.awaited:
+    if not core.takeover.awaited_members:
         count = len(core.members.current)
         return (
             f"waiting for {majority(count)} of {count} followers to accept this primary. "
             "If this persists, check that the followers' nodes are running"
         )
-    absent = ", ".join(one.follower for one in core.takeover.awaited)
+    absent = ", ".join(one.follower for one in core.takeover.awaited_members)
     if not core.takeover.is_blocked:
         return f"waiting briefly for {absent}, because other followers have restarted"
     return (
@@ -88,8 +88,8 @@ def _problems(core: PrimaryCore | None, now: float) -> list[str]:
         return [_takeover_problem(core)]
     leader = core.leader
     followers = [(one, one.member.follower) for one in leader.peers.values() if one.member is not None]
-    silent = [name for one, name in followers if not one.answers(now) and not one.conflict]
-    lost = [name for one, name in followers if one.refuses]
+    silent = [name for one, name in followers if not one.is_responsive(now) and not one.conflict]
+    lost = [name for one, name in followers if one.has_no_log]
     return [
         *(
             f"data loss: {member.follower} holds committed log entries up to {mark} that this database lacks. "
@@ -102,5 +102,5 @@ def _problems(core: PrimaryCore | None, now: float) -> list[str]:
             f"{one} has lost its log of this database. The primary rebuilds the log automatically"
             for one in lost
         ),
-        *(f"{one} has no space left on its disk. Free space on that disk" for one in leader.voters.low),
+        *(f"{one} has no space left on its disk. Free space on that disk" for one in leader.voters.low_space),
     ]

@@ -39,7 +39,7 @@ class HandOver:
         if (
             leader
             and not self._is_closed
-            and leader.window.end - leader.commit_index.agreed > limits.UNCOMMITTED_ENTRIES
+            and leader.window.end - leader.commit_index.quorum_ordinal > limits.UNCOMMITTED_ENTRIES
         ):
             self._flow.clear()
         else:

@@ -7,10 +7,10 @@ from collections.abc import Mapping, Sequence
 from tests.scenarios.names import DATABASE, Entries, member_of, members_of, name_of
 
 from raylite.actors.core import follower, primary, replica
-from raylite.actors.core.gate import Queries, Waiting
-from raylite.actors.core.log import HeldLog
+from raylite.actors.core.gate import QueryGate, Waiting
+from raylite.actors.core.log import StoredLog
 from raylite.actors.core.log_index import LogIndex
-from raylite.actors.core.progress import peer_of
+from raylite.actors.core.progress import follower_peer_id
 from raylite.actors.core.sending import FlowBounds
 from raylite.actors.core.takeover import Adopted
 from raylite.policies.bookmark import origin
@@ -37,7 +37,7 @@ def make(kind: str, name: str, options: Mapping[str, str], entries: Entries, now
     match kind:
         case "follower":
             initial = None if given["members"] == "none" else members
-            held = HeldLog(LogIndex(origin(DATABASE), initial, entries.path(given["at"])), committed)
+            held = StoredLog(LogIndex(origin(DATABASE), initial, entries.path(given["at"])), committed)
             incarnation, promised = member_of(name).incarnation, int(given["promised"])
             recovered = given["recovered"] == "yes"
             return follower.FollowerLog(
@@ -92,7 +92,7 @@ def _of_replication(
             core.lost(peer_id(core, peer))
             return []
         case "missing", [peer, first]:
-            return core.missing(peer_id(core, peer), int(first), now)
+            return core.chunks_unavailable(peer_id(core, peer), int(first), now)
         case "change", [members]:
             return core.change_members(members_of(members).current, now)
         case _ if core.leader is not None:
@@ -133,7 +133,7 @@ def _of_queries(
     return []
 
 
-def queries_of(core: primary.PrimaryCore) -> Queries:
+def queries_of(core: primary.PrimaryCore) -> QueryGate:
     """Its queries, which it has once it is open; raises `NotPrimary` before that."""
     if core.queries is None or core.phase in (primary.Phase.COMMITTING, primary.Phase.REPLAYING):
         raise NotPrimary(core.name, core.epoch)
@@ -143,12 +143,12 @@ def queries_of(core: primary.PrimaryCore) -> Queries:
 def peer_id(core: primary.PrimaryCore, name: str) -> str:
     """A leader's name for a peer."""
     is_replica = core.leader is not None and name in core.leader.peers
-    return name if is_replica else peer_of(member_of(name))
+    return name if is_replica else follower_peer_id(member_of(name))
 
 
 def peer_name(core: primary.PrimaryCore, peer: str) -> str:
     """A scenario's name for a leader's peer."""
-    found = [name_of(member) for member in core.contacts if peer_of(member) == peer]
+    found = [name_of(member) for member in core.contacts if follower_peer_id(member) == peer]
     return found[0] if found else peer
 
 

@@ -69,7 +69,9 @@ class Stored(World):
         """Fsync what a follower stores before its reply is sent."""
         self.committed += [one.position for one in effects if isinstance(one, Committed)]
         if name in self.journals:
-            changes = [one for one in effects if not isinstance(one, follower.Reply | follower.ReadIndexed)]
+            changes = [
+                one for one in effects if not isinstance(one, follower.SendReply | follower.ReadIndexed)
+            ]
             store(self.journals[name], changes)
         super()._carry_out(name, effects, asker)
 

@@ -12,10 +12,10 @@ from tests.scenarios.script import Command
 
 from raylite.actors.core import follower, leader, primary, replica
 from raylite.actors.core import messages as m
-from raylite.actors.core.catch_up import Fetch, Forward, Rebase
+from raylite.actors.core.catch_up import FetchChunks, ForwardChunks, SendRebase
 from raylite.actors.core.chunk import describe_all
-from raylite.actors.core.sending import Ship
-from raylite.actors.core.takeover import Ask
+from raylite.actors.core.sending import SendAppend
+from raylite.actors.core.takeover import RequestPromise
 from raylite.policies.errors import Error
 
 DELIVERIES = 1000
@@ -136,7 +136,7 @@ class World:
     def _carry_out(self, name: str, effects: Sequence[seats.Effect], asker: str = "") -> None:
         for effect in effects:
             match effect:
-                case follower.Reply(to=Sent() as to):
+                case follower.SendReply(to=Sent() as to):
                     self._send(name, to.sender, effect.message, to.about)
                 case follower.ReadIndexed(to=Sent() as to):
                     data = [self.entries.encoded(self.entries.show(chunk)) for chunk in effect.chunks]
@@ -144,31 +144,33 @@ class World:
                     self._send(name, to.sender, answer, to.about)
                 case replica.ReplyToLeader():
                     self._send(name, asker, effect.message)
-                case Ask():
+                case RequestPromise():
                     self._send(name, name_of(effect.member), effect.message)
-                case Ship() | Forward() | Fetch() | Rebase() | leader.Diverge():
+                case SendAppend() | ForwardChunks() | FetchChunks() | SendRebase() | leader.SendDiverged():
                     self._replicator(name, effect)
                 case _:
                     self._lines.append(f"{name}: {self.entries.show(effect)}")
 
-    def _replicator(self, name: str, effect: Ship | Forward | Fetch | Rebase | leader.Diverge) -> None:
+    def _replicator(
+        self, name: str, effect: SendAppend | ForwardChunks | FetchChunks | SendRebase | leader.SendDiverged
+    ) -> None:
         core = self.cores[name]
         assert isinstance(core, primary.PrimaryCore)
         assert core.leader is not None
         to = seats.peer_name(core, effect.peer)
         match effect:
-            case Fetch():
+            case FetchChunks():
                 read = m.Read(DATABASE, effect.source.incarnation, effect.after, 8 * 100)
                 self._send(name, name_of(effect.source), read, to)
-            case Rebase():
+            case SendRebase():
                 incarnation = effect.peer.partition("/")[2]
                 rebase = m.Rebase(DATABASE, incarnation, effect.number, core.epoch, effect.base)
                 self._send(name, to, rebase)
-            case leader.Diverge():
+            case leader.SendDiverged():
                 self._send(name, to, m.Diverged(DATABASE, core.epoch))
-            case Forward():
+            case ForwardChunks():
                 self._send(name, to, self._append(core, to, effect, effect.chunks))
-            case Ship():
+            case SendAppend():
                 chunks = core.leader.window.run(effect.first, effect.end)
                 data = [self.entries.encoded(self.entries.show(chunk)) for chunk in chunks]
                 self._send(name, to, self._append(core, to, effect, data))
@@ -177,7 +179,7 @@ class World:
         self,
         core: primary.PrimaryCore,
         to: str,
-        effect: Ship | Forward,
+        effect: SendAppend | ForwardChunks,
         chunks: Sequence[bytes],
     ) -> m.Append:
         assert core.leader is not None

@@ -13,7 +13,7 @@ from tests.services.local_system import LocalSystem
 
 from raylite.actors.core.chunk import decode_header
 from raylite.actors.core.entry_writer import EntryWriter, Span
-from raylite.actors.core.sending import Ship
+from raylite.actors.core.sending import SendAppend
 from raylite.actors.follower.journal import Journal
 from raylite.actors.primary.outbox import Outbox
 from raylite.actors.replica.file import ReplicaFile
@@ -129,7 +129,7 @@ def test_cancelled_outbox_waits_for_the_thread_that_reads_the_wal(monkeypatch):
     async def main():
         tasks = []
         outbox = Outbox(window, print, print, lambda work: tasks.append(asyncio.ensure_future(work)))
-        outbox.ship(Ship("follower:0", 1, start, 0, 1, made.position, start))
+        outbox.ship(SendAppend("follower:0", 1, start, 0, 1, made.position, start))
         assert await asyncio.to_thread(pause.reached.wait, 30)
         tasks[0].cancel()
         _, pending = await asyncio.wait(tasks, timeout=0.05)

@@ -67,8 +67,8 @@ class Archiving:
     def _read(self) -> None:
         leader = self._primary.core.leader
         assert leader is not None, "it begins once the primary is open"
-        if leader.agreeing:
-            source = self._cold.random.choice(leader.agreeing)
+        if leader.matching_followers:
+            source = self._cold.random.choice(leader.matching_followers)
             take = partial(self._take, leader.window.start)
             self._primary.outgoing.read(source, self._cold.held, take)
         self._again()

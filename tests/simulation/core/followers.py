@@ -13,7 +13,7 @@ from tests.simulation.core.world import Action, Process, World
 
 from raylite.actors.core import follower as core
 from raylite.actors.core import messages as m
-from raylite.actors.core.log import HeldLog
+from raylite.actors.core.log import StoredLog
 from raylite.actors.core.log_effects import StoreBase, StoreCommitted, StoreDiscarded
 from raylite.actors.core.log_index import LogIndex
 from raylite.policies.bookmark import Bookmark, origin
@@ -73,7 +73,7 @@ class FollowerProcess(Process):
             self.log = follower.make_log(
                 follower.database,
                 found.incarnation,
-                HeldLog(found.index(), found.committed),
+                StoredLog(found.index(), found.committed),
                 promised=found.promised,
                 discarded=found.discarded,
                 recovered=True,
@@ -101,7 +101,7 @@ class FollowerProcess(Process):
         """Joins the database with an empty log."""
         database = self.follower.database
         self.disk.write(StoreJoined(incarnation), 0)
-        held = HeldLog(LogIndex(origin(database), None))
+        held = StoredLog(LogIndex(origin(database), None))
         self.log = self.follower.make_log(database, incarnation, held, started=self.now())
         return self.log
 
@@ -142,7 +142,7 @@ class FollowerProcess(Process):
         """Effects, in order."""
         for effect in effects:
             match effect:
-                case core.Reply(to, message):
+                case core.SendReply(to, message):
                     self._when_stored(partial(cast(Answer, to), message))
                 case core.ReadUnindexed():
                     raise AssertionError("nothing was forgotten")

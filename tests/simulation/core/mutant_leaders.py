@@ -10,12 +10,12 @@ from tests.simulation.core.history import Kind, Operation
 
 from raylite.actors.core import leader, messages, primary, progress, takeover
 from raylite.actors.core.catch_up import CatchUp
-from raylite.actors.core.gate import Queries, Respond, Waiting
+from raylite.actors.core.gate import QueryGate, Respond, Waiting
 from raylite.actors.core.history import History
 from raylite.actors.core.idempotency import Keys
-from raylite.actors.core.progress import Peer
+from raylite.actors.core.progress import PeerProgress
 from raylite.actors.core.quorum import Voters
-from raylite.actors.core.sending import AppendSender, Ship
+from raylite.actors.core.sending import AppendSender, SendAppend
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.quorum import Member, Members, agreed
 
@@ -36,7 +36,7 @@ def led_by(kind: type[leader.Leader]) -> type[primary.PrimaryCore]:
 class CountsSequences(leader.Leader):
     """Believes a sequence, whatever the digest."""
 
-    def _appended(self, peer: Peer, reply: messages.Appended, now: float) -> Sequence[leader.Effect]:
+    def _appended(self, peer: PeerProgress, reply: messages.Appended, now: float) -> Sequence[leader.Effect]:
         window, sequence = self.window, reply.position.sequence
         if window.find(reply.position) is None and sequence >= window.start.sequence:
             positions = [window.position(ordinal) for ordinal in range(window.first, window.end + 1)]
@@ -51,7 +51,7 @@ class CountsOldEntries(leader.Leader):
     def _make_catch_up(self) -> CatchUp:
         return SendsWhatWasAdopted(self.window, self.peers, self.commit_index, self._sender)
 
-    def _appended(self, peer: Peer, reply: messages.Appended, now: float) -> Sequence[leader.Effect]:
+    def _appended(self, peer: PeerProgress, reply: messages.Appended, now: float) -> Sequence[leader.Effect]:
         effects = super()._appended(peer, reply, now)
         adopted, committed = self.window.start, self.commit_index.position
         held = agreed(self.voters.members, self.voters.acked) >= 0 and not self.window.first
@@ -72,15 +72,15 @@ class LeasedFromTheAnswer(leader.Leader):
 
 
 class VotersLeasedFromTheAnswer(Voters):
-    def _make_peer(self, member: Member, now: float) -> Peer:
-        return PeerLeasedFromTheAnswer(progress.peer_of(member), member, self._window.start, now)
+    def _make_peer(self, member: Member, now: float) -> PeerProgress:
+        return PeerLeasedFromTheAnswer(progress.follower_peer_id(member), member, self._window.start, now)
 
 
-class PeerLeasedFromTheAnswer(Peer):
+class PeerLeasedFromTheAnswer(PeerProgress):
     def acknowledge(
-        self, number: int, now: float, *, leased: bool, room: bool = True, wall_us: int = 0
+        self, number: int, now: float, *, leased: bool, has_space: bool = True, wall_us: int = 0
     ) -> None:
-        super().acknowledge(number, now, leased=leased, room=room, wall_us=wall_us)
+        super().acknowledge(number, now, leased=leased, has_space=has_space, wall_us=wall_us)
         self.lease_start = now
 
 
@@ -104,8 +104,8 @@ class EndsChangesEarly(leader.Leader):
 
 
 class HastyMembership(leader.MembershipChange):
-    def committed(self) -> list[leader.Propose]:
-        self._written = 0 if self._voters.members.following else self._written
+    def committed(self) -> list[leader.ProposeMembers]:
+        self._uncommitted_ordinal = 0 if self._voters.members.following else self._uncommitted_ordinal
         return super().committed()
 
 
@@ -117,10 +117,10 @@ class TalksMuch(leader.Leader):
 
 
 class TalkativeSender(AppendSender):
-    def _commit_position_for(self, peer: Peer, end: int) -> Bookmark:
+    def _commit_position_for(self, peer: PeerProgress, end: int) -> Bookmark:
         return self._commit_index.position
 
-    def send_pending(self, peer: Peer, now: float) -> list[Ship]:
+    def send_pending(self, peer: PeerProgress, now: float) -> list[SendAppend]:
         behind = peer.can_send(self._bounds.inflight_bytes) and peer.next < self._window.end
         return [*([self.heartbeat(peer, now)] if behind else []), *super().send_pending(peer, now)]
 
@@ -130,15 +130,15 @@ class TalkativeSender(AppendSender):
 
 class WritesAdoptedTailIntoFile(primary.PrimaryCore):
     def begin(self, adopted: takeover.Adopted, now: float) -> list[primary.Effect]:
-        return [*super().begin(adopted, now), primary.Replay(adopted.tail)]
+        return [*super().begin(adopted, now), primary.StartReplay(adopted.tail)]
 
 
 class SkipsGateForReads(primary.PrimaryCore):
-    def _make_queries(self, leader: leader.Leader, history: History) -> Queries:
+    def _make_queries(self, leader: leader.Leader, history: History) -> QueryGate:
         return QueriesWithoutGateForReads(self.name, leader, history)
 
 
-class QueriesWithoutGateForReads(Queries):
+class QueriesWithoutGateForReads(QueryGate):
     def finished(self, waiting: Waiting, now: float) -> list[Respond]:
         if waiting.wrote:
             return super().finished(waiting, now)
@@ -154,11 +154,11 @@ class SkipsGateForErrors(primaries.Primary):
 
 
 class ChecksNoLease(primary.PrimaryCore):
-    def _make_queries(self, leader: leader.Leader, history: History) -> Queries:
+    def _make_queries(self, leader: leader.Leader, history: History) -> QueryGate:
         return QueriesWithoutLease(self.name, leader, history)
 
 
-class QueriesWithoutLease(Queries):
+class QueriesWithoutLease(QueryGate):
     def _release(self, waiting: Sequence[Waiting], now: float) -> list[Respond]:
         return [Respond(one.token, one.position, None) for one in waiting]
 

@@ -18,11 +18,11 @@ from raylite.policies.bookmark import Bookmark, extend
 from raylite.policies.quorum import Member, Members
 
 
-def holding(kind: type[store.HeldLog]) -> type[follower.FollowerLog]:
+def holding(kind: type[store.StoredLog]) -> type[follower.FollowerLog]:
     """A follower that holds its log in this way."""
 
     class Holding(follower.FollowerLog):
-        def __init__(self, database: str, incarnation: str, held: store.HeldLog, **options: Any) -> None:
+        def __init__(self, database: str, incarnation: str, held: store.StoredLog, **options: Any) -> None:
             super().__init__(database, incarnation, kind(held.index, held.committed), **options)
 
     return Holding
@@ -46,34 +46,34 @@ class AcknowledgesItsTail(follower.FollowerLog):
     def receive(self, message: messages.ToFollower, to: object, now: float) -> list[follower.Effect]:
         effects = super().receive(message, to, now)
         for index, effect in enumerate(effects):
-            if isinstance(effect, follower.Reply) and isinstance(effect.message, messages.Appended):
+            if isinstance(effect, follower.SendReply) and isinstance(effect.message, messages.Appended):
                 wrong = msgspec.structs.replace(effect.message, position=self.index.tail)
-                effects[index] = follower.Reply(effect.to, wrong)
+                effects[index] = follower.SendReply(effect.to, wrong)
         return effects
 
 
-class TruncatesWhatFollows(store.HeldLog):
+class TruncatesWhatFollows(store.StoredLog):
     def _chunks_to_keep(self, start: int, chunks: Sequence[Chunk]) -> int:
         return start
 
 
-class CommitsAsSent(store.HeldLog):
+class CommitsAsSent(store.StoredLog):
     def _committed_after(self, message: messages.Append) -> Bookmark:
         return message.committed
 
 
-class CommitsUpToItsTail(store.HeldLog):
+class CommitsUpToItsTail(store.StoredLog):
     def _committed_after(self, message: messages.Append) -> Bookmark:
         return min(message.committed, self.index.tail, key=lambda position: position.sequence)
 
 
-class DropsWhatFollowsABase(store.HeldLog):
+class DropsWhatFollowsABase(store.StoredLog):
     def rebase(self, base: LogBase) -> list[Store]:
         self.index, self.committed = LogIndex.starting_after(base), base.position
         return [StoreBase(base)]
 
 
-class CompactsAllItHolds(store.HeldLog):
+class CompactsAllItHolds(store.StoredLog):
     def compact(self, held: Bookmark) -> list[Store]:
         self.committed = self.index.tail
         return super().compact(self.committed)

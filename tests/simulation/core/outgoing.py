@@ -13,11 +13,11 @@ from tests.simulation.core.network import Connection, Link
 from tests.simulation.core.world import Process, World
 
 from raylite.actors.core import messages as m
-from raylite.actors.core.catch_up import Fetch, Forward, Rebase
-from raylite.actors.core.leader import Diverge
-from raylite.actors.core.progress import peer_of
-from raylite.actors.core.sending import Ship
-from raylite.actors.core.takeover import Ask
+from raylite.actors.core.catch_up import FetchChunks, ForwardChunks, SendRebase
+from raylite.actors.core.leader import SendDiverged
+from raylite.actors.core.progress import follower_peer_id
+from raylite.actors.core.sending import SendAppend
+from raylite.actors.core.takeover import RequestPromise
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import NotPrimary
 from raylite.policies.quorum import Member
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from tests.simulation.core.primaries import Primary
     from tests.simulation.core.replicas import Replica
 
-Effect = Ship | Ask | Forward | Fetch | Rebase | Diverge
+Effect = SendAppend | RequestPromise | ForwardChunks | FetchChunks | SendRebase | SendDiverged
 READ_BYTES = 1500
 LOST_BYTES = 0.02
 """The share of commits after which the bytes of some committed chunks are no longer available."""
@@ -42,12 +42,12 @@ class Outgoing:
         self._replicas: dict[str, tuple[Replica, Connection]] = {}
         self._informed: set[str] = set()
         self._bytes: dict[int, bytes] = {}
-        self._held_up: dict[str, deque[Ship]] = {}
+        self._held_up: dict[str, deque[SendAppend]] = {}
 
     def link(self, members: Sequence[Member]) -> None:
         """Keeps a connection to each of these."""
         for member in members:
-            peer = peer_of(member)
+            peer = follower_peer_id(member)
             if peer not in self._links:
                 self._links[peer] = Link(
                     self._primary.around.network,
@@ -67,24 +67,24 @@ class Outgoing:
     def carry_out(self, effect: Effect) -> None:
         """Sends what the core wants sent."""
         match effect:
-            case Ship():
+            case SendAppend():
                 self._send_from_window(effect)
-            case Ask():
+            case RequestPromise():
                 self._ask(effect)
-            case Forward():
+            case ForwardChunks():
                 self._append(effect, list(effect.chunks))
-            case Fetch():
+            case FetchChunks():
                 self.read(effect.source, effect.after, partial(self._fetched, effect))
-            case Rebase():
+            case SendRebase():
                 self._rebase(effect)
-            case Diverge():
+            case SendDiverged():
                 self._diverge(effect.peer)
 
     # Followers
 
     def _post(self, member: Member, message: m.ToFollower, answer: Answer) -> None:
         self.link([member])
-        connection = self._links[peer_of(member)].connection
+        connection = self._links[follower_peer_id(member)].connection
         if connection is None:
             return
         target = self._primary.around.follower(member.follower)
@@ -94,21 +94,21 @@ class Outgoing:
         else:
             connection.break_()
 
-    def _ask(self, effect: Ask) -> None:
+    def _ask(self, effect: RequestPromise) -> None:
         """Asks for a promise."""
-        peer = peer_of(effect.member)
+        peer = follower_peer_id(effect.member)
         self._post(effect.member, effect.message, partial(self._received, peer))
 
     def release(self, member: Member) -> None:
         """Tells a follower that the lease is given up."""
         core = self._primary.core
-        self._post(member, m.Release(core.database, member.incarnation, core.epoch), _ignore)
+        self._post(member, m.ReleaseLease(core.database, member.incarnation, core.epoch), _ignore)
 
     def compact(self, member: Member, held: Bookmark) -> None:
         """Tells a follower what cold storage holds."""
         self._post(member, m.Compact(self._primary.core.database, member.incarnation, held), _ignore)
 
-    def _rebase(self, effect: Rebase) -> None:
+    def _rebase(self, effect: SendRebase) -> None:
         """Restart a follower's log after the entries that the other followers have compacted."""
         leader = self._primary.core.leader
         member = leader.peers[effect.peer].member if leader and effect.peer in leader.peers else None
@@ -120,7 +120,7 @@ class Outgoing:
         """Asks a follower for what follows `after`."""
         self._post(member, m.Read(self._primary.core.database, member.incarnation, after, READ_BYTES), answer)
 
-    def _fetched(self, effect: Fetch, reply: m.FromFollower) -> None:
+    def _fetched(self, effect: FetchChunks, reply: m.FromFollower) -> None:
         primary = self._primary
         chunks = (
             primary.around.cores.describe(reply.after, reply.chunks) if isinstance(reply, m.Chunks) else []
@@ -130,7 +130,7 @@ class Outgoing:
     def _received(self, peer: str, reply: m.FromFollower) -> None:
         self._primary.carry_out(self._primary.core.received(peer, reply, self._primary.now()))
         leader = self._primary.core.leader
-        if isinstance(reply, m.Mismatch | m.StaleEpoch) and leader is not None and leader.conflicts:
+        if isinstance(reply, m.LogMismatch | m.StaleEpoch) and leader is not None and leader.conflicts:
             self._primary.around.checkers.violated(
                 Checker.KEPT, f"the leader reports data loss: {leader.conflicts}"
             )
@@ -151,7 +151,7 @@ class Outgoing:
             for ordinal in [one for one in self._bytes if one < committed]:
                 del self._bytes[ordinal]
 
-    def _send_from_window(self, effect: Ship) -> None:
+    def _send_from_window(self, effect: SendAppend) -> None:
         """Sends an append now if its bytes are at hand and nothing waits before it."""
         waiting = self._held_up.get(effect.peer)
         data = [self._bytes.get(ordinal) for ordinal in range(effect.first, effect.end)]
@@ -164,15 +164,15 @@ class Outgoing:
         else:
             waiting.append(effect)
 
-    def _missing(self, effect: Ship) -> None:
+    def _missing(self, effect: SendAppend) -> None:
         waiting = self._held_up.get(effect.peer)
         if waiting is None or waiting[0] is not effect:
             return
         del self._held_up[effect.peer]
         primary = self._primary
-        primary.carry_out(primary.core.missing(effect.peer, effect.first, primary.now()))
+        primary.carry_out(primary.core.chunks_unavailable(effect.peer, effect.first, primary.now()))
 
-    def _append(self, effect: Ship | Forward, chunks: list[bytes]) -> None:
+    def _append(self, effect: SendAppend | ForwardChunks, chunks: list[bytes]) -> None:
         leader = self._primary.core.leader
         if leader is None or effect.peer not in leader.peers:
             return

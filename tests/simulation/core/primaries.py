@@ -21,12 +21,12 @@ from tests.simulation.core.world import Action, Process
 
 from raylite.actors.core import leader as lead
 from raylite.actors.core import primary as core
-from raylite.actors.core.catch_up import Fetch, Forward, Rebase
+from raylite.actors.core.catch_up import FetchChunks, ForwardChunks, SendRebase
 from raylite.actors.core.gate import Respond, Waiting
 from raylite.actors.core.idempotency import Keys, encode_notes
-from raylite.actors.core.leader import Propose
-from raylite.actors.core.sending import Ship
-from raylite.actors.core.takeover import Ask
+from raylite.actors.core.leader import ProposeMembers
+from raylite.actors.core.sending import SendAppend
+from raylite.actors.core.takeover import RequestPromise
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.config import DEFAULT_CONFIG
@@ -88,7 +88,7 @@ class Primary(Process):
     def _check_followers(self) -> None:
         """Resume for a silent follower, as a host does once that follower responds to its heartbeat."""
         leader = self.core.leader
-        if leader is not None and leader.voters.answering(self.now()) < len(leader.members.everyone):
+        if leader is not None and leader.voters.responsive_count(self.now()) < len(leader.members.everyone):
             self.carry_out(self.core.resume(self.now()))
 
     def resume(self) -> None:
@@ -227,22 +227,29 @@ class Primary(Process):
         """Effects, in order."""
         for effect in effects:
             match effect:
-                case Ship() | Ask() | Forward() | Fetch() | Rebase() | lead.Diverge():
+                case (
+                    SendAppend()
+                    | RequestPromise()
+                    | ForwardChunks()
+                    | FetchChunks()
+                    | SendRebase()
+                    | lead.SendDiverged()
+                ):
                     self.outgoing.carry_out(effect)
                 case Respond():
                     self._respond(effect)
                 case lead.Committed():
                     self._committed(effect.position)
-                case Propose():
+                case ProposeMembers():
                     self._do(partial(self._propose, effect.members))
-                case core.Begin():
+                case core.BeginEpoch():
                     self._begin(effect)
-                case core.Replay():
+                case core.StartReplay():
                     Replaying(self, effect.position).start()
                 case lead.Fenced():
                     self.after(0.05 * self.world.random.random(), self.leave)
 
-    def _begin(self, effect: core.Begin) -> None:
+    def _begin(self, effect: core.BeginEpoch) -> None:
         self.around.adopted(self, effect.adopted)
         self._writer = Writer(effect.adopted, self.clock_us, self.around.cores.describe)
         self._before = effect.adopted.tail

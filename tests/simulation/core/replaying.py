@@ -58,7 +58,7 @@ class Replaying:
     def _read(self) -> None:
         self._round += 1
         leader = self._primary.core.leader
-        agreeing = leader.agreeing if leader else []
+        agreeing = leader.matching_followers if leader else []
         if agreeing:
             source = agreeing[self._round % len(agreeing)]
             self._primary.outgoing.read(source, self._reached, partial(self._take, self._round))

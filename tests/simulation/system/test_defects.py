@@ -29,7 +29,7 @@ from tests.unit.actors.writer.test_file import Copy
 
 from raylite.actors.core import messages as m
 from raylite.actors.core.leader import MembershipChange
-from raylite.actors.core.log import HeldLog
+from raylite.actors.core.log import StoredLog
 from raylite.actors.core.log_effects import StoreBootstrap
 from raylite.actors.core.log_index import LogIndex
 from raylite.actors.core.primary import Phase, PrimaryCore
@@ -71,7 +71,7 @@ class Defect(msgspec.Struct, frozen=True):
 def _founded_anew(patch: Patch) -> None:
     """With it go what keeps a follower from being told late, and an empty log from being believed."""
 
-    def found(self: HeldLog, members: Any, base: Any) -> Any:
+    def found(self: StoredLog, members: Any, base: Any) -> Any:
         if self.index.members is not None:
             return []
         if base is not None:
@@ -87,7 +87,7 @@ def _founded_anew(patch: Patch) -> None:
             self.promises[member] = msgspec.structs.replace(one, committed=known)
         return adopt(self, now)
 
-    patch.setattr(HeldLog, "found", found)
+    patch.setattr(StoredLog, "found", found)
     patch.setattr(MembershipChange, "propose_current_members", _nothing)
     patch.setattr(Takeover, "_adopt", adopted)
 

@@ -9,7 +9,7 @@ from tests.scenarios.names import DATABASE, Entries, members_of
 from raylite.actors.core import follower as core
 from raylite.actors.core import messages as m
 from raylite.actors.core.chunk import Chunk, describe
-from raylite.actors.core.log import HeldLog
+from raylite.actors.core.log import StoredLog
 from raylite.actors.core.log_effects import (
     StoreChunk,
     StoreCommitted,
@@ -73,7 +73,7 @@ class Leaders:
             self.entries.make(self.entries.positions[BRANCH_AT[epoch]], texts)
             path = self.entries.path(texts[-1].partition("*")[0])
             self.positions[epoch] = [START, *(chunk.position for chunk in path)]
-            self.encoded[epoch] = [self.entries.encoded(self.entries.found(chunk.position)) for chunk in path]
+            self.encoded[epoch] = [self.entries.encoded(self.entries.name_of(chunk.position)) for chunk in path]
 
     def append(self, data: st.DataObject, number: int) -> m.Append:
         """Some run of one leader's log, with some mark that it may have confirmed by then."""
@@ -112,13 +112,13 @@ LEADERS = Leaders()
 @settings(max_examples=50)
 def test_what_a_follower_says_is_on_its_disk(data: st.DataObject) -> None:
     disk, now = Disk(START), 0.0
-    log = core.FollowerLog(DATABASE, "a.1", HeldLog(LogIndex(START, MEMBERS)), started=now)
+    log = core.FollowerLog(DATABASE, "a.1", StoredLog(LogIndex(START, MEMBERS)), started=now)
     for number in range(data.draw(st.integers(1, 10))):
         now += data.draw(st.sampled_from([0.0, 0.5, 2.0]))
         message = request(data, number)
         effects = [*log.receive(message, None, now), *log.tick(now)]
         for effect in effects:
-            if isinstance(effect, core.Reply):
+            if isinstance(effect, core.SendReply):
                 check_reply(disk, effect.message)
             else:
                 disk.write(effect)
@@ -139,7 +139,7 @@ def check_reply(disk: Disk, reply: m.FromFollower) -> None:
             assert reply.committed == disk.committed
         case m.StaleEpoch():
             assert disk.promised == reply.epoch
-        case m.Mismatch():
+        case m.LogMismatch():
             assert disk.promised == reply.epoch
             assert reply.tail in positions
         case m.Unknown():
@@ -163,18 +163,18 @@ def check_state(log: core.FollowerLog, disk: Disk) -> None:
 @settings(max_examples=50)
 def test_no_promise_is_given_to_another_while_a_lease_runs(data: st.DataObject) -> None:
     """A leader of a higher epoch proves that the lease of the one before is over: a quorum has waited for that."""
-    log = core.FollowerLog(DATABASE, "a.1", HeldLog(LogIndex(START, MEMBERS)), started=0.0)
+    log = core.FollowerLog(DATABASE, "a.1", StoredLog(LogIndex(START, MEMBERS)), started=0.0)
     now, until, holder, epoch = 0.0, 0.0, "", 0
     for number in range(data.draw(st.integers(1, 10))):
         now += data.draw(st.sampled_from([0.0, 0.3, 1.1]))
         message = request(data, number)
         for effect in [*log.receive(message, message, now), *log.tick(now)]:
             match effect:
-                case core.Reply(to=m.Append() as asked, message=m.Appended(leased=True)):
+                case core.SendReply(to=m.Append() as asked, message=m.Appended(leased=True)):
                     until, holder, epoch = now + DEFAULT_CONFIG.lease_seconds, asked.directory, asked.epoch
-                case core.Reply(to=m.Append() as asked, message=m.Mismatch()) if asked.epoch > epoch:
+                case core.SendReply(to=m.Append() as asked, message=m.LogMismatch()) if asked.epoch > epoch:
                     until, epoch = now, asked.epoch
-                case core.Reply(to=m.Promise() as asked, message=m.Promised()):
+                case core.SendReply(to=m.Promise() as asked, message=m.Promised()):
                     assert now >= until or holder == asked.directory
                 case _:
                     pass
@@ -191,11 +191,11 @@ def test_a_leader_is_told_of_a_full_disk_in_answer_to_each_request_that_it_count
 
 
 def test_a_leader_is_missed_when_the_lease_that_it_was_given_is_over_and_was_not_released() -> None:
-    log = core.FollowerLog(DATABASE, "a.1", HeldLog(LogIndex(START, MEMBERS)), promised=1, started=0.0)
+    log = core.FollowerLog(DATABASE, "a.1", StoredLog(LogIndex(START, MEMBERS)), promised=1, started=0.0)
     assert log.lease_overdue_seconds(100.0) == 0.0
     beat = m.Append(DATABASE, "a.1", 1, 1, directory(1), START, [], START, START)
     log.receive(beat, None, 10.0)
     assert log.lease_overdue_seconds(11.0) == 0.0
     assert log.lease_overdue_seconds(13.0 + DEFAULT_CONFIG.lease_seconds) == 3.0
-    log.receive(m.Release(DATABASE, "a.1", 1), None, 15.0)
+    log.receive(m.ReleaseLease(DATABASE, "a.1", 1), None, 15.0)
     assert log.lease_overdue_seconds(100.0) == 0.0

@@ -5,13 +5,13 @@ from __future__ import annotations
 from tests.scenarios.names import DATABASE, Entries, members_of
 
 from raylite.actors.core import messages as m
-from raylite.actors.core.catch_up import Fetch
-from raylite.actors.core.leader import Leader, Propose
-from raylite.actors.core.progress import peer_of
+from raylite.actors.core.catch_up import FetchChunks
+from raylite.actors.core.leader import Leader, ProposeMembers
+from raylite.actors.core.progress import follower_peer_id
 from raylite.actors.core.takeover import Adopted
 
 MEMBERS = members_of("a")
-A = peer_of(MEMBERS.current[0])
+A = follower_peer_id(MEMBERS.current[0])
 
 
 def test_members_change_only_once_an_entry_of_the_own_epoch_is_committed() -> None:
@@ -27,9 +27,11 @@ def test_members_change_only_once_an_entry_of_the_own_epoch_is_committed() -> No
     assert list(leader.peers) == [A]
     leader.received(A, m.Appended(DATABASE, 2, 1, first.position), 0.0)
     assert leader.change_members(following, 0.0) == []
-    b = peer_of(following[1])
+    b = follower_peer_id(following[1])
     leader.connected(b, 0.0)
-    assert Propose(members_of("a|a,b")) in leader.received(b, m.Appended(DATABASE, 3, 1, first.position), 0.0)
+    assert ProposeMembers(members_of("a|a,b")) in leader.received(
+        b, m.Appended(DATABASE, 3, 1, first.position), 0.0
+    )
 
 
 def test_once_fenced_a_leader_hears_nothing_and_may_answer_nothing() -> None:
@@ -52,15 +54,15 @@ def test_a_follower_on_a_slow_connection_goes_on_within_a_large_entry() -> None:
     entries, members = Entries(), members_of("a,b")
     start = entries.positions["0/0"]
     half, *_, tail = entries.make(start, ["1/1*3"])
-    a, b = (peer_of(one) for one in members.current)
+    a, b = (follower_peer_id(one) for one in members.current)
     leader = Leader(DATABASE, Adopted(2, tail.position, start, members.current[0], members, (), 0), 0.0)
     leader.connected(a, 0.0)
     leader.received(a, m.Appended(DATABASE, 1, 2, tail.position), 0.0)
     leader.connected(b, 0.0)
 
     def mismatch() -> object:
-        (fetch,) = leader.received(b, m.Mismatch(DATABASE, 9, 2, start, start), 0.0)
-        assert isinstance(fetch, Fetch)
+        (fetch,) = leader.received(b, m.LogMismatch(DATABASE, 9, 2, start, start), 0.0)
+        assert isinstance(fetch, FetchChunks)
         return fetch.after
 
     assert mismatch() == start

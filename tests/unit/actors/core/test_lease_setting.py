@@ -6,12 +6,12 @@ import pytest
 from tests.scenarios.names import DATABASE, members_of
 
 from raylite.actors.core import messages as m
-from raylite.actors.core.follower import FollowerLog, Reply
-from raylite.actors.core.log import HeldLog
+from raylite.actors.core.follower import FollowerLog, SendReply
+from raylite.actors.core.log import StoredLog
 from raylite.actors.core.log_index import LogIndex
 from raylite.actors.core.primary import PrimaryCore
-from raylite.actors.core.progress import peer_of
-from raylite.actors.core.sending import Ship
+from raylite.actors.core.progress import follower_peer_id
+from raylite.actors.core.sending import SendAppend
 from raylite.actors.core.takeover import Adopted
 from raylite.policies.bookmark import origin
 
@@ -20,7 +20,7 @@ START = origin(DATABASE)
 
 
 def follower(lease_seconds: float, *, promised: int = 0, started: float = 0.0) -> FollowerLog:
-    held = HeldLog(LogIndex(START, MEMBERS))
+    held = StoredLog(LogIndex(START, MEMBERS))
     return FollowerLog(DATABASE, "i", held, promised=promised, started=started, lease_seconds=lease_seconds)
 
 
@@ -34,7 +34,7 @@ def promise_time(log: FollowerLog, now: float) -> float:
     while not effects:
         now += 1 / 16
         effects = log.tick(now)
-    assert isinstance(effects[-1], Reply)
+    assert isinstance(effects[-1], SendReply)
     assert isinstance(effects[-1].message, m.Promised)
     return now
 
@@ -47,12 +47,12 @@ def test_primary_stops_reading_before_any_follower_promises(
 ) -> None:
     core = PrimaryCore(DATABASE, "shop", MEMBERS, "old", jitter=0.0, lease_seconds=primary_seconds)
     core.begin(Adopted(1, START, START, MEMBERS.current[0], MEMBERS, (), 0), 0.0)
-    logs = {peer_of(member): follower(follower_seconds) for member in MEMBERS.current}
+    logs = {follower_peer_id(member): follower(follower_seconds) for member in MEMBERS.current}
     for peer, log in logs.items():
         (probe,) = core.connected(peer, 0.0)
-        assert isinstance(probe, Ship)
+        assert isinstance(probe, SendAppend)
         reply = log.receive(heartbeat(probe.number), None, 0.0)[-1]
-        assert isinstance(reply, Reply)
+        assert isinstance(reply, SendReply)
         core.received(peer, reply.message, 0.0)
     assert core.leader is not None
     assert core.leader.may_answer(1.0)

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from tests.scenarios.names import DATABASE, Entries, members_of
 
 from raylite.actors.core.chunk import Chunk, Kind
-from raylite.actors.core.log import HeldLog
+from raylite.actors.core.log import StoredLog
 from raylite.actors.core.log_index import LogIndex, RecordLocation
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.errors import Corrupt
@@ -123,7 +123,7 @@ def test_a_log_that_was_never_told_whom_it_began_with_leaves_old_chunks_to_the_d
     """So it is with followers that join later: without cold storage they kept the whole log in memory."""
     entries = Entries()
     chunks = entries.make(origin(DATABASE), ["1/1{a,b,c}", *(f"1/{number}" for number in range(2, 30))])
-    held = HeldLog(LogIndex(origin(DATABASE), None, chunks), chunks[-1].position)
+    held = StoredLog(LogIndex(origin(DATABASE), None, chunks), chunks[-1].position)
     held.index.locations += [RecordLocation(segment, 0, 1) for segment, _ in enumerate(chunks)]
     held.unindex_before(20)
     assert len(held.index.chunks) == 9

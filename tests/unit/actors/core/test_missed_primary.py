@@ -6,7 +6,7 @@ import pytest
 
 from raylite.actors.core import messages as m
 from raylite.actors.core.follower import FollowerLog
-from raylite.actors.core.log import HeldLog
+from raylite.actors.core.log import StoredLog
 from raylite.actors.core.log_index import LogIndex
 from raylite.policies.bookmark import origin
 from raylite.policies.config import DEFAULT_CONFIG
@@ -18,7 +18,7 @@ MEMBERS = Members(tuple(Member(f"follower:{number}", "mine") for number in range
 
 def follower(*, promised: int = 0) -> FollowerLog:
     """One that starts at time 0."""
-    return FollowerLog("db", "mine", HeldLog(LogIndex(PLACE, MEMBERS)), promised=promised, started=0.0)
+    return FollowerLog("db", "mine", StoredLog(LogIndex(PLACE, MEMBERS)), promised=promised, started=0.0)
 
 
 def hear(log: FollowerLog, epoch: int, now: float) -> None:
@@ -45,7 +45,7 @@ def test_nobody_is_missed_who_was_not_heard_since_the_start(promised: int) -> No
 def test_whoever_released_his_lease_is_not_missed() -> None:
     log = follower()
     hear(log, 1, 10.0)
-    log.receive(m.Release("db", "mine", 1), None, 11.0)
+    log.receive(m.ReleaseLease("db", "mine", 1), None, 11.0)
     assert log.lease_overdue_seconds(1000.0) == 0
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raylite.actors.core.progress import Peer, State
+from raylite.actors.core.progress import PeerProgress, PeerState
 from raylite.policies.bookmark import origin
 from raylite.policies.limits import HEARTBEAT_SECONDS, RETRY_SECONDS
 from raylite.policies.quorum import Member
@@ -14,9 +14,9 @@ NEVER = float("-inf")
 OVERDUE = 4 * RETRY_SECONDS
 
 
-def streaming(now: float = 0.0) -> Peer:
+def streaming(now: float = 0.0) -> PeerProgress:
     """A follower that agreed with everything below ordinal 3."""
-    peer = Peer("a/1", Member("a", "1"), START, now)
+    peer = PeerProgress("a/1", Member("a", "1"), START, now)
     peer.probe(3, START, 1, now)
     peer.record_send(1, 0, now)
     peer.acknowledge(1, now, leased=True)
@@ -24,10 +24,10 @@ def streaming(now: float = 0.0) -> Peer:
     return peer
 
 
-def busy(state: State, now: float) -> Peer:
+def busy(state: PeerState, now: float) -> PeerProgress:
     """A peer that was asked what it holds, or for which what it lacks is being read, since `now`."""
     peer = streaming()
-    if state is State.PROBING:
+    if state is PeerState.PROBING:
         peer.probe(3, START, 9, now)
     else:
         peer.catch_up(START, now)
@@ -35,7 +35,7 @@ def busy(state: State, now: float) -> Peer:
 
 
 def test_a_new_peer_is_away_and_is_sent_nothing() -> None:
-    peer = Peer("a/1", Member("a", "1"), START, 0.0)
+    peer = PeerProgress("a/1", Member("a", "1"), START, 0.0)
     assert not peer.connected
     assert not peer.can_send(1 << 20)
     assert not peer.expects(5)
@@ -93,8 +93,8 @@ def test_only_so_many_bytes_are_on_their_way() -> None:
     assert not peer.can_send(100)
 
 
-@pytest.mark.parametrize("state", [State.PROBING, State.CATCHING_UP])
-def test_nothing_is_streamed_to_a_peer_of_which_it_is_not_known_what_it_holds(state: State) -> None:
+@pytest.mark.parametrize("state", [PeerState.PROBING, PeerState.CATCHING_UP])
+def test_nothing_is_streamed_to_a_peer_of_which_it_is_not_known_what_it_holds(state: PeerState) -> None:
     peer = busy(state, 0.0)
     assert peer.state is state
     assert not peer.can_send(1 << 20)
@@ -136,8 +136,8 @@ def test_a_peer_is_stuck_when_the_oldest_message_has_no_answer_and_nothing_else_
     assert not peer.is_stuck(100.0)
 
 
-@pytest.mark.parametrize("state", [State.PROBING, State.CATCHING_UP])
-def test_a_question_or_a_read_that_is_not_answered_is_stuck_too(state: State) -> None:
+@pytest.mark.parametrize("state", [PeerState.PROBING, PeerState.CATCHING_UP])
+def test_a_question_or_a_read_that_is_not_answered_is_stuck_too(state: PeerState) -> None:
     peer = busy(state, 5.0)
     assert not peer.is_stuck(4.99 + OVERDUE)
     assert peer.is_stuck(5.01 + OVERDUE)
@@ -159,31 +159,31 @@ def test_a_read_that_came_to_nothing_is_tried_again_unless_the_disk_is_full() ->
     peer.record_disk_full(0.0)
     assert not peer.wants_fetch()
     assert peer.wants_heartbeat(1.0)
-    peer.acknowledge(9, 1.0, leased=True, room=True)
+    peer.acknowledge(9, 1.0, leased=True, has_space=True)
     assert peer.wants_fetch()
 
 
 def test_a_full_peer_gets_nothing_until_it_says_that_there_is_room() -> None:
     peer = streaming()
     peer.record_disk_full(1.0)
-    assert (peer.low, peer.disk_full, peer.heard_at) == (True, True, 1.0)
+    assert (peer.low_space, peer.disk_full, peer.heard_at) == (True, True, 1.0)
     assert not peer.can_send(100)
-    peer.acknowledge(2, 2.0, leased=True, room=False)
-    assert (peer.low, peer.disk_full) == (True, True)
-    peer.acknowledge(3, 3.0, leased=True, room=True)
-    assert (peer.low, peer.disk_full) == (False, False)
+    peer.acknowledge(2, 2.0, leased=True, has_space=False)
+    assert (peer.low_space, peer.disk_full) == (True, True)
+    peer.acknowledge(3, 3.0, leased=True, has_space=True)
+    assert (peer.low_space, peer.disk_full) == (False, False)
     assert peer.can_send(100)
 
 
 def test_a_peer_with_little_room_is_still_sent_what_there_is() -> None:
     peer = streaming()
-    peer.acknowledge(2, 2.0, leased=True, room=False)
-    assert (peer.low, peer.disk_full) == (True, False)
+    peer.acknowledge(2, 2.0, leased=True, has_space=False)
+    assert (peer.low_space, peer.disk_full) == (True, False)
     assert peer.can_send(100)
 
 
 def test_who_answers_anything_does_not_refuse_any_more() -> None:
     peer = streaming()
-    peer.refuses = True
+    peer.has_no_log = True
     peer.record_reply(1.0)
-    assert not peer.refuses
+    assert not peer.has_no_log

@@ -9,14 +9,14 @@ from tests.scenarios.names import DATABASE, Entries, member_of, members_of
 from raylite.actors.core import messages as m
 from raylite.actors.core.gate import Waiting
 from raylite.actors.core.primary import Phase, PrimaryCore
-from raylite.actors.core.progress import peer_of
-from raylite.actors.core.sending import Ship
+from raylite.actors.core.progress import follower_peer_id
+from raylite.actors.core.sending import SendAppend
 from raylite.policies.bookmark import origin
 from raylite.policies.errors import BookmarkError, NotPrimary, Overloaded
 from raylite.policies.limits import LEASE_DRIFT_SECONDS, WAITING_QUERIES
 
 MEMBERS = members_of("a,b,c")
-A, B, C = (peer_of(member) for member in MEMBERS.everyone)
+A, B, C = (follower_peer_id(member) for member in MEMBERS.everyone)
 
 
 def reign(entries: Entries) -> PrimaryCore:
@@ -67,12 +67,14 @@ def test_connections_are_needed_to_all_members_and_to_newcomers() -> None:
 
 def test_a_newcomer_that_is_connected_from_an_earlier_membership_is_asked_at_once() -> None:
     core = reign(Entries())
-    newcomer = peer_of(member_of("d"))
+    newcomer = follower_peer_id(member_of("d"))
     core.connected(newcomer, 0.0)
     asked = core.change_members(members_of("a,b,d").current, 0.0)
-    assert [effect.peer for effect in asked if isinstance(effect, Ship)] == [newcomer]
+    assert [effect.peer for effect in asked if isinstance(effect, SendAppend)] == [newcomer]
     core.lost(newcomer)
-    assert not any(isinstance(one, Ship) for one in core.change_members(members_of("a,b,d").current, 0.0))
+    assert not any(
+        isinstance(one, SendAppend) for one in core.change_members(members_of("a,b,d").current, 0.0)
+    )
 
 
 def test_what_is_committed_is_unknown_until_the_reign_has_a_log() -> None:
@@ -81,7 +83,7 @@ def test_what_is_committed_is_unknown_until_the_reign_has_a_log() -> None:
     assert core.committed is None
     assert core.queries is None
     assert core.fetched(A, m.Unknown(DATABASE, 0), [], 0.0) == []
-    assert core.missing(A, 0, 0.0) == []
+    assert core.chunks_unavailable(A, 0, 0.0) == []
     assert core.change_members(MEMBERS.current, 0.0) == []
     entries = Entries()
     assert core.replicate(entries.make(entries.positions["0/0"], ["1/1"]), 0.0) == []
@@ -102,13 +104,13 @@ def test_followers_that_are_connected_are_asked_as_the_reign_begins() -> None:
     promised = m.Promised(DATABASE, 0, 1, start, start, start, MEMBERS)
     assert core.received(A, promised, 0.0) == []
     begun = core.received(B, promised, 0.0)
-    assert [effect.peer for effect in begun if isinstance(effect, Ship)] == [A, C]
+    assert [effect.peer for effect in begun if isinstance(effect, SendAppend)] == [A, C]
 
 
 def test_the_followers_that_agree_are_told() -> None:
     core = reign(Entries())
     assert core.leader is not None
-    assert [member.follower for member in core.leader.agreeing] == ["a", "b"]
+    assert [member.follower for member in core.leader.matching_followers] == ["a", "b"]
 
 
 def test_another_database_s_bookmark_is_refused_even_where_a_later_reign_is_possible() -> None:
@@ -119,7 +121,7 @@ def test_another_database_s_bookmark_is_refused_even_where_a_later_reign_is_poss
         core.queries.admit(foreign, 0.0)
     beyond_the_lease = m.MIN_LEASE_SECONDS - LEASE_DRIFT_SECONDS
     for number, peer in enumerate((A, B), 3):
-        core.received(peer, m.Mismatch(DATABASE, number, 1, foreign, origin(DATABASE)), beyond_the_lease)
+        core.received(peer, m.LogMismatch(DATABASE, number, 1, foreign, origin(DATABASE)), beyond_the_lease)
     with pytest.raises(BookmarkError):
         core.queries.admit(foreign, beyond_the_lease)
 

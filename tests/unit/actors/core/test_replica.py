@@ -70,7 +70,7 @@ def test_what_a_replica_shows_is_committed_and_in_its_file(data: st.DataObject) 
         first = data.draw(st.integers(0, len(path)))
         end = data.draw(st.integers(first, len(path)))
         mark = data.draw(st.sampled_from([position for position in allowed if position in positions]))
-        chunks = [ENTRIES.encoded(ENTRIES.found(chunk.position)) for chunk in path[first:end]]
+        chunks = [ENTRIES.encoded(ENTRIES.name_of(chunk.position)) for chunk in path[first:end]]
         message = m.Append(DATABASE, "", number, epoch, "", positions[first], chunks, positions[end], mark)
         before = log.published
         for effect in log.receive(message):
@@ -95,4 +95,4 @@ def test_a_copy_that_could_not_write_holds_nothing_behind_what_it_shows() -> Non
     (answer,) = log.receive(
         m.Append(DATABASE, "", 2, 1, "", third.position, [], third.position, third.position)
     )
-    assert answer == core.ReplyToLeader(m.Mismatch(DATABASE, 2, 1, first.position, first.position))
+    assert answer == core.ReplyToLeader(m.LogMismatch(DATABASE, 2, 1, first.position, first.position))

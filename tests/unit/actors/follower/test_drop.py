@@ -14,7 +14,7 @@ import pytest
 from raylite.actors.core import follower as core
 from raylite.actors.core import leader as lead
 from raylite.actors.core import messages as m
-from raylite.actors.core.log import HeldLog
+from raylite.actors.core.log import StoredLog
 from raylite.actors.core.log_effects import StoreDropped
 from raylite.actors.core.log_index import LogIndex
 from raylite.actors.core.primary import Phase, PrimaryCore
@@ -33,11 +33,11 @@ ORIGIN = origin("db")
 
 
 def replies(effects: Sequence[core.Effect]) -> list[m.FromFollower]:
-    return [one.message for one in effects if isinstance(one, core.Reply)]
+    return [one.message for one in effects if isinstance(one, core.SendReply)]
 
 
 def test_a_follower_that_was_told_knows_nothing_any_more_and_never_joins_again() -> None:
-    log = core.FollowerLog("db", "i0", HeldLog(LogIndex(ORIGIN, MEMBERS)), promised=3, started=0.0)
+    log = core.FollowerLog("db", "i0", StoredLog(LogIndex(ORIGIN, MEMBERS)), promised=3, started=0.0)
     log.receive(m.Append("db", "i0", 1, 4, "dir", ORIGIN, [], ORIGIN, ORIGIN), None, 10.0)
     first, answer = log.receive(m.Drop("db"), None, 10.0)
     assert (first, replies([answer])) == (StoreDropped(), [m.Dropped("db")])
@@ -49,13 +49,13 @@ def test_a_follower_that_was_told_knows_nothing_any_more_and_never_joins_again()
     for message in late:
         effects = log.receive(message, None, 12.0)
         number = getattr(message, "number", 0)
-        assert effects == [core.Reply(None, m.Unknown("db", number, False, True))]
+        assert effects == [core.SendReply(None, m.Unknown("db", number, False, True))]
     assert not log.tick(100.0)
     assert log.lease_overdue_seconds(100.0) == 0
 
 
 def test_one_that_gave_the_database_up_drops_it_all_the_same() -> None:
-    log = core.FollowerLog("db", "i0", HeldLog(LogIndex(ORIGIN, None)), discarded=True, started=0.0)
+    log = core.FollowerLog("db", "i0", StoredLog(LogIndex(ORIGIN, None)), discarded=True, started=0.0)
     assert replies(log.receive(m.Drop("db"), None, 1.0)) == [m.Dropped("db")]
     assert (log.dropped, log.discarded) == (True, False)
 

@@ -51,7 +51,7 @@ class Leader:
         if not self.log and not self.base.sequence:
             await self._join(life)
         for answer in await asyncio.gather(*self.say(life)):
-            assert not isinstance(answer, m.StaleEpoch | m.Mismatch | m.DiskFull | m.Unknown), answer
+            assert not isinstance(answer, m.StaleEpoch | m.LogMismatch | m.DiskFull | m.Unknown), answer
         if self._random.random() < 0.03:
             await self._contradict(life)
 
@@ -77,7 +77,7 @@ class Leader:
             await life.ask(self._append(last, []))
             other = entry(self.database, before[-1], epoch=self.epoch, size=100)
             answer = await life.ask(self._append(before[-1], [chunk_of(one) for one in other]))
-            assert isinstance(answer, m.Mismatch) or answer == m.Unknown(self.database, self.number, True)
+            assert isinstance(answer, m.LogMismatch) or answer == m.Unknown(self.database, self.number, True)
             self._begin()
 
     def _write(self) -> m.ToFollower:

@@ -37,7 +37,7 @@ class Follower:
 
 def reading(followers: dict[Member, Follower]) -> LogReading:
     """Of a reign with whom these agree."""
-    leader = SimpleNamespace(agreeing=list(followers), window=SimpleNamespace(start=START))
+    leader = SimpleNamespace(matching_followers=list(followers), window=SimpleNamespace(start=START))
     reign: Any = SimpleNamespace(database="shop", leader=leader)
     link: Any = followers.__getitem__
     return LogReading(reign, link)

@@ -9,14 +9,14 @@ import pytest
 from raylite.actors.core import leader as lead
 from raylite.actors.core import messages as m
 from raylite.actors.core.entry_writer import EntryWriter, NewChunk
-from raylite.actors.core.follower import FollowerLog, Reply
-from raylite.actors.core.gate import Queries, Waiting
+from raylite.actors.core.follower import FollowerLog, SendReply
+from raylite.actors.core.gate import QueryGate, Waiting
 from raylite.actors.core.history import History
 from raylite.actors.core.leader import Leader
-from raylite.actors.core.log import HeldLog
+from raylite.actors.core.log import StoredLog
 from raylite.actors.core.log_index import LogIndex
-from raylite.actors.core.progress import peer_of
-from raylite.actors.core.sending import Ship
+from raylite.actors.core.progress import follower_peer_id
+from raylite.actors.core.sending import SendAppend
 from raylite.actors.core.takeover import Adopted
 from raylite.actors.writer.handoff import HandOver
 from raylite.policies import limits
@@ -26,7 +26,7 @@ from raylite.policies.limits import HEARTBEAT_SECONDS
 from raylite.policies.quorum import Member, Members
 
 MEMBERS = Members(tuple(Member(f"follower:{n}", f"i{n}") for n in range(5)))
-PEERS = [peer_of(one) for one in MEMBERS.current]
+PEERS = [follower_peer_id(one) for one in MEMBERS.current]
 ORIGIN = origin("db")
 ADOPTED = Adopted(3, ORIGIN, ORIGIN, MEMBERS.current[0], MEMBERS, (), 0)
 
@@ -38,7 +38,7 @@ class Reign:
         self.now = 100.0
         self.leader = Leader("db", ADOPTED, self.now)
         self.writer = EntryWriter(3, ORIGIN, 0, lambda: 1)
-        self.sent: dict[str, Ship] = {}
+        self.sent: dict[str, SendAppend] = {}
         for peer in PEERS:
             self.take(self.leader.connected(peer, self.now))
             self.answer(peer)
@@ -47,7 +47,7 @@ class Reign:
             self.answer(peer)
 
     def take(self, effects: Sequence[lead.Effect]) -> None:
-        self.sent |= {one.peer: one for one in effects if isinstance(one, Ship)}
+        self.sent |= {one.peer: one for one in effects if isinstance(one, SendAppend)}
 
     def propose(self, made: NewChunk) -> None:
         self.take(self.leader.propose([made], self.now))
@@ -55,7 +55,7 @@ class Reign:
     def write(self) -> None:
         self.propose(next(self.writer.write(4096, 1, [(1, 1)], lambda _: bytes(4096))))
 
-    def answer(self, peer: str, *, room: bool = True) -> None:
+    def answer(self, peer: str, *, has_space: bool = True) -> None:
         ship = self.sent[peer]
         reply = m.Appended("db", ship.number, 3, ship.position, True, room)
         self.take(self.leader.received(peer, reply, self.now))
@@ -65,7 +65,7 @@ class Reign:
         self.take(self.leader.received(peer, m.DiskFull("db", self.sent[peer].number, 3), self.now))
 
     def mismatch(self, peer: str, tail: Bookmark) -> None:
-        reply = m.Mismatch("db", self.sent[peer].number, 3, tail, self.leader.committed)
+        reply = m.LogMismatch("db", self.sent[peer].number, 3, tail, self.leader.committed)
         self.take(self.leader.received(peer, reply, self.now))
 
     def pass_time(self, seconds: float = HEARTBEAT_SECONDS + 0.01) -> None:
@@ -74,24 +74,24 @@ class Reign:
 
 
 def test_a_follower_says_in_each_answer_whether_it_has_room() -> None:
-    log = FollowerLog("db", "i0", HeldLog(LogIndex(ORIGIN, MEMBERS)), started=0.0)
+    log = FollowerLog("db", "i0", StoredLog(LogIndex(ORIGIN, MEMBERS)), started=0.0)
     heartbeat = m.Append("db", "i0", 1, 1, "dir", ORIGIN, [], ORIGIN, ORIGIN)
     for room in (True, False):
-        log.has_room = room
-        (answer,) = [one.message for one in log.receive(heartbeat, None, 10.0) if isinstance(one, Reply)]
+        log.has_room = has_space
+        (answer,) = [one.message for one in log.receive(heartbeat, None, 10.0) if isinstance(one, SendReply)]
         assert isinstance(answer, m.Appended)
-        assert answer.room is room
+        assert answer.has_space is room
 
 
 def test_writes_are_begun_while_a_quorum_of_those_who_answer_has_room() -> None:
     reign = Reign()
     for count, peer in enumerate(PEERS[:3], 1):
         reign.pass_time()
-        reign.answer(peer, room=False)
+        reign.answer(peer, has_space=False)
         assert reign.leader.voters.has_room(reign.now) == (count < 3)
         assert reign.leader.voters.can_store(reign.now)
         assert reign.leader.voters.has_quorum(reign.now)
-    assert reign.leader.voters.low == ["follower:0", "follower:1", "follower:2"]
+    assert reign.leader.voters.low_space == ["follower:0", "follower:1", "follower:2"]
     reign.pass_time()
     reign.answer(PEERS[0])
     assert reign.leader.voters.has_room(reign.now)
@@ -100,7 +100,7 @@ def test_writes_are_begun_while_a_quorum_of_those_who_answer_has_room() -> None:
 def test_a_follower_with_little_room_is_still_sent_what_is_under_way() -> None:
     reign = Reign()
     reign.pass_time()
-    reign.answer(PEERS[0], room=False)
+    reign.answer(PEERS[0], has_space=False)
     reign.write()
     assert reign.sent[PEERS[0]].end == reign.leader.window.end
 
@@ -116,7 +116,7 @@ def test_a_full_follower_gets_heartbeats_alone_until_it_has_room_and_then_all_th
         reign.pass_time()
         beat = reign.sent[PEERS[0]]
         assert (beat.first, beat.position) == (beat.end, held)
-        reign.answer(PEERS[0], room=False)
+        reign.answer(PEERS[0], has_space=False)
     assert reign.leader.may_answer(reign.now), "its heartbeats renew the lease as ever"
     reign.pass_time()
     reign.answer(PEERS[0])
@@ -184,7 +184,7 @@ def test_a_primary_without_room_refuses_writes_at_once_and_reads_only_behind_wha
     None
 ):
     reign = Reign()
-    queries = Queries("shop", reign.leader, History(ORIGIN))
+    queries = QueryGate("shop", reign.leader, History(ORIGIN))
     assert queries.refusal_of_writes(reign.now) is None
     reign.write()
     for peer in PEERS[:3]:
@@ -204,7 +204,7 @@ def test_a_primary_without_room_refuses_writes_at_once_and_reads_only_behind_wha
 def test_a_response_waits_as_long_as_its_followers_get_further_and_no_longer() -> None:
     """An entry of several pieces, of which a quorum stores one every four seconds, and then none."""
     reign = Reign()
-    queries = Queries("shop", reign.leader, History(ORIGIN))
+    queries = QueryGate("shop", reign.leader, History(ORIGIN))
     pages = [(page, page) for page in range(1, 5 * (limits.CHUNK_BYTES // 4096))]
     chunks = list(reign.writer.write(4096, len(pages), pages, lambda _: bytes(4096)))
     waiting = Waiting("token", chunks[-1].position, True, reign.now + 60, reign.now)
@@ -226,7 +226,7 @@ def test_a_response_waits_as_long_as_its_followers_get_further_and_no_longer() -
 
 def test_a_response_waits_no_longer_than_its_caller() -> None:
     reign = Reign()
-    queries = Queries("shop", reign.leader, History(ORIGIN))
+    queries = QueryGate("shop", reign.leader, History(ORIGIN))
     reign.write()
     mark = reign.leader.window.position(reign.leader.window.end)
     assert not queries.finished(Waiting("token", mark, True, reign.now + 1, reign.now), reign.now)
