@@ -23,7 +23,7 @@ SILENT_PINGS: Final = 2
 """Missed heartbeats in a row after which a follower is silent. One can be due to a stall of this process."""
 UNANSWERED_PINGS: Final = 16
 """Unanswered heartbeats after which the connection is replaced."""
-LIST_SECONDS: Final = 10.0
+REFRESH_SECONDS: Final = 10.0
 """Interval at which the primaries are asked which followers they use."""
 CHECK_SECONDS: Final = 60.0
 """Interval at which a follower is asked which logs it lacks, or at which its replacement is tried again."""
@@ -38,12 +38,12 @@ class FollowerWatch:
 
     def __init__(self, host: Service, primaries: Primaries) -> None:
         self._host, self._primaries = host, primaries
-        self._watched: dict[str, _Watched] = {}
+        self._heartbeats: dict[str, _FollowerHeartbeat] = {}
 
     @property
     def silent(self) -> tuple[str, ...]:
         """The followers that do not respond."""
-        return tuple(name for name, one in self._watched.items() if one.is_silent)
+        return tuple(name for name, one in self._heartbeats.items() if one.is_silent)
 
     async def run(self) -> None:
         """Watch until cancelled."""
@@ -51,17 +51,17 @@ class FollowerWatch:
             while True:
                 replicators = _replicators(self._primaries)
                 names = {member.follower for replicator in replicators for member in replicator.core.contacts}
-                for name in sorted(self._watched.keys() - names):
-                    self._watched.pop(name).close()
-                for name in sorted(names - self._watched.keys()):
-                    self._watched[name] = _Watched(self._host, name, self._primaries)
-                await asyncio.sleep(LIST_SECONDS if names else PING_SECONDS)
+                for name in sorted(self._heartbeats.keys() - names):
+                    self._heartbeats.pop(name).close()
+                for name in sorted(names - self._heartbeats.keys()):
+                    self._heartbeats[name] = _FollowerHeartbeat(self._host, name, self._primaries)
+                await asyncio.sleep(REFRESH_SECONDS if names else PING_SECONDS)
         finally:
-            for one in self._watched.values():
+            for one in self._heartbeats.values():
                 one.close()
 
 
-class _Watched:
+class _FollowerHeartbeat:
     """The heartbeat to one follower, and the repairs that its absence or return makes necessary."""
 
     def __init__(self, host: Service, name: str, primaries: Primaries) -> None:
@@ -71,7 +71,7 @@ class _Watched:
         self._link = Link(
             host, name, on_up=lambda _: self._check_soon(), on_down=lambda: None, handler=answers_nothing
         )
-        self._tasks = host.hold(self._beat()), host.hold(self._repair())
+        self._tasks = host.hold(self._send_heartbeats()), host.hold(self._repair())
 
     @property
     def is_silent(self) -> bool:
@@ -89,7 +89,7 @@ class _Watched:
     def _check_soon(self) -> None:
         self._check_at = -math.inf
 
-    async def _beat(self) -> None:
+    async def _send_heartbeats(self) -> None:
         while True:
             await asyncio.sleep(PING_SECONDS)
             if await self._ping():
@@ -125,39 +125,39 @@ class _Watched:
                 continue
             self._check_at = boottime() + CHECK_SECONDS
             if self.is_silent:
-                await self._replace()
+                await self._request_replacement()
             else:
                 with contextlib.suppress(Error):  # a new connection or the next interval repeats the check
-                    await self._check()
+                    await self._check_logs()
 
-    async def _check(self) -> None:
+    async def _check_logs(self) -> None:
         """Ask the follower about all databases in one request, and resume the primaries that have work for it."""
-        connection, holdings = self._link.connection, self._holdings()
-        if connection is None or not holdings:
+        connection, dependents = self._link.connection, self._dependents()
+        if connection is None or not dependents:
             return
         request = m.CheckLogs(
             "",
-            tuple((replicator.core.database, incarnation) for replicator, incarnation in holdings),
-            tuple(replicator.core.committed for replicator, _ in holdings),
+            tuple((replicator.core.database, incarnation) for replicator, incarnation in dependents),
+            tuple(replicator.core.committed for replicator, _ in dependents),
         )
         reply = await connection.call(request)
-        lacking = set(reply.databases if isinstance(reply, m.MissingLogs) else ())
-        for replicator, _ in holdings:
+        missing = set(reply.databases if isinstance(reply, m.MissingLogs) else ())
+        for replicator, _ in dependents:
             if replicator.is_idle:
                 replicator.core.follower_responds(self._name)
-        for replicator, _ in holdings:
-            if not self.is_silent and (replicator.core.database in lacking or replicator.owes(self._name)):
+        for replicator, _ in dependents:
+            if not self.is_silent and (replicator.core.database in missing or replicator.owes(self._name)):
                 replicator.resume()
                 await asyncio.sleep(RESUME_SECONDS)
 
-    async def _replace(self) -> None:
-        for replicator, _ in self._holdings():
+    async def _request_replacement(self) -> None:
+        for replicator, _ in self._dependents():
             if self.is_silent:
                 replicator.core.follower_silent(self._name, self._heard_at)
                 replicator.review_members()
                 await asyncio.sleep(RESUME_SECONDS)
 
-    def _holdings(self) -> list[tuple[Replicator, str]]:
+    def _dependents(self) -> list[tuple[Replicator, str]]:
         """Return the primaries that use this follower, each with the follower's incarnation in that database."""
         return [
             (replicator, member.incarnation)

@@ -25,12 +25,13 @@ from raylite.policies.hosting import Assignments, GuestConfig, epoch_of, guest_n
 OPENING_ON_DEMAND: Final = 16
 """Guests that a restarted host opens at a time for waiting clients."""
 OPENING_IN_BACKGROUND: Final = 2
-"""Guests that it opens at a time although no client waits. Their last writes may not be in cold storage yet."""
+"""Guests that a restarted host opens at a time with no client waiting. Cold storage may lack their last writes."""
 OPENING_SECONDS: Final = 2.0
 """Time after which a guest that cannot open, for example without a quorum, no longer delays others."""
 REMEMBERED_CLOSES: Final = 4096
 """Closed guests whose versions are kept, so that a delayed message cannot open them again."""
 RESTART: Final = Backoff(0.05, 10.0)
+"""The delay before a host asks to restart a guest that has failed."""
 STABLE_SECONDS: Final = 60.0
 """A guest that fails after running this long restarts without the delay of its earlier failures."""
 
@@ -107,10 +108,10 @@ class Guests:
         wanted = {guest_name(config): config for config in change.open}
         unwanted = [name for name in self._assigned if name not in wanted] if change.complete else ()
         for name in (*change.close, *unwanted):
-            if self._is_news(name, change.version):
+            if self._is_newer(name, change.version):
                 self._close(name, change.version)
         for name, config in wanted.items():
-            if self._is_news(name, change.version):
+            if self._is_newer(name, change.version):
                 self._open(name, config, change)
         if change.complete:
             self._oldest_version = change.version
@@ -118,7 +119,7 @@ class Guests:
                 self.sync_request = 0
         self._start_waiting()
 
-    def _is_news(self, name: str, version: int) -> bool:
+    def _is_newer(self, name: str, version: int) -> bool:
         guest = self._assigned.get(name)
         return version > (self._closed_at.get(name, 0) if guest is None else guest.version)
 
@@ -153,10 +154,10 @@ class Guests:
     def _needs_restart(self, guest: Guest, change: Assignments) -> bool:
         # A primary stops serving for its hibernation. Only a message about this very guest revokes that, or a new
         # registry, because the one that began the hibernation can no longer commit it.
-        is_settled = (
+        is_quiesced = (
             guest.state is GuestState.RUNNING and guest.service is not None and guest.service.is_fenced
         )
-        if is_settled and epoch_of(change.version) > epoch_of(guest.version):
+        if is_quiesced and epoch_of(change.version) > epoch_of(guest.version):
             return True
         if change.complete:  # only a list that was read after the guest ended says that it still belongs here
             return 0 < self._restartable.get(guest, 0) <= change.sync_request
@@ -193,7 +194,7 @@ class Guests:
     # Stopping
 
     def _ended(self, guest: Guest, error: BaseException | None) -> None:
-        """A service has crashed or left. A late call from an earlier run of the same name changes nothing."""
+        """Stop a guest whose service has crashed or left. Ignore a late call from an earlier run of the same name."""
         if guest.state is not GuestState.RUNNING:
             return
         if error is not None:
@@ -227,11 +228,11 @@ class Guests:
         task.add_done_callback(self._stops.discard)
 
     async def _release(self, guest: Guest) -> None:
-        overdue = asyncio.get_running_loop().call_later(limits.STUCK_SECONDS, self._note_stuck, guest)
+        overdue = asyncio.get_running_loop().call_later(limits.STUCK_SECONDS, self._report_stuck, guest)
         try:
             await guest.stop()
         except Error:  # a thread still uses the files, so the directory stays locked
-            self._note_stuck(guest)
+            self._report_stuck(guest)
         except Exception as error:  # noqa: BLE001 - a bug has left the files in an unknown state
             self._host.around.crash(error)
         else:
@@ -243,7 +244,7 @@ class Guests:
         finally:
             overdue.cancel()
 
-    def _note_stuck(self, guest: Guest) -> None:
+    def _report_stuck(self, guest: Guest) -> None:
         self.stuck[guest.name] = None
         self._needs_registry()
 

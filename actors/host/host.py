@@ -12,8 +12,8 @@ import msgspec
 
 from raylite.actors.host.followers import FollowerWatch
 from raylite.actors.host.guests import Guests
-from raylite.actors.host.load import Load, Positions
-from raylite.actors.host.monitor import Monitor
+from raylite.actors.host.load import BookmarkReporter, LoadSampler
+from raylite.actors.host.monitor import GuestMonitor
 from raylite.actors.host.uploads import flush_all
 from raylite.actors.hosting import Hosting
 from raylite.actors.platform import machine, threads
@@ -55,7 +55,7 @@ class Host(Service):
         self._needs_registry = asyncio.Event()
         self.guests = Guests(self, self._hosting, self._needs_registry.set)
         self._followers = FollowerWatch(self, self._primaries)
-        self._load, self._positions, self._monitor = Load(), Positions(), Monitor()
+        self._load, self._bookmarks, self._monitor = LoadSampler(), BookmarkReporter(), GuestMonitor()
         self._needs_registry.set()
         self.hold(self._followers.run())
         self.hold(self._check_guests())
@@ -87,7 +87,7 @@ class Host(Service):
 
     async def bookmarks(self, source: str, version: int) -> GuestBookmarks:
         """Return the guests' bookmarks that changed after the response with this source and version."""
-        return self._positions.since(source, version, self.guests.running())
+        return self._bookmarks.changes_since(source, version, self.guests.running())
 
     async def call_guest(self, actor: str, method: str, *arguments: object) -> object:
         """Call a method of a guest, as Ray would call it on a dedicated actor. Return `GuestMissing` without one."""
@@ -114,7 +114,7 @@ class Host(Service):
         return self._monitor.summarize(own)
 
     async def busiest(self, pattern: str, names: Collection[str]) -> list[ActorStatus]:
-        """See `Monitor.busiest`."""
+        """See `GuestMonitor.busiest`."""
         return await self._monitor.busiest(self.guests.running(), pattern, names)
 
     async def queries(self) -> list[UnderWay]:
@@ -122,7 +122,7 @@ class Host(Service):
         return [query for guest in self.guests.running() for query in await guest.queries()]
 
     async def flush(self) -> dict[str, str]:
-        """Upload the confirmed writes of all running primaries. Return the reasons for failures, by guest."""
+        """Upload the committed writes of all running primaries. Return the reasons for failures, by guest."""
         return await flush_all(self._primaries())
 
     def fence(self) -> None:
@@ -138,10 +138,10 @@ class Host(Service):
 
     def _current_capacity(self) -> int:
         """Shrink the capacity while the guests' buffers exceed their budget, so that idle guests hibernate."""
-        held_bytes = sum(one.memory_bytes for one in self.guests.running())
-        if held_bytes <= BUFFER_BYTES:
+        buffer_bytes = sum(one.memory_bytes for one in self.guests.running())
+        if buffer_bytes <= BUFFER_BYTES:
             return self._capacity
-        return max(1, min(self._capacity, len(self.guests) * BUFFER_BYTES // held_bytes))
+        return max(1, min(self._capacity, len(self.guests) * BUFFER_BYTES // buffer_bytes))
 
     def _primaries(self) -> Iterator[Primary]:
         return (one for one in self.guests.running() if isinstance(one, Primary))

@@ -13,16 +13,17 @@ from raylite.policies.bookmark import Bookmark
 from raylite.policies.hosting import GuestBookmarks
 
 IDLE_GUESTS: Final = 64
-"""Length of `HostReport.idle`."""
+"""The most idle guests that a host lists in `HostReport.idle`."""
 BUSY_GUESTS: Final = 8
-"""Length of `HostReport.busy`."""
+"""The most busy guests that a host lists in `HostReport.busy`."""
 _RATE_SECONDS: Final = 0.5
 """The shortest period over which a rate is measured."""
 
 Ranking = tuple[tuple[str, float], ...]
+"""Names of guests, each with its idle seconds or its queries per second, largest first."""
 
 
-class Load:
+class LoadSampler:
     """Ranks guests by their idle time and by their rate of queries."""
 
     def __init__(self) -> None:
@@ -54,17 +55,17 @@ def _largest(count: int, pairs: Iterable[tuple[str, float]]) -> Ranking:
     return tuple(heapq.nlargest(count, pairs, key=itemgetter(1)))
 
 
-class Positions:
-    """Tells the routing actor which guests have moved in their logs, so that it can compute replica lag."""
+class BookmarkReporter:
+    """Tells the routing actor which guests' log positions have changed, so that it can compute replica lag."""
 
     def __init__(self) -> None:
         self._source, self._version = token_hex(8), 0
-        self._told: dict[str, Bookmark | None] = {}
+        self._reported: dict[str, Bookmark | None] = {}
 
-    def since(self, source: str, version: int, services: Iterable[Copy]) -> GuestBookmarks:
+    def changes_since(self, source: str, version: int, services: Iterable[Copy]) -> GuestBookmarks:
         """Return what changed after the previous response. A caller that missed that response gets every guest."""
-        before = self._told if (source, version) == (self._source, self._version) else {}
-        now = self._told = {one.name: one.position for one in services}
+        before = self._reported if (source, version) == (self._source, self._version) else {}
+        now = self._reported = {one.name: one.position for one in services}
         changed = {
             name: str(position or "")
             for name, position in now.items()

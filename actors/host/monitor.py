@@ -23,7 +23,7 @@ BUSIEST_GUESTS: Final = 100
 """Guests of each host that `raylite top` and the web page follow."""
 
 
-class Monitor:
+class GuestMonitor:
     """Checks the guests that are active, starting or unhealthy, so that idle guests cost almost nothing."""
 
     def __init__(self) -> None:
@@ -33,7 +33,7 @@ class Monitor:
         self._lag_ms = 0.0
 
     def _established(self) -> list[ActorStatus]:
-        """Leave out the guests that were checked only once. A busy host always has some that are still opening."""
+        """Return the status of the guests that were checked more than once. A busy host always has new guests."""
         return [status for one, status in self._last.items() if one not in self._new]
 
     def summarize(self, host: ActorStatus) -> ActorStatus:
@@ -76,16 +76,16 @@ class Monitor:
         for status in self._established():
             for problem in status.problems:
                 guests_of.setdefault(problem, []).append(status.actor)
-        found = [
+        lines = [
             f"{names[0]}{f' and {len(names) - 1:,} more' if names[1:] else ''}: {problem}"
             for problem, names in guests_of.items()
         ]
-        hidden = len(found) - _NAMED_PROBLEMS
+        hidden = len(lines) - _NAMED_PROBLEMS
         more = [f"{hidden:,} more problems of databases in this host are in the node's log"]
-        return (*found[:_NAMED_PROBLEMS], *(more if hidden > 0 else ()))
+        return (*lines[:_NAMED_PROBLEMS], *(more if hidden > 0 else ()))
 
     async def check(self, services: Iterable[Copy]) -> None:
-        """Run one round, and log what has changed."""
+        """Check the status of the guests that are due, and log what has changed."""
         running = dict.fromkeys(one for one in services if not one.is_fenced)
         self._last = {one: status for one, status in self._last.items() if one in running}
         due = dict.fromkeys([*self._last][:_IDLE_CHECKED])

@@ -1,6 +1,7 @@
-"""What happens in a system: a line of JSON for each event, in a file of the node and, if it is wrong, in Ray's logs.
+"""The event log: one JSON line for each event, in a file of the node. Warnings also go to Ray's logs.
 
-Lines come from loggers below `raylite`, so a program of one's own can have them as well. Writing them holds nothing up.
+The lines pass through loggers below `raylite`, so an application can handle them too. A thread writes them, so logging
+never blocks.
 """
 
 from __future__ import annotations
@@ -25,20 +26,27 @@ from raylite.policies.errors import Error
 from raylite.policies.status import ActorStatus
 from raylite.policies.system import database_of
 
-NAME: Final = "raylite.jsonl"
+FILE_NAME: Final = "raylite.jsonl"
 DONE: Final = "done"
+"""The outcome of an administrative action that succeeded."""
 _NUMBERS: Final = re.compile(r"(?<![\w:.-])\d[\d.,]*")
-_ALL: Final = logging.getLogger("raylite")
+_ROOT: Final = logging.getLogger("raylite")
 _AUDIT: Final = logging.getLogger("raylite.audit")
 _EVENTS: Final = logging.getLogger("raylite.events")
-_ALL.addHandler(logging.NullHandler())
-_writing: Final[list[QueueListener]] = []
-"""The thread that writes this process's lines, once there is one."""
+_ROOT.addHandler(logging.NullHandler())
+_listeners: Final[list[QueueListener]] = []
+"""The listener whose thread writes this process's log. The list is empty until logging starts."""
 
 
 class Act(msgspec.Struct, frozen=True):
-    """An administrative act. who: name of the token's holder, "" for somebody in the Ray cluster, or unknown; database:
-    as it was named, or for acts about tokens the token's name; outcome: done, or why not."""
+    """An administrative action, for the audit log.
+
+    Attributes:
+        who: The name of the token's holder. It is "" for a caller inside the Ray cluster, or an unknown one.
+        what: The action.
+        database: The database as the caller named it, or the token's name for an action on a token.
+        outcome: `DONE`, or why the action failed.
+    """
 
     who: str
     what: str
@@ -47,7 +55,12 @@ class Act(msgspec.Struct, frozen=True):
 
 
 class Event(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What became of an actor. event: state, problem, solved or end; text: which, or why."""
+    """A change in an actor's condition.
+
+    Attributes:
+        event: The kind of change, such as "state", "problem", "solved" or "end".
+        text: The new state, the problem, or why the actor ended.
+    """
 
     event: str
     text: str
@@ -59,12 +72,12 @@ class Event(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def audit(act: Act) -> None:
-    """Writes the act's line."""
+    """Log an administrative action."""
     _AUDIT.info(msgspec.json.encode(act).decode())
 
 
 def note(event: Event) -> None:
-    """Writes the event's line; what is wrong is a warning."""
+    """Log an event. A change of state or a solved problem is information, and any other event is a warning."""
     level = logging.INFO if event.event in ("state", "solved") else logging.WARNING
     _EVENTS.log(level, msgspec.json.encode(event).decode())
 
@@ -78,23 +91,23 @@ def failure(actor: str, error: BaseException) -> None:
 
 
 def changes(before: ActorStatus, now: ActorStatus) -> Iterator[Event]:
-    """What has happened to an actor between these two looks."""
+    """Yield the events that lead from one status of an actor to a later one."""
     if (before.state, before.epoch) != (now.state, now.epoch):
         yield _event("state", now.state, now)
-    for problem in _without(now.problems, before.problems):
+    for problem in _difference(now.problems, before.problems):
         yield _event("problem", problem, now)
-    for problem in _without(before.problems, now.problems):
+    for problem in _difference(before.problems, now.problems):
         yield _event("solved", problem, now)
 
 
-def _without(problems: tuple[str, ...], others: tuple[str, ...]) -> list[str]:
-    """Those that are no others; a number that has changed makes no other one."""
-    known = {_plain(one) for one in others}
-    return [one for one in problems if _plain(one) not in known]
+def _difference(problems: tuple[str, ...], others: tuple[str, ...]) -> list[str]:
+    """Return the problems that are not among `others`. Problems that differ only in their numbers count as equal."""
+    known = {_without_numbers(one) for one in others}
+    return [one for one in problems if _without_numbers(one) not in known]
 
 
-def _plain(problem: str) -> str:
-    """Without its numbers, but for those of names."""
+def _without_numbers(problem: str) -> str:
+    """Return the problem without its numbers, except for those that are part of a name."""
     return _NUMBERS.sub("", problem)
 
 
@@ -103,70 +116,72 @@ def _event(event: str, text: str, status: ActorStatus) -> Event:
     return Event(event, text, status.role, status.region, database, status.epoch, status.bookmark)
 
 
-# Where the lines go
+# Output
 
 
 def keep(folder: Path, actor: str) -> None:
-    """From here on this process writes its lines into the file in that folder, which all of the node share, and what
-    is wrong and what was done by whom on standard error, too: Ray keeps that with the actor's log."""
-    if _writing:
+    """Start writing this process's log to a file in `folder`, which all processes of the node share.
+
+    Warnings and audit records also go to standard error, which Ray keeps as the actor's log. Later calls do nothing.
+    """
+    if _listeners:
         return
-    _ALL.setLevel(logging.INFO)
-    shown = logging.StreamHandler()
-    shown.addFilter(lambda line: line.levelno >= logging.WARNING or line.name == _AUDIT.name)
+    _ROOT.setLevel(logging.INFO)
+    stderr = logging.StreamHandler()
+    stderr.addFilter(lambda line: line.levelno >= logging.WARNING or line.name == _AUDIT.name)
     waiting: SimpleQueue[object] = SimpleQueue()
     queued = QueueHandler(waiting)
-    queued.setFormatter(_Json(actor))
-    _ALL.addHandler(queued)
-    _writing.append(QueueListener(waiting, _NodeFile(folder / NAME, delay=True), shown))
-    _writing[0].start()
+    queued.setFormatter(_JsonFormatter(actor))
+    _ROOT.addHandler(queued)
+    _listeners.append(QueueListener(waiting, _SharedFileHandler(folder / FILE_NAME, delay=True), stderr))
+    _listeners[0].start()
 
 
 def close(seconds: float) -> None:
-    """This process ends: waits until its last lines are written, but no longer than that."""
-    for one in _writing:
+    """Wait up to `seconds` for the last lines to be written. Call this before the process exits."""
+    for one in _listeners:
         ending = threading.Thread(target=one.stop, daemon=True)
         ending.start()
         ending.join(seconds)
 
 
-class _Json(logging.Formatter):
-    """A line: when, how bad, of whom, and then what was said, which mostly is JSON itself."""
+class _JsonFormatter(logging.Formatter):
+    """Formats a line as JSON: the time, the level and the actor, then the message, which is usually JSON itself."""
 
     def __init__(self, actor: str) -> None:
         super().__init__()
         self._actor = actor
 
     def format(self, record: logging.LogRecord) -> str:
-        said = record.getMessage()
+        message = record.getMessage()
         head = {
             "time": datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds"),
             "level": record.levelname.lower(),
             "actor": self._actor,
         }
         try:
-            more = msgspec.json.decode(said, type=dict[str, object])
+            more = msgspec.json.decode(message, type=dict[str, object])
         except msgspec.DecodeError:
-            more = {"event": "log", "text": said}
+            more = {"event": "log", "text": message}
         if record.exc_info:
             more["error"] = self.formatException(record.exc_info)
         return msgspec.json.encode(head | more).decode()
 
 
-class _NodeFile(WatchedFileHandler):
-    """Appends to a file that other processes append to as well. Whoever finds it full puts it aside."""
+class _SharedFileHandler(WatchedFileHandler):
+    """Appends to a log file that several processes share. The process that finds the file full rotates it."""
 
     def emit(self, record: logging.LogRecord) -> None:
-        with suppress(OSError):  # a full disk is told on standard error
+        with suppress(OSError):  # a full disk is reported on standard error
             Path(self.baseFilename).parent.mkdir(parents=True, exist_ok=True)
             super().emit(record)
             if self.stream is not None and self.stream.tell() > limits.LOG_BYTES:
-                self._put_aside()
+                self._rotate()
 
     def handleError(self, record: logging.LogRecord) -> None:
-        """What finds no room here is on standard error."""
+        """Ignore a failed write, such as on a full disk. Warnings and audit records are on standard error too."""
 
-    def _put_aside(self) -> None:
+    def _rotate(self) -> None:
         with open(f"{self.baseFilename}.lock", "wb") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             if os.path.getsize(self.baseFilename) > limits.LOG_BYTES:

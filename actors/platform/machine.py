@@ -1,10 +1,10 @@
-"""What a process takes from the machine that it runs on: clocks, threads, locks of files, and chance.
+"""What a process takes from the machine that it runs on: clocks, threads, file locks and randomness.
 
-All code of actors and routers asks `here` for these, and nothing else. So the same code runs in a simulation, which
-puts a machine of its own there: its time jumps, its threads take turns, its chance is a seed's
-(`tests/simulation/system`). What runs before there is a system, or knows Ray, may use the real ones.
+Actors and clients get these only from `here`, so the same code runs in the simulator (`tests/simulation/system`). The
+simulator installs its own machine, whose time jumps, whose threads take turns, and whose randomness comes from a seed.
+Code that runs before a system exists, or that uses Ray, may use the real ones directly.
 
-Every call that differs between Linux and macOS also goes through `here`, which passes it to `actors/kernel`.
+Every call that differs between Linux and macOS also goes through `here`, which passes it to `actors/platform/kernel`.
 """
 
 from __future__ import annotations
@@ -34,32 +34,32 @@ _SOCKET_PATH_BYTES: Final = 103
 
 
 class Machine:
-    """The real machine."""
+    """The clocks, threads, file locks, randomness and system calls of the real machine."""
 
     def boottime(self) -> float:
-        """Seconds on the clock that leases count on: it goes on while the machine is suspended."""
+        """Return seconds on the monotonic clock that leases use. It keeps counting while the machine is suspended."""
         return time.clock_gettime(_BOOT_CLOCK)
 
     def wall_us(self) -> int:
-        """The wall clock, microseconds since 1970. It may be wrong, and step."""
+        """Return the wall clock in microseconds since 1970. It can be wrong, and can jump."""
         return time.time_ns() // 1000
 
     def boot(self) -> str:
-        """The id of this boot: a restart of the machine gives another one."""
+        """Return the id of this boot, which changes when the machine restarts."""
         return _kernel.boot_id()
 
     def sleep(self, seconds: float) -> None:
-        """Blocks this thread."""
-        time.sleep(seconds)  # simulated machines pass the time otherwise
+        """Block the calling thread."""
+        time.sleep(seconds)  # a simulated machine advances its clock instead
 
     def thread(self, work: Callable[[], object], name: str) -> threading.Thread:
-        """A thread that has begun, and that does not keep its process from ending."""
+        """Start and return a daemon thread."""
         thread = threading.Thread(target=work, name=name, daemon=True)
         thread.start()
         return thread
 
     def event(self) -> threading.Event:
-        """A flag that threads wait for."""
+        """Return a new event that threads can wait for."""
         return threading.Event()
 
     def signal(self) -> threading.Lock:
@@ -69,23 +69,23 @@ class Machine:
         return lock
 
     def condition(self) -> threading.Condition:
-        """A lock, and waiting for what changes under it."""
+        """Return a new condition variable."""
         return threading.Condition()
 
     def queue(self) -> queue.SimpleQueue[Any]:
-        """Hands things to a thread that waits for them."""
+        """Return a new queue that passes items between threads."""
         return queue.SimpleQueue()
 
     def lock_file(self, descriptor: int) -> None:
-        """Takes the lock of an open file until that is closed or the process ends; raises `BlockingIOError`."""
+        """Lock a file exclusively until it is closed or the process ends. Raise `BlockingIOError` if it is locked."""
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
     def share_file(self, descriptor: int) -> None:
-        """Takes that lock beside others who share it; raises `BlockingIOError` if one has it alone."""
+        """Take a shared lock on a file. Raise `BlockingIOError` if it is locked exclusively."""
         fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
 
     def unlock_file(self, descriptor: int) -> None:
-        """Gives the lock back."""
+        """Release a file's lock."""
         fcntl.flock(descriptor, fcntl.LOCK_UN)
 
     def sync_data(self, descriptor: int) -> None:
@@ -123,15 +123,18 @@ class Machine:
             lock.acquire()
 
     def listen_beside(self, host: str, port: int) -> socket.socket | None:
-        """Where other processes of this machine reach who listens at that address with half the work of TCP.
+        """Return a socket on which processes of this machine can reach this TCP address with half the work of TCP.
 
-        None where there is no such thing, or the name is taken.
+        Return None if the operating system has no such sockets, or if the name is taken.
         """
-        return _kernel.listen_locally(_beside(host, port))
+        return _kernel.listen_locally(_local_socket_name(host, port))
 
     def dial_beside(self, host: str, port: int) -> socket.socket | None:
-        """A connection to who listens there, if that is a process of this machine and user; None: dial the address."""
-        return _kernel.connect_locally(_beside(host, port))
+        """Connect without TCP to the listener at this address, if it is a process of this machine and this user.
+
+        Return None if the caller must connect over TCP.
+        """
+        return _kernel.connect_locally(_local_socket_name(host, port))
 
     def set_tcp_timeout(self, connected: socket.socket, seconds: int) -> None:
         """Make a TCP connection fail once the other machine has acknowledged nothing for about `seconds`."""
@@ -179,15 +182,15 @@ class Machine:
             return 0
 
     def random(self) -> float:
-        """From 0 to 1."""
+        """Return a random number from 0 to 1."""
         return random.random()
 
     def token(self, size: int) -> bytes:
-        """Bytes that nobody can guess, and that occur once."""
+        """Return random bytes that are unguessable and unique."""
         return secrets.token_bytes(size)
 
 
-def _beside(host: str, port: int) -> str:
+def _local_socket_name(host: str, port: int) -> str:
     """Return a socket name that is as unique on a machine as the port."""
     return f"raylite {host} {port}"
 
@@ -207,12 +210,12 @@ def wall_us() -> int:
 
 
 def wall() -> float:
-    """The wall clock, seconds since 1970."""
+    """Return the wall clock in seconds since 1970."""
     return here.wall_us() / 1e6
 
 
 def token_hex(size: int) -> str:
-    """`size` bytes that nobody can guess, and that occur once, as hexadecimal digits."""
+    """Return `size` unguessable, unique bytes as hexadecimal digits."""
     return here.token(size).hex()
 
 

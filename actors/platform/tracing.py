@@ -1,6 +1,6 @@
-"""OpenTelemetry spans of queries, where Ray's tracing is on: then every process has a provider of tracers.
+"""OpenTelemetry spans for queries. They need Ray's tracing, which gives every process a tracer provider.
 
-Nothing of OpenTelemetry is imported here before that: whoever may trace looks for `SDK` among the modules first.
+This module imports OpenTelemetry only when it records a span. A caller first checks that `SDK` is in `sys.modules`.
 """
 
 from __future__ import annotations
@@ -19,19 +19,23 @@ if TYPE_CHECKING:
 
 SDK: Final = "opentelemetry.sdk.trace"
 _PARENT: Final = "traceparent"
-_SHOWN: Final = 200
+_SQL_CHARACTERS: Final = 200
 
 
 def begin(query: Query, database: str) -> tuple[Query, Span]:
-    """A client's span, within the one that its caller is in, and the query that carries it along."""
-    from opentelemetry import trace  # noqa: PLC0415 - only where somebody traces
-    from opentelemetry.propagate import inject  # noqa: PLC0415 - only where somebody traces
+    """Start a client span within the caller's current span. Return the query with the span's context, and the span."""
+    from opentelemetry import trace  # noqa: PLC0415 - only if tracing is on
+    from opentelemetry.propagate import inject  # noqa: PLC0415 - only if tracing is on
 
     sql = query.statements[0].sql if query.statements else ""
     span = _tracer().start_span(
         f"{sql.split(maxsplit=1)[0].upper()} {database}" if sql.strip() else database,
         kind=trace.SpanKind.CLIENT,
-        attributes={"db.system.name": "sqlite", "db.namespace": database, "db.query.text": sql[:_SHOWN]},
+        attributes={
+            "db.system.name": "sqlite",
+            "db.namespace": database,
+            "db.query.text": sql[:_SQL_CHARACTERS],
+        },
     )
     carrier: dict[str, str] = {}
     inject(carrier, trace.set_span_in_context(span))
@@ -39,8 +43,8 @@ def begin(query: Query, database: str) -> tuple[Query, Span]:
 
 
 def end(span: Span, reply: asyncio.Future[Any]) -> None:
-    """The client has its reply, or none any more."""
-    from opentelemetry.trace import StatusCode  # noqa: PLC0415 - only where somebody traces
+    """End a client span, with an error status if the request failed or was cancelled."""
+    from opentelemetry.trace import StatusCode  # noqa: PLC0415 - only if tracing is on
 
     error = None if reply.cancelled() else reply.exception()
     if reply.cancelled() or error is not None:
@@ -48,33 +52,42 @@ def end(span: Span, reply: asyncio.Future[Any]) -> None:
     span.end()
 
 
-def served(query: Query, actor: str, began: float, ran: float, sql_ms: float) -> None:
-    """The spans of an actor that answers now: its own, SQLite's, and of a primary the wait for followers.
+def served(query: Query, actor: str, arrived: float, finished: float, sql_ms: float) -> None:
+    """Record the spans of a query that an actor responds to now: its own, SQLite's, and a primary's wait for a quorum.
 
-    began, ran: when the query came and when it had run, on the clock of `boottime`.
+    Args:
+        query: The query, which carries the client's span.
+        actor: The actor's name.
+        arrived: When the query arrived, on the clock of `boottime`.
+        finished: When SQLite finished the query, on the same clock.
+        sql_ms: The time that SQLite took.
     """
-    from opentelemetry import trace  # noqa: PLC0415 - only where somebody traces
-    from opentelemetry.propagate import extract  # noqa: PLC0415 - only where somebody traces
+    from opentelemetry import trace  # noqa: PLC0415 - only if tracing is on
+    from opentelemetry.propagate import extract  # noqa: PLC0415 - only if tracing is on
 
     now = boottime()
-    at = dict(_nanoseconds(began=began, begun=max(began, ran - sql_ms / 1000), ran=ran, now=now))
+    at = dict(
+        _nanoseconds(
+            arrived=arrived, started=max(arrived, finished - sql_ms / 1000), finished=finished, now=now
+        )
+    )
     parent = extract({_PARENT: query.trace})
-    own = _tracer().start_span(actor, parent, trace.SpanKind.SERVER, start_time=at["began"])
+    own = _tracer().start_span(actor, parent, trace.SpanKind.SERVER, start_time=at["arrived"])
     inside = trace.set_span_in_context(own)
-    _tracer().start_span("SQLite", inside, start_time=at["begun"]).end(at["ran"])
+    _tracer().start_span("SQLite", inside, start_time=at["started"]).end(at["finished"])
     if actor.startswith("primary:"):
-        _tracer().start_span("confirmed by followers", inside, start_time=at["ran"]).end(at["now"])
+        _tracer().start_span("confirmed by followers", inside, start_time=at["finished"]).end(at["now"])
     own.end(at["now"])
 
 
 def _nanoseconds(**moments: float) -> Iterator[tuple[str, int]]:
-    """The same since 1970, as spans have them."""
+    """Convert times on the clock of `boottime` to nanoseconds since 1970, which spans use."""
     wall_ns, now = 1000 * wall_us(), boottime()
     for name, moment in moments.items():
         yield name, wall_ns - int(1e9 * (now - moment))
 
 
 def _tracer() -> Tracer:
-    from opentelemetry import trace  # noqa: PLC0415 - only where somebody traces
+    from opentelemetry import trace  # noqa: PLC0415 - only if tracing is on
 
     return trace.get_tracer("raylite")

@@ -32,8 +32,8 @@ _ID_BYTES: Final = 16
 _GONE: Final = "the cursor expired, or the database restarted or moved"
 
 
-class Statistics(Protocol):
-    """Counts the work of queries."""
+class CursorStatistics(Protocol):
+    """Counts the work that a cursor's statement does after its first response."""
 
     def count_later_batches(self, sql: str, returned: int, rows_read: int, duration_ms: float) -> None:
         """Add the work that a statement did beyond its first response."""
@@ -47,7 +47,7 @@ class Cursors:
         folder: Where the batches are stored. The actor's next run empties it.
         config: The system's settings.
         statistics: Counts the later batches.
-        damaged: Called if a statement finds the database file corrupt after its first response.
+        on_corrupt: Called if a statement finds the database file corrupt after its first response.
     """
 
     def __init__(
@@ -55,13 +55,13 @@ class Cursors:
         database: str,
         folder: Path,
         config: Config,
-        statistics: Statistics,
-        damaged: Callable[[Corrupt], None],
+        statistics: CursorStatistics,
+        on_corrupt: Callable[[Corrupt], None],
     ) -> None:
         self.database, self.folder, self.config = database, folder, config
-        self.statistics, self.damaged = statistics, damaged
+        self.statistics, self.on_corrupt = statistics, on_corrupt
         self.loop = asyncio.get_running_loop()
-        self._held: dict[str, Cursor] = {}  # threads add to it, so read it through a copy
+        self._by_id: dict[str, Cursor] = {}  # threads add to it, so read it through a copy
         self._is_stopped = False
 
     def prepare(self, query: Query) -> Cursor | None:
@@ -72,16 +72,16 @@ class Cursors:
 
     def any_open(self) -> bool:
         """Return whether a client may still fetch rows."""
-        return any(not one.is_closed for one in [*self._held.values()])
+        return any(not one.is_closed for one in [*self._by_id.values()])
 
     @property
     def running(self) -> list[tuple[Query, float]]:
         """The queries that still run after their first response, each with the time of that response."""
-        return [(one.query, one.opened_at) for one in [*self._held.values()] if one.runs_after_response]
+        return [(one.query, one.opened_at) for one in [*self._by_id.values()] if one.runs_after_response]
 
     def handle(self, request: CursorRequest) -> Coroutine[object, object, CursorBatch | None] | None:
         """Respond to a client's request. Raises `CursorLost` for a cursor that is not open."""
-        cursor = self._held.get(request.cursor)
+        cursor = self._by_id.get(request.cursor)
         if isinstance(request, CloseCursor):
             if cursor is not None:
                 cursor.close()
@@ -94,22 +94,21 @@ class Cursors:
     def stop(self) -> None:
         """Close all cursors, and open no more."""
         self._is_stopped = True
-        for cursor in [*self._held.values()]:
+        for cursor in [*self._by_id.values()]:
             cursor.close()
 
     async def close(self) -> None:
         """Stop, and wait until the statements have ended and their files are deleted. Safe to repeat."""
         self.stop()
-        await wait_until(lambda: not self._held)
+        await wait_until(lambda: not self._by_id)
 
     def add(self, cursor: Cursor) -> None:
         """Count a cursor as open, or raise. The statement's thread calls this, and `remove` must follow."""
-        self._held[cursor.id] = (
-            cursor  # before the checks, so that neither `stop` nor another thread misses it
-        )
+        # This comes before the checks, so that neither `stop` nor another thread misses the cursor.
+        self._by_id[cursor.id] = cursor
         if self._is_stopped:
             raise CursorLost(self.database, _GONE)
-        count = sum(not one.is_closed for one in [*self._held.values()])
+        count = sum(not one.is_closed for one in [*self._by_id.values()])
         if count > limits.CURSORS:
             what = f"the number of open cursors of database {self.database!r}"
             raise LimitExceeded(
@@ -118,14 +117,14 @@ class Cursors:
 
     def remove(self, cursor: Cursor) -> None:
         """Forget a cursor whose files are deleted."""
-        del self._held[cursor.id]
+        del self._by_id[cursor.id]
 
     def check_space(self, size_bytes: int) -> None:
         """Raise unless another batch may be stored. The statement's thread calls this.
 
-        A database takes at most half of the free space, which leaves room for its neighbours and for the followers.
+        A database takes at most half of the free space, which leaves space for its neighbours and for the followers.
         """
-        unread = size_bytes + sum(one.unread_bytes for one in [*self._held.values()])
+        unread = size_bytes + sum(one.unread_bytes for one in [*self._by_id.values()])
         if unread > limits.CURSOR_BYTES:
             what = f"the unread rows in the cursors of database {self.database!r}"
             advice = "Close the cursors that are not needed, or select fewer rows in each query."
@@ -138,7 +137,9 @@ class Cursors:
 
 
 class Cursor:
-    """One result. The statement's thread calls `fill` and the methods of `BatchSink`. The loop calls the others.
+    """One result that is spooled to files.
+
+    The statement's thread calls `fill` and the methods of `BatchSink`. The event loop calls the others.
 
     Attributes:
         id: Identifies the cursor, or "" before it opens.
@@ -246,7 +247,7 @@ class Cursor:
     # The event loop
 
     def renew(self) -> None:
-        """Start the time until the cursor expires again."""
+        """Restart the cursor's expiry timer."""
         if self._timer is not None:
             self._timer.cancel()
         if not self.is_closed:
@@ -312,7 +313,7 @@ class Cursor:
         if self.is_closed or self._error is not None:
             self._removal = cursors.loop.create_task(self._remove(None, forget=self.is_closed))
         if isinstance(self._error, Corrupt) and self._reported is not None:
-            cursors.damaged(self._error)
+            cursors.on_corrupt(self._error)
 
     def _count(self, first: Rows) -> None:
         final, reported = first.meta, self._reported or first.meta

@@ -45,21 +45,21 @@ _SUSPECT_SHARE: Final = 32
 """A query that is charged with less than this fraction of the heap is never stopped."""
 _ATTRIBUTION_CHECKS: Final = 3
 """Checks under pressure before the charges of several queries are compared. The first charges them all alike."""
-_RELIEF_SECONDS: Final = 1.0
+_FREEING_SECONDS: Final = 1.0
 """Longest wait for another query to free its memory."""
 _PAUSE_SECONDS: Final = 0.002
 _NEIGHBOUR_TOOK_MEMORY: Final = "other queries in the database's host had used up SQLite's memory"
 
 
 class Meter:
-    """One running query.
+    """The memory accounting of one running query.
 
     Attributes:
         charge_bytes: The growth of the heap that is attributed to the query.
         checks: How many checks under pressure have seen the query.
         is_paused: Whether the query's thread is waiting for its turn.
         is_exempt: Whether the query stays paused until the next check.
-        has_company: Whether another query ran at the same time.
+        ran_concurrently: Whether another query ran at the same time.
         stopped_bytes: The heap's size when the query was stopped for its charge, or 0.
     """
 
@@ -67,7 +67,7 @@ class Meter:
         self.deadline, self.results = deadline, results
         self.start_bytes = apsw.memory_used()
         self.charge_bytes = self.checks = self.stopped_bytes = 0
-        self.is_paused = self.is_exempt = self.has_company = False
+        self.is_paused = self.is_exempt = self.ran_concurrently = False
 
     @property
     def result_bytes(self) -> int:
@@ -121,7 +121,7 @@ class SharedMemoryBudget(MemoryBudget):
         self._meters: dict[Meter, None] = {}  # threads change it, so read it through a copy
         self._turn: Meter | None = None
         self._victim: Meter | None = None
-        self._relief_by = 0.0
+        self._freed_by = 0.0
         self._used_bytes = self._turns = self._started = 0
         apsw.hard_heap_limit(heap)
         apsw.soft_heap_limit(heap // 4)
@@ -162,10 +162,10 @@ class SharedMemoryBudget(MemoryBudget):
     def metered(self, engine: Engine) -> Generator[Meter]:
         """Account for the work on one connection until the block exits."""
         deadline = engine.deadline
-        while self._victim is not None and boottime() < self._relief_by:
+        while self._victim is not None and boottime() < self._freed_by:
             machine.here.sleep(_PAUSE_SECONDS)
         meter = Meter(deadline, engine.result_limits)
-        meter.has_company = bool(self._meters)
+        meter.ran_concurrently = bool(self._meters)
         self._started += 1
         started, self._meters[meter] = self._started, None
         deadline.pause = lambda: self._wait_for_turn(meter)
@@ -174,13 +174,13 @@ class SharedMemoryBudget(MemoryBudget):
         finally:
             deadline.pause = None
             del self._meters[meter]
-            meter.has_company = meter.has_company or self._started != started
+            meter.ran_concurrently = meter.ran_concurrently or self._started != started
             if self._victim is meter:
                 self._victim = None
 
     def _should_retry(self, meter: Meter, seconds: float) -> bool:
         """Return whether a query that lacked memory should run again. If so, wait up to `seconds` for memory."""
-        if not meter.has_company:
+        if not meter.ran_concurrently:
             return False
         if meter.stopped_bytes - apsw.memory_used() >= self._suspect_bytes:
             return False  # stopping it freed the memory
@@ -189,7 +189,9 @@ class SharedMemoryBudget(MemoryBudget):
 
     def _is_held_by_others(self, meter: Meter) -> bool:
         """Return whether the heap is still under pressure after a failed query has freed its own memory."""
-        return meter.has_company and not meter.stopped_bytes and apsw.memory_used() >= self._pressure_bytes
+        return (
+            meter.ran_concurrently and not meter.stopped_bytes and apsw.memory_used() >= self._pressure_bytes
+        )
 
     def open(self, connect: Callable[[], T]) -> T:
         """Open a connection, and try again if a query has taken the memory for that."""
@@ -199,11 +201,11 @@ class SharedMemoryBudget(MemoryBudget):
             except LimitExceeded as error:
                 if not is_out_of_memory(error):
                     raise
-            self._wait_for_relief(_RELIEF_SECONDS)
+            self._wait_for_relief(_FREEING_SECONDS)
         return connect()
 
     def check(self) -> None:
-        """Look at the running queries, and stop one if a budget is exhausted. Call this every few milliseconds."""
+        """Charge the running queries, and stop one if a budget is exhausted. Call this every few milliseconds."""
         meters = [*self._meters]
         self._check_results(meters)
         before, used = self._used_bytes, apsw.memory_used()
@@ -226,7 +228,7 @@ class SharedMemoryBudget(MemoryBudget):
             self._stop_largest(meters, used)
 
     def _stop_largest(self, meters: list[Meter], used: int) -> None:
-        if self._victim in meters and boottime() < self._relief_by:
+        if self._victim in meters and boottime() < self._freed_by:
             return
         # Of equal charges the newest query's counts, because it loses least if it has to run again.
         running = [one for one in reversed(meters) if not one.stopped_bytes]
@@ -236,7 +238,7 @@ class SharedMemoryBudget(MemoryBudget):
         if len(meters) > 1 and largest.checks < _ATTRIBUTION_CHECKS:
             return
         largest.stopped_bytes = used
-        self._victim, self._relief_by = largest, boottime() + _RELIEF_SECONDS
+        self._victim, self._freed_by = largest, boottime() + _FREEING_SECONDS
         largest.deadline.interrupt(out_of_memory(self._stop_bytes))
         if largest not in self._meters:
             self._victim = None
@@ -252,7 +254,7 @@ class SharedMemoryBudget(MemoryBudget):
             max(running, key=lambda one: one.result_bytes).deadline.interrupt(error)
 
     def _wait_for_turn(self, meter: Meter) -> None:
-        """Called from SQLite's progress handler."""
+        """Block the query's thread while another query has the turn. SQLite's progress handler calls this."""
         deadline = meter.deadline
         while meter.checks and (turn := self._turn) is not meter and turn in self._meters:
             if deadline.error is not None or boottime() > deadline.ends_at:
@@ -262,7 +264,7 @@ class SharedMemoryBudget(MemoryBudget):
         meter.is_paused = False
 
     def _wait_for_relief(self, seconds: float) -> None:
-        until = boottime() + min(seconds, _RELIEF_SECONDS)
+        until = boottime() + min(seconds, _FREEING_SECONDS)
         machine.here.sleep(_PAUSE_SECONDS)
         while apsw.memory_used() >= self._pressure_bytes and self._meters and boottime() < until:
             machine.here.sleep(_PAUSE_SECONDS)

@@ -18,8 +18,8 @@ from raylite.policies.config import Config
 from raylite.policies.errors import Error, Unreachable
 from raylite.policies.features.calls import Call
 
-User = Callable[[Error | None], None]
-"""Identifies a database. It is called with None to try `FunctionPool.take` again, or with why no process started."""
+Borrower = Callable[[Error | None], None]
+"""A callback that identifies a database. It gets None to try `FunctionPool.take` again, or why no process started."""
 
 _PROCESS: Final = "the process that runs functions"
 
@@ -40,7 +40,7 @@ class FunctionProcess:
         self.resident_bytes, self.measured_at = 0, 0.0
 
     def close(self) -> int | None:
-        """See `Child.kill`."""
+        """Kill the process, and return its `Popen.returncode`."""
         self.is_closed = True
         return self.child.kill()
 
@@ -56,16 +56,16 @@ class FunctionPool:
         self._config, self._size = config, size
         self._loop = asyncio.get_running_loop()
         self._idle: list[tuple[FunctionProcess, float]] = []
-        self._waiting: dict[User, None] = {}
-        self._offered: dict[User, tuple[FunctionProcess, asyncio.TimerHandle]] = {}
-        self._processes = self._starting = 0
+        self._waiting: dict[Borrower, None] = {}
+        self._offered: dict[Borrower, tuple[FunctionProcess, asyncio.TimerHandle]] = {}
+        self._process_count = self._starting = 0
         self._idle_timer: asyncio.TimerHandle | None = None
         self._is_stopped = False
 
-    def take(self, user: User) -> FunctionProcess | None:
-        """Return a process, which the user must `release`. If none is free, return None and call `user` later."""
-        if user in self._offered:
-            offered, timer = self._offered.pop(user)
+    def take(self, borrower: Borrower) -> FunctionProcess | None:
+        """Return a process, which must be released. If none is free, return None and call `borrower` later."""
+        if borrower in self._offered:
+            offered, timer = self._offered.pop(borrower)
             timer.cancel()
             return offered
         while self._idle:
@@ -73,7 +73,7 @@ class FunctionPool:
             if idle.child.is_alive():
                 return idle
             self._discard(idle)
-        self._waiting[user] = None
+        self._waiting[borrower] = None
         self._start_if_needed()
         return None
 
@@ -83,21 +83,24 @@ class FunctionPool:
             self._discard(used)
             self._start_if_needed()
         elif self._waiting:
-            user = next(iter(self._waiting))
-            del self._waiting[user]
-            # The user's writer may be busy, or held by a transaction for much longer.
-            self._offered[user] = used, self._loop.call_later(limits.SLOW_SECONDS, self.withdraw, user)
-            self._loop.call_soon(user, None)
+            borrower = next(iter(self._waiting))
+            del self._waiting[borrower]
+            # The borrower's writer may be busy, or held by a transaction for much longer.
+            self._offered[borrower] = (
+                used,
+                self._loop.call_later(limits.SLOW_SECONDS, self.withdraw, borrower),
+            )
+            self._loop.call_soon(borrower, None)
         else:
             self._idle.append((used, boottime()))
             if self._idle_timer is None:
                 self._idle_timer = self._loop.call_later(limits.CALL_IDLE_SECONDS, self._end_idle)
 
-    def withdraw(self, user: User) -> None:
-        """Stop waiting for a process, and pass on one that was reserved for the user."""
-        self._waiting.pop(user, None)
-        if user in self._offered:
-            offered, timer = self._offered.pop(user)
+    def withdraw(self, borrower: Borrower) -> None:
+        """Stop waiting for a process, and pass on one that was reserved for the borrower."""
+        self._waiting.pop(borrower, None)
+        if borrower in self._offered:
+            offered, timer = self._offered.pop(borrower)
             timer.cancel()
             self.release(offered)
 
@@ -105,8 +108,8 @@ class FunctionPool:
         """End all processes. One that is in use ends when it is released. Safe to repeat."""
         self._is_stopped = True
         self._waiting.clear()
-        for user in [*self._offered]:
-            self.withdraw(user)
+        for borrower in [*self._offered]:
+            self.withdraw(borrower)
         if self._idle_timer is not None:
             self._idle_timer.cancel()
         while self._idle:
@@ -117,7 +120,7 @@ class FunctionPool:
 
     def _discard(self, ended: FunctionProcess) -> None:
         ended.close()
-        self._processes -= 1
+        self._process_count -= 1
 
     def _end_idle(self) -> None:
         self._idle_timer, now = None, boottime()
@@ -128,9 +131,9 @@ class FunctionPool:
             self._idle_timer = self._loop.call_later(seconds, self._end_idle)
 
     def _start_if_needed(self) -> None:
-        if self._is_stopped or self._starting >= len(self._waiting) or self._processes >= self._size:
+        if self._is_stopped or self._starting >= len(self._waiting) or self._process_count >= self._size:
             return
-        self._processes += 1
+        self._process_count += 1
         self._starting += 1
         try:
             machine.here.thread(self._start, "function process")
@@ -141,7 +144,7 @@ class FunctionPool:
         """Start a process and wait until it is ready. This runs on its own thread."""
         outcome: FunctionProcess | Error
         try:
-            outcome = self._ready(FunctionProcess(process.start(self._config)))
+            outcome = self._wait_until_ready(FunctionProcess(process.start(self._config)))
         except OSError as error:
             outcome = Unreachable(_PROCESS, f"it could not be started: {describe_cause(error)}")
         try:
@@ -150,7 +153,7 @@ class FunctionPool:
             if isinstance(outcome, FunctionProcess):
                 outcome.close()
 
-    def _ready(self, new: FunctionProcess) -> FunctionProcess | Error:
+    def _wait_until_ready(self, new: FunctionProcess) -> FunctionProcess | Error:
         deadline = boottime() + limits.START_SECONDS
 
         def check() -> None:
@@ -168,8 +171,8 @@ class FunctionPool:
         if isinstance(outcome, FunctionProcess):
             self.release(outcome)
             return
-        self._processes -= 1
-        if not self._processes:  # otherwise the waiting users get one of the others
+        self._process_count -= 1
+        if not self._process_count:  # otherwise the waiting borrowers get one of the others
             waiting, self._waiting = self._waiting, {}
-            for user in waiting:
-                user(outcome)
+            for borrower in waiting:
+                borrower(outcome)

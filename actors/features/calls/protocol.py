@@ -35,7 +35,7 @@ class Invoke(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class Ready(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """The process has imported its modules."""
+    """The process's first message: it has imported its modules, and can run a function."""
 
 
 class Step(msgspec.Struct, frozen=True, array_like=True, tag=True):
@@ -55,7 +55,7 @@ class Printed(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class Finished(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """The function has ended.
+    """The process's message that the function has returned or raised.
 
     Attributes:
         pickled: See `Returned`.
