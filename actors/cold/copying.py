@@ -13,6 +13,7 @@ from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.past import check_integrity
 from raylite.actors.cold.restore import ahead, restore
 from raylite.actors.cold.store import Object, Store
+from raylite.actors.sqlite.engine import Extensions
 from raylite.actors.storage.files import RealFiles
 from raylite.policies.errors import Corrupt
 
@@ -64,7 +65,7 @@ class Proven(msgspec.Struct, frozen=True):
     problems: tuple[str, ...] = ()
 
 
-def prove(store: Store, database_id: str, folder: Path) -> Proven:
+def prove(store: Store, database_id: str, folder: Path, extensions: Extensions) -> Proven:
     """Restore a database's newest state into `folder` and run SQLite's integrity check.
 
     Raises the store's errors.
@@ -76,7 +77,7 @@ def prove(store: Store, database_id: str, folder: Path) -> Proven:
             return Proven(database_id, problems=("no snapshot of this database was found",))
         held.check_whole()
         restore(archive, held.newest.bookmark, RealFiles(), path)
-        problems = check_integrity(path)
+        problems = check_integrity(path, extensions)
         size = path.stat().st_size
     except Corrupt as error:
         return Proven(database_id, problems=(error.summary,))

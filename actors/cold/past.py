@@ -14,7 +14,7 @@ from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.restore import restore
 from raylite.actors.platform.machine import token_hex
 from raylite.actors.sqlite.connection import heap_limit_bytes
-from raylite.actors.sqlite.engine import Engine
+from raylite.actors.sqlite.engine import Engine, Extensions
 from raylite.actors.sqlite.snapshot import Snapshot
 from raylite.actors.storage.files import Files, RealFiles, full_as_error
 from raylite.actors.storage.wal_format import PAGE_SIZE
@@ -111,10 +111,13 @@ def forget(directory: Path, database_id: str) -> None:
         path.unlink(missing_ok=True)
 
 
-def check_integrity(path: Path) -> list[str]:
-    """Return the problems that SQLite finds in a database file. The process keeps its configured heap limit."""
+def check_integrity(path: Path, extensions: Extensions) -> list[str]:
+    """Return the problems that SQLite finds in a database file. The process keeps its configured heap limit.
+
+    The check needs `extensions` for the virtual tables and SQL functions that the schema uses.
+    """
     config = Config(sqlite_heap_bytes=heap_limit_bytes() or DEFAULT_CONFIG.sqlite_heap_bytes)
-    with closing(Engine.past(path, config)) as engine:
+    with closing(Engine.past(path, config, extensions)) as engine:
         return engine.integrity_check()
 
 
@@ -137,7 +140,7 @@ def copied(snapshot: Snapshot, folder: Path) -> Path:
     return folder / "live"
 
 
-def verify(archive: Archive, goal: Bookmark, live: Path) -> Verified | Corrupt:
+def verify(archive: Archive, goal: Bookmark, live: Path, extensions: Extensions) -> Verified | Corrupt:
     """Compare `live`, a copy of the database as of `goal`, with a restore from cold storage. Blocks.
 
     Returns `Corrupt` if SQLite finds `live` itself corrupt. The restore creates a second file of the same
@@ -148,9 +151,9 @@ def verify(archive: Archive, goal: Bookmark, live: Path) -> Verified | Corrupt:
         restore(archive, goal, RealFiles(), restored)
     except Corrupt as error:
         return Verified(str(goal), 0, "", (error.summary,))
-    found = _compared(goal, live, restored)
+    found = _compared(goal, live, restored, extensions)
     if found.problems:
-        damage = check_integrity(live)
+        damage = check_integrity(live, extensions)
         if damage:
             return Corrupt(
                 "the primary's database file",
@@ -160,7 +163,7 @@ def verify(archive: Archive, goal: Bookmark, live: Path) -> Verified | Corrupt:
     return found
 
 
-def _compared(goal: Bookmark, live: Path, restored: Path) -> Verified:
+def _compared(goal: Bookmark, live: Path, restored: Path, extensions: Extensions) -> Verified:
     digest = blake2b(digest_size=16)
     different: list[int] = []
     for number, (mine, other) in enumerate(zip(_pages(live), _pages(restored), strict=False), 1):
@@ -173,7 +176,9 @@ def _compared(goal: Bookmark, live: Path, restored: Path) -> Verified:
         problems.append(f"{len(different) - len(problems)} more pages differ")
     if sizes[0] != sizes[1]:
         problems.append(f"the database has {sizes[0]} bytes, but the restored copy has {sizes[1]}")
-    problems += [f"the restored copy fails the integrity check: {one}" for one in check_integrity(restored)]
+    problems += [
+        f"the restored copy fails the integrity check: {one}" for one in check_integrity(restored, extensions)
+    ]
     return Verified(str(goal), sizes[1] // PAGE_SIZE, digest.hexdigest(), tuple(problems))
 
 

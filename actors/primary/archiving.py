@@ -24,6 +24,7 @@ from raylite.actors.cold.past import Past, copied, verify
 from raylite.actors.cold.snapshot import FilePages, Run, write_snapshot
 from raylite.actors.cold.upload_schedule import UploadState
 from raylite.actors.cold.uploader import Uploader
+from raylite.actors.features.extensions import READER_EXTENSIONS
 from raylite.actors.features.files.transfers import Taken
 from raylite.actors.platform import machine, threads
 from raylite.actors.platform.machine import boottime, wall, wall_us
@@ -238,7 +239,7 @@ class Archiving:
         deadline = boottime() + query.seconds
         path = await self.file(goal)
         ran = await self._queries.work(
-            lambda: read_past(path, query, deadline - boottime(), self._config, cursor)
+            lambda: read_past(path, query, deadline - boottime(), self._config, READER_EXTENSIONS, cursor)
         )
         if ran.forward:
             raise NotAllowed(
@@ -273,7 +274,9 @@ class Archiving:
             live = await threads.run(copied, snapshot, folder)
             await self.flush(goal)
             try:
-                return await self._queries.work(partial(verify, self._access.archive(), goal, live))
+                return await self._queries.work(
+                    partial(verify, self._access.archive(), goal, live, READER_EXTENSIONS)
+                )
             except OSError:
                 self._access.check()  # the next primary has removed the folder
                 raise

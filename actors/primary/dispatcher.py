@@ -10,6 +10,7 @@ from functools import partial
 import msgspec
 
 from raylite.actors.core.gate import Waiting
+from raylite.actors.features.extensions import READER_EXTENSIONS
 from raylite.actors.platform.machine import boottime
 from raylite.actors.primary.archiving import Archiving
 from raylite.actors.primary.replicator import Replicator
@@ -84,7 +85,16 @@ class Dispatcher:
         self.drained_until = 0.0
         self._job_factories, self._after_write = job_factories, after_write
         self.writer = Writer(core.name, file, workers, hand_over, self, config.transaction_seconds)
-        self.reads = ReadPool(core.name, str(file.database), config, workers, self, self, on_primary=True)
+        self.reads = ReadPool(
+            core.name,
+            str(file.database),
+            config,
+            workers,
+            self,
+            self,
+            on_primary=True,
+            extensions=READER_EXTENSIONS,
+        )
         self.transactions = Transactions(core.name, self.writer, idleness, config)
         self.checkpointer = Checkpointer(core.name, file, self.writer, self.reads, core.leader, service.hold)
 

@@ -19,6 +19,7 @@ from raylite.actors.core.leader import Leader
 from raylite.actors.core.takeover import Adopted
 from raylite.actors.features.calls.jobs import Calls
 from raylite.actors.features.calls.run import CallSite
+from raylite.actors.features.extensions import WRITER_EXTENSIONS
 from raylite.actors.features.files.imports import PrimaryTransfers
 from raylite.actors.features.live.watchers import Watchers
 from raylite.actors.features.vectors.indexing import VectorIndexing
@@ -450,7 +451,12 @@ class Primary(Service):
 
     def _create_file(self, writer: EntryWriter, generation: Generation) -> PrimaryFile:
         return PrimaryFile(
-            generation, writer, self._hand_over.put, self.settings.config, hosted=self.is_guest
+            generation,
+            writer,
+            self._hand_over.put,
+            self.settings.config,
+            hosted=self.is_guest,
+            extensions=WRITER_EXTENSIONS,
         )
 
     def _damaged(self, generation: Generation, error: Exception) -> None:

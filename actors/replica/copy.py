@@ -16,6 +16,7 @@ from typing import Final
 from raylite.actors.cold.boot import advance, advance_to, open_archive
 from raylite.actors.core import replica as core
 from raylite.actors.core.replica import Publish
+from raylite.actors.features.extensions import READER_EXTENSIONS
 from raylite.actors.platform import machine, threads
 from raylite.actors.platform.machine import boottime, wall_us
 from raylite.actors.replica.file import ReplicaFile
@@ -97,7 +98,14 @@ class ReplicaCopy:
         self._applier = Applier(file)
         path, config = str(file.database), self._settings.config
         self._reads = ReadPool(
-            self._database, path, config, self._workers, self, self._sink, on_primary=False
+            self._database,
+            path,
+            config,
+            self._workers,
+            self,
+            self._sink,
+            on_primary=False,
+            extensions=READER_EXTENSIONS,
         )
         return file.record.certain
 
@@ -257,7 +265,9 @@ class ReplicaCopy:
             raise Unreachable(actor, "the replica has not opened its database file yet")
 
         def check() -> CopyCheck:
-            with contextlib.closing(Engine.reader(str(file.database), self._settings.config)) as engine:
+            with contextlib.closing(
+                Engine.reader(str(file.database), self._settings.config, READER_EXTENSIONS)
+            ) as engine:
                 return checked(engine, actor, region, file.mark)
 
         return await self._checks.run(check)

@@ -16,6 +16,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Final
 
+from raylite.actors.features.extensions import READER_EXTENSIONS
 from raylite.actors.platform import machine
 from raylite.actors.platform.machine import boottime
 from raylite.actors.replica.read_counter import ReadCounter
@@ -180,7 +181,9 @@ class InProcessReplica:
             ):
                 return None
             if engine is None:
-                engine = Engine.guest(str(self._folder / DATABASE), self._config)
+                engine = Engine.in_process_reader(
+                    str(self._folder / DATABASE), self._config, READER_EXTENSIONS
+                )
                 self._engines.append(engine)
             execution = engine.execute(query, seconds)
             # a position that was loaded before the query's snapshot might not cover it

@@ -16,6 +16,7 @@ from raylite.actors.cold.past import Past
 from raylite.actors.core import messages as m
 from raylite.actors.core import replica as core
 from raylite.actors.core.history import History
+from raylite.actors.features.extensions import READER_EXTENSIONS
 from raylite.actors.features.files.transfers import Exports, Taken
 from raylite.actors.features.live.watchers import Watchers
 from raylite.actors.hosting import Hosting
@@ -374,7 +375,9 @@ class ReplicaTimeTravel:
             return None
         try:
             execution = await asyncio.to_thread(
-                lambda: read_past(path, query, deadline - boottime(), self._settings.config, cursor)
+                lambda: read_past(
+                    path, query, deadline - boottime(), self._settings.config, READER_EXTENSIONS, cursor
+                )
             )
         except Unreachable:  # others needed its room
             return None

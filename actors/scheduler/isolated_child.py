@@ -6,6 +6,7 @@ This module and its imports must not import Ray, which would make the process la
 from __future__ import annotations
 
 import os
+import pkgutil
 import signal
 import time
 from contextlib import suppress
@@ -53,4 +54,5 @@ class _Server:
 
     def _connect(self, file: File) -> Engine:
         connect = Engine.beside if file.on_primary else Engine.reader
-        return connect(os.fsdecode(file.path), config=self._setup.config)
+        extensions = [pkgutil.resolve_name(name) for name in file.extensions]
+        return connect(os.fsdecode(file.path), self._setup.config, extensions)

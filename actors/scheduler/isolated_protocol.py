@@ -7,6 +7,7 @@ from typing import Any, Final
 import msgspec
 
 from raylite.actors.platform.child import Codec
+from raylite.actors.sqlite.engine import Extensions
 from raylite.actors.sqlite.execution import Execution
 from raylite.policies import errors
 from raylite.policies.config import Config
@@ -22,10 +23,16 @@ class Setup(msgspec.Struct, frozen=True):
 
 
 class File(msgspec.Struct, frozen=True, array_like=True):
-    """A database file, and whether it is a primary's or a replica's."""
+    """A database file, whether it is a primary's or a replica's, and the `extension_names` to open it with."""
 
     path: bytes
     on_primary: bool
+    extensions: tuple[str, ...] = ()
+
+
+def extension_names(extensions: Extensions) -> tuple[str, ...]:
+    """Return the names by which a child imports the extensions' classes, in the form `module:class`."""
+    return tuple(f"{one.__module__}:{one.__qualname__}" for one in extensions)
 
 
 class Request(msgspec.Struct, frozen=True, array_like=True):

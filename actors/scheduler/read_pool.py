@@ -13,14 +13,14 @@ from typing import Protocol
 from raylite.actors.platform.machine import boottime
 from raylite.actors.scheduler.cursors import Cursor
 from raylite.actors.scheduler.isolated import IsolatedReader
-from raylite.actors.scheduler.isolated_protocol import File
+from raylite.actors.scheduler.isolated_protocol import File, extension_names
 from raylite.actors.scheduler.job import Job, wait_until
 from raylite.actors.scheduler.memory import MemoryBudget
 from raylite.actors.scheduler.request import SEE_QUERIES, Request, RequestQueue, Transition
 from raylite.actors.scheduler.watchdog import check_overrun
 from raylite.actors.scheduler.workers import Workers
 from raylite.actors.sqlite.batching import BatchSink
-from raylite.actors.sqlite.engine import Engine
+from raylite.actors.sqlite.engine import Engine, Extensions
 from raylite.actors.sqlite.execution import Execution
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
@@ -128,14 +128,18 @@ class ReadPool:
         sink: Sink,
         *,
         on_primary: bool,
+        extensions: Extensions,
     ) -> None:
         self._name, self._workers, self._source, self._sink = name, workers, source, sink
-        open_engine = partial(Engine.beside if on_primary else Engine.reader, path, config)
+        open_engine = partial(Engine.beside if on_primary else Engine.reader, path, config, extensions)
         resources = self._resources = workers.resources
         self.admission, self._allows_inline = resources.admission, resources.allows_inline
         self._general = [_Connection(open_engine, resources.memory) for _ in range(limits.READ_CONNECTIONS)]
         self._express = [_Connection(open_engine, resources.memory)]
-        self._file, self._running_isolated = File(os.fsencode(path), on_primary), 0
+        self._file, self._running_isolated = (
+            File(os.fsencode(path), on_primary, extension_names(extensions)),
+            0,
+        )
         self._new = RequestQueue[Request](self._expired)
         self._slow = RequestQueue[Request](self._expired)
         self._untrusted = RequestQueue[Request](self._expired)

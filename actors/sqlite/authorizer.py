@@ -83,6 +83,9 @@ DEFAULTS: Final[tuple[str, ...]] = tuple(
 )
 """Statements that undo every SETTING."""
 
+SCHEMA_WORDS: Final = ("CREATE", "ALTER", "DROP")
+"""The first keywords of the statements that change the schema."""
+
 USE_TRANSACTION: Final = (
     "In Python, use `batch()`, or `transaction()` with its `commit()` and `rollback()` methods. "
     "On the command line, `raylite import` runs a SQL file as one transaction."

@@ -9,7 +9,6 @@ from typing import Final
 import apsw
 from apsw import sqlite_extra
 
-from raylite.actors.features.vectors import vec1
 from raylite.actors.sqlite.apsw_types import Connection
 from raylite.policies import limits
 
@@ -21,18 +20,19 @@ _REGEXP: Final = sqlite_extra.path("regexp") if sqlite_extra.has("regexp") else 
 """SQLite's REGEXP extension. Its run time is linear in the text for every pattern."""
 
 
-def connect(path: str, flags: int, *, guest: bool = False, statements: int = STATEMENTS_KEPT) -> Connection:
-    """Open a connection with foreign keys, REGEXP, vec1 and raylite's limits. Closing it does not checkpoint.
+def connect(
+    path: str, flags: int, *, waits_for_locks: bool = True, statements: int = STATEMENTS_KEPT
+) -> Connection:
+    """Open a connection with foreign keys, REGEXP and raylite's limits. Closing it does not checkpoint.
 
     Args:
         path: The database file.
         flags: SQLITE_OPEN_* flags.
-        guest: True in an application's process, where the connection must not wait for locks.
+        waits_for_locks: False in an application's process, whose event loop must not be blocked.
         statements: The size of the statement cache.
     """
     made = apsw.Connection(path, flags, statementcachesize=statements)
     load_regexp(made)
-    vec1.load_restricted(made)
     connection: Connection = made
     connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
     connection.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 1)
@@ -41,7 +41,7 @@ def connect(path: str, flags: int, *, guest: bool = False, statements: int = STA
     connection.limit(apsw.SQLITE_LIMIT_LENGTH, limits.ROW_BYTES)
     connection.limit(apsw.SQLITE_LIMIT_VARIABLE_NUMBER, limits.PARAMETERS)
     connection.limit(apsw.SQLITE_LIMIT_ATTACHED, 1)  # VACUUM's own
-    connection.set_busy_timeout(0 if guest else int(limits.BUSY_SECONDS * 1000))
+    connection.set_busy_timeout(int(limits.BUSY_SECONDS * 1000) if waits_for_locks else 0)
     return connection
 
 

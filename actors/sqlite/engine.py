@@ -6,31 +6,63 @@ checkpoints automatically. `synchronous` is off, because the followers provide d
 Errors are returned as values, together with the results that preceded them. A failed statement or batch leaves no
 changes. The exceptions are OR FAIL and the earlier statements of a script, which are reported as `PartlyApplied`.
 A PRAGMA setting lasts until its query or interactive transaction ends.
+
+The engine knows no feature. A feature that must see other code's writes is an `Extension`. A feature that only writes
+passes a function to `execute_job`. Neither begins, commits or rolls back a transaction itself.
 """
 
 from __future__ import annotations
 
+import contextlib
 import math
-from collections.abc import Iterable, Iterator, Sequence
+import re
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager
 from functools import partial
 from itertools import chain
-from typing import Final
+from pathlib import Path
+from typing import Final, NoReturn, Self, TypeVar
 
 import apsw
 
-from raylite.actors.sqlite.apsw_types import Row
-from raylite.actors.sqlite.authorizer import changes_rows, keeps_compiled
-from raylite.actors.sqlite.batching import BatchSink
+from raylite.actors.sqlite.apsw_types import Cursor, Row
+from raylite.actors.sqlite.authorizer import SCHEMA_WORDS, Authorizer, changes_rows, keeps_compiled
+from raylite.actors.sqlite.batching import Batcher, BatchSink
+from raylite.actors.sqlite.commits import Commits, OnCommit
 from raylite.actors.sqlite.connection import (
+    HOSTED_STATEMENTS_KEPT,
+    STATEMENTS_KEPT,
+    connect,
     enforce_foreign_keys,
     enforces_foreign_keys,
+    immutable,
+    overwrite,
 )
-from raylite.actors.sqlite.engine_base import EngineBase
+from raylite.actors.sqlite.d1_limits import D1Limits
+from raylite.actors.sqlite.d1_metadata import D1Metadata
+from raylite.actors.sqlite.deadline import Deadline
+from raylite.actors.sqlite.digest import digest
 from raylite.actors.sqlite.errors import CAUGHT, translate
 from raylite.actors.sqlite.execution import Apart, Execution
-from raylite.actors.sqlite.internal_sql import BEGIN, COMMIT, RELEASE, ROLLBACK_TO, SAVEPOINT
+from raylite.actors.sqlite.extension import Extension
+from raylite.actors.sqlite.functions import add_functions
+from raylite.actors.sqlite.internal_sql import (
+    BEGIN,
+    CALL_RELEASE,
+    CALL_ROLLBACK_TO,
+    CALL_SAVEPOINT,
+    COMMIT,
+    RELEASE,
+    ROLLBACK_TO,
+    SAVEPOINT,
+    InternalSql,
+)
+from raylite.actors.sqlite.point_statements import PointStatements
 from raylite.actors.sqlite.pragmas import is_on
+from raylite.actors.sqlite.result_limits import ResultLimits
+from raylite.actors.sqlite.size import DatabaseSize
 from raylite.actors.sqlite.statement_run import StatementRun, mark_changed
+from raylite.actors.sqlite.trace import Tracer
 from raylite.actors.sqlite.undecoded_text import (
     Decode,
     as_raw_text,
@@ -41,7 +73,9 @@ from raylite.actors.sqlite.undecoded_text import (
     wrapped,
 )
 from raylite.policies import limits
+from raylite.policies.config import DEFAULT_CONFIG, Config
 from raylite.policies.errors import (
+    Corrupt,
     Error,
     Interrupted,
     Invalid,
@@ -54,14 +88,24 @@ from raylite.policies.errors import (
     Unreachable,
 )
 from raylite.policies.query import Dialect, Mode, Query, Statement
-from raylite.policies.sql.tokens import quoted
+from raylite.policies.sql.tokens import first_word, quoted, statement_end
 from raylite.policies.sql.validation import check, is_small
 
 _FORWARDED_ERRORS: Final = (StatementError, NotAllowed, Unreachable)
-"""Errors that a replica forwards, because they may be due to its stale or read-only copy."""
+"""Errors that a replica forwards, because they may be due to its stale or read-only file."""
+_WRITE_WORDS: Final = frozenset(("INSERT", "UPDATE", "DELETE", "REPLACE", "WITH", *SCHEMA_WORDS))
+_SEPARATORS: Final = re.compile(r"[ \t\r\n;]*")
+_CHECKPOINT_ATTEMPTS: Final = 3
+_NO_CONTEXT: Final = contextlib.nullcontext()
+
+Extensions = Sequence[Callable[["Engine"], Extension]]
+"""The classes of an engine's extensions."""
+Job = Callable[[], None]
+"""A function that writes through the engine's connection, inside a transaction that the engine has opened."""
+E = TypeVar("E", bound=Extension)
 
 
-class Engine(EngineBase):
+class Engine:
     """One connection, used by one thread unless a member says otherwise.
 
     Between calls, every commit has been delivered. Unless `is_open`, no transaction is open and all settings have their
@@ -71,12 +115,125 @@ class Engine(EngineBase):
         under_way: The query of a group commit that is running.
         is_open: Whether an interactive transaction is open.
         on_loop: Whether the next query blocks an event loop.
+        path: The database file.
+        connection, authorizer, internal, trace: The parts that extensions and jobs work with.
+        plain_cursor: Runs SQL that passes the authorizer, but not the tracer. It is replaced after an error.
+        commands: Statements that an extension carries out in place of SQLite, by their SQL. Each function checks the
+            parameters, and returns the job to run.
     """
 
-    under_way: Query | None = None
-    is_open = on_loop = False
-    _has_settings = _has_written = _has_savepoint = False
-    _row_id = 0
+    def __init__(
+        self,
+        path: str,
+        flags: int,
+        on_commit: OnCommit | None,
+        config: Config,
+        extensions: Extensions,
+        *,
+        reader: bool,
+        authoritative: bool = False,
+        beside: bool = False,
+        in_process: bool = False,
+        hosted: bool = False,
+    ) -> None:
+        """Use `writer`, `reader`, `beside`, `in_process_reader` or `past`."""
+        self.path, self._reader, self._authoritative = path, reader, authoritative
+        self._beside = beside
+        self.under_way: Query | None = None
+        self.is_open = self.on_loop = False
+        self.commands: dict[str, Callable[[Statement], Job]] = {}
+        self._has_settings = self._has_written = self._has_savepoint = self._wrote_before_call = False
+        self._row_id = self._row_id_before_call = 0
+        self._counters = (0, 0, 0)
+        statements = HOSTED_STATEMENTS_KEPT if hosted else STATEMENTS_KEPT
+        self.authorizer = Authorizer()
+        self._commits = Commits(on_commit)
+        if not in_process:
+            apsw.hard_heap_limit(config.sqlite_heap_bytes)  # applies to the whole process
+        try:
+            self.connection = connect(path, flags, waits_for_locks=not in_process, statements=statements)
+        except (apsw.Error, MemoryError) as error:
+            raise translate(error, path) from error
+        try:
+            self.internal = InternalSql(self.connection, self.authorizer)
+            self._points = PointStatements(self.internal)
+            self.trace = Tracer(
+                self.connection,
+                self.authorizer,
+                self._commits,
+                config,
+                reader,
+                elsewhere=reader and not authoritative,
+                statements=statements,
+            )
+            if not in_process:  # an in-process reader forwards queries that need them to its replica
+                add_functions(self.connection)
+                self.connection.create_scalar_function("changes", self.trace.changed, 0)
+            if beside:
+                self.connection.create_scalar_function("total_changes", lambda: self._counters[2], 0)
+            self._extensions = self.trace.extensions = tuple(create(self) for create in extensions)
+            self._cursor, self.plain_cursor = self._new_cursor(), self.connection.cursor()
+            self._set_up()
+            for extension in self._extensions:
+                extension.on_open()
+            self._batcher = Batcher(path, self.connection, self.authorizer, self.trace, self._size)
+            self._d1_limits = D1Limits(self.connection, self.authorizer, self.internal)
+            self._d1_metadata = D1Metadata(self.connection, self.internal)
+        except (apsw.Error, MemoryError) as error:
+            self.connection.close(True)  # the error's traceback would keep the file open
+            raise translate(error, path) from error
+
+    @classmethod
+    def writer(
+        cls,
+        path: str,
+        on_commit: OnCommit | None = None,
+        config: Config = DEFAULT_CONFIG,
+        extensions: Extensions = (),
+        *,
+        hosted: bool = False,
+    ) -> Self:
+        """Open the only writer of an existing database. Raise `Corrupt` unless it is a database in WAL mode.
+
+        `on_commit` is called once after each commit, outside SQLite. It receives the WAL's frame count and the outcomes
+        of the committed queries, or no outcomes for a script. A statement that changes nothing does not commit. If
+        `on_commit` raises, `execute` raises too and the engine becomes unusable. A `hosted` writer caches fewer
+        statements.
+        """
+        return cls(
+            path, apsw.SQLITE_OPEN_READWRITE, on_commit, config, extensions, reader=False, hosted=hosted
+        )
+
+    @classmethod
+    def reader(cls, path: str, config: Config = DEFAULT_CONFIG, extensions: Extensions = ()) -> Self:
+        """Open a read-only connection to a replica's file. Queries that need the primary are forwarded."""
+        return cls(path, apsw.SQLITE_OPEN_READONLY, None, config, extensions, reader=True)
+
+    @classmethod
+    def beside(cls, path: str, config: Config = DEFAULT_CONFIG, extensions: Extensions = ()) -> Self:
+        """Open a read-only connection to the primary's file.
+
+        A query that would write is forwarded, or rejected if it has `only_reads`. All other errors are final.
+        """
+        flags = apsw.SQLITE_OPEN_READONLY
+        return cls(path, flags, None, config, extensions, reader=True, authoritative=True, beside=True)
+
+    @classmethod
+    def in_process_reader(
+        cls, path: str, config: Config = DEFAULT_CONFIG, extensions: Extensions = ()
+    ) -> Self:
+        """Open a reader in an application's process. It sets no heap limit and does not wait for locks."""
+        return cls(path, apsw.SQLITE_OPEN_READONLY, None, config, extensions, reader=True, in_process=True)
+
+    @classmethod
+    def past(cls, path: Path, config: Config = DEFAULT_CONFIG, extensions: Extensions = ()) -> Self:
+        """Open a database file that never changes, without a WAL or locks.
+
+        A query that would write is forwarded. All other errors are final.
+        """
+        return cls(*immutable(path), None, config, extensions, reader=True, authoritative=True)
+
+    # Queries
 
     def execute(
         self,
@@ -96,12 +253,12 @@ class Engine(EngineBase):
             sink: See `Batcher`.
         """
         if self._commits.lost:
-            return Execution([], False, self._lost_commit_error())
+            return Execution([], False, self.lost_commit_error())
         try:
             check(query)
         except Invalid as error:
             return Execution([], False, error)
-        trace, problem = self._trace, None
+        trace, problem = self.trace, None
         if query.only_reads:
             refusal = StatementError(
                 "attempt to write, but this client has read-only access to the database",
@@ -126,11 +283,11 @@ class Engine(EngineBase):
         if trace.forward and query.only_reads and self._beside:
             trace.forward, problem = False, refusal
         if trace.wrote and not self.is_open and not (problem and query.transaction):
-            self._publish_counters()
-        self._has_settings = self._has_settings or self._authorizer.settings
+            self.publish_counters()
+        self._has_settings = self._has_settings or self.authorizer.settings
         self._has_written = self.is_open and (self._has_written or trace.wrote)
         if self._has_settings and not self.is_open:
-            self._internal.restore_settings()
+            self.internal.restore_settings()
             self._has_settings = False
         if trace.forward or trace.aside:
             self._commits.release(())
@@ -152,38 +309,37 @@ class Engine(EngineBase):
         if self._commits.lost:
             raise Apart(None)
         ran: list[tuple[list[StatementRun], bool]] = []
-        committed, held, row_id = False, 0, self._trace.last_row_id
+        committed, held, row_id = False, 0, self.trace.last_row_id
         self._commits.holds = True
         try:
-            self._internal.once(BEGIN)
+            self._begin()
             for query in queries:
                 self.under_way = query
                 check(query)
-                self._trace.start(query.mode, seconds, query.number, recalls=query.recalls)
+                self.trace.start(query.mode, seconds, query.number, recalls=query.recalls)
                 with self._d1_limits.enforce(query.dialect):
                     self._run_within(query)
-                if self._trace.wrote and self._connection.status(apsw.SQLITE_DBSTATUS_DEFERRED_FKS)[0]:
+                if self.trace.wrote and self.violates_foreign_key:
                     raise apsw.ConstraintError("a query in the group commit violates a deferred foreign key")
-                held += self._trace.result_limits.bytes
+                held += self.trace.result_limits.bytes
                 if held > limits.GROUP_COMMIT_BYTES:
                     raise LimitExceeded(
                         "the total size of a group commit's results", held, limits.GROUP_COMMIT_BYTES, "bytes"
                     )
-                ran.append((self._trace.done, self._trace.wrote))
-            self._internal.once(COMMIT)
+                ran.append((self.trace.done, self.trace.wrote))
+            self._commit()
             committed = True
         except CAUGHT:
-            self._trace.drop()
+            self.trace.drop()
             self._clean_up()
-        self._trace.end()
+        self.trace.end()
         cause, self.under_way = self.under_way if len(ran) < len(queries) else None, None
         changed, size = self._commits.settle(), self._size.bytes_now()
         if not (committed or changed):
-            self._trace.last_row_id = row_id  # the inserts were rolled back
-            self._connection.set_last_insert_rowid(row_id)
+            self._forget_writes(row_id)
             self._commits.release(())
             raise Apart(cause)
-        self._publish_counters()
+        self.publish_counters()
         executions: list[Execution] = []
         for done, wrote in ran:
             if changed:
@@ -201,6 +357,371 @@ class Engine(EngineBase):
         if self._has_usual_plan(query):
             self._points.learn(query.statements[0])
 
+    # Interactive transactions
+
+    def roll_back(self) -> None:
+        """Roll back the interactive transaction, if one is open."""
+        if self.is_open:
+            self.is_open = False
+            self._forget_writes(self._row_id)
+            if self.connection.in_transaction:
+                self.internal.repeatable("ROLLBACK")
+            if self._has_settings:
+                self.internal.restore_settings()
+            self._has_settings = self._has_written = False
+
+    def begin_call(self, query: Query) -> None:
+        """Start a subtransaction of the interactive transaction, on behalf of `query`.
+
+        Its statements see the connection as a transaction of their own would. If this method or `end_call` raises an
+        `Error`, the whole transaction was rolled back.
+        """
+        self.under_way = query
+        self._announce_transaction()
+        self._wrote_before_call, self._has_written = self._has_written, False
+        self._row_id_before_call = self.trace.last_row_id
+        try:
+            self.internal.repeatable(CALL_SAVEPOINT)
+        except CAUGHT as caught:
+            self._abandon(caught)
+
+    def end_call(self, *, keep: bool) -> None:
+        """Keep or undo the subtransaction's writes, and reset its settings. Do nothing if the transaction has ended."""
+        self.under_way = None
+        if not self.is_open:
+            return
+        try:
+            if not keep:
+                self.internal.repeatable(CALL_ROLLBACK_TO)
+                self._forget_writes(self._row_id_before_call)
+            self.internal.repeatable(CALL_RELEASE)
+            if self._has_settings:
+                self.internal.restore_settings()
+                enforce_foreign_keys(self.connection, True)  # the PRAGMA has no effect in a transaction
+                self._has_settings = False
+        except CAUGHT as caught:
+            self._abandon(caught)
+        self._has_written = self._wrote_before_call or (keep and self._has_written)
+
+    @property
+    def violates_foreign_key(self) -> bool:
+        """Whether a deferred foreign key would make the commit fail."""
+        return bool(self.connection.status(apsw.SQLITE_DBSTATUS_DEFERRED_FKS)[0])
+
+    # Extensions and jobs
+
+    def extension(self, kind: type[E]) -> E:
+        """Return the extension of this class. Raise `LookupError` if the engine was not given one."""
+        for extension in self._extensions:
+            if isinstance(extension, kind):
+                return extension
+        raise LookupError(f"the engine has no {kind.__name__}")
+
+    def execute_job(
+        self,
+        job: Job,
+        seconds: float,
+        refusal: Error | None = None,
+        poll: Callable[[], None] | None = None,
+        *,
+        keeps_results: bool = False,
+    ) -> Execution:
+        """Run a job in one write transaction. If the job raises, the database is unchanged and the error is returned.
+
+        The result's `wrote` tells whether the transaction changed the database.
+
+        Args:
+            job: The job.
+            seconds: Its timeout.
+            refusal: An error to return instead of running the job.
+            poll: Called during long statements. It raises to abort the job.
+            keeps_results: Whether to return the results of `run_statement`.
+        """
+        if self._commits.lost:
+            return Execution([], False, self.lost_commit_error())
+        if refusal is not None:
+            return Execution([], False, refusal)
+        trace, problem = self.trace, None
+        trace.start_job(seconds, poll, keeps_results=keeps_results)
+        try:
+            self._run_job(job)
+        except CAUGHT as caught:
+            problem = self.authorizer.refusal or self._error(caught)
+            trace.drop()
+            trace.done.clear()
+            self._clean_up()
+        trace.end()
+        done, trace.done = trace.done, []
+        if changed := self._commits.settle():
+            mark_changed(done)
+        if self.authorizer.settings or not enforces_foreign_keys(self.connection):
+            self.internal.restore_settings()
+        size = self._size.bytes_now()
+        return Execution([one.result(size) for one in done], changed, problem)
+
+    def run_statement(self, sql: str) -> None:
+        """Run one statement of a client within a job, with all the checks of a query."""
+        with self.watching(sql):
+            self._run_sql(sql)
+
+    def watching(self, sql: str) -> AbstractContextManager[None]:
+        """Return the context in which extensions watch a statement. A job needs it for its own schema changes."""
+        watchers = [one for one in self._extensions if one.watches(sql)]
+        return self._watched_by(watchers, sql) if watchers else _NO_CONTEXT
+
+    @contextlib.contextmanager
+    def observing(
+        self,
+        authorize: Callable[[int, str | None, str | None, str | None, str | None], int],
+        after_compile: Callable[[apsw.Cursor], None],
+    ) -> Generator[None]:
+        """Let a job observe how its statements are compiled. `authorize` must leave each decision to `authorizer`."""
+
+        def before_statement(cursor: apsw.Cursor, sql: str, bindings: object) -> bool:
+            after_compile(cursor)
+            return self.trace.begin(cursor, sql, bindings)
+
+        self.connection.set_authorizer(authorize)
+        self._cursor.set_exec_trace(before_statement)
+        try:
+            yield
+        finally:
+            self.connection.set_authorizer(self.authorizer)
+            self._cursor.set_exec_trace(self.trace.begin)
+
+    def replace(
+        self, source: apsw.Connection, on_progress: Callable[[int], None] = lambda pages: None
+    ) -> None:
+        """Replace the content of the database with that of `source`, in one commit that is delivered on return.
+
+        `on_progress` receives the number of pages copied so far, and may raise to abort. After an `Error`, such as
+        `StorageFull`, the database is unchanged.
+        """
+        if self._commits.lost:
+            raise self.lost_commit_error()
+        try:
+            overwrite(self.connection, source, on_progress, self._commits.begins)
+            self._points.is_schema_checked = False
+            for extension in self._extensions:
+                extension.on_open()
+            self.internal.repeatable("SELECT 1")  # SQLite calls the WAL hook only after a statement succeeds
+        except CAUGHT as caught:
+            self._clean_up()
+            self._commits.settle()
+            if isinstance(caught, Error):
+                raise
+            raise translate(caught, self.path) from caught
+        self._commits.settle()
+
+    # State and maintenance
+
+    @property
+    def counters(self) -> tuple[int, int, int]:
+        """The writer's `last_insert_rowid()`, `changes()` and `total_changes()` after its last write.
+
+        Any thread may read this. It never reflects an open transaction.
+        """
+        return self._counters
+
+    def set_counters(self, counters: tuple[int, int, int]) -> None:
+        """Make SQL on a `beside` reader report the writer's `counters`. A query's `recalls` take precedence."""
+        if counters is not self._counters:
+            self._counters = counters
+            self.trace.writer_changes = counters[1]
+            self.trace.last_row_id = counters[0]
+            self.connection.set_last_insert_rowid(counters[0])
+            self._size.invalidate()
+
+    def publish_counters(self) -> None:
+        """Update `counters` after a client's write."""
+        # As in SQLite and D1, the rowid of an insert that failed later still counts.
+        row_id = self.connection.last_insert_rowid() if self.trace.recalls is None else self.trace.last_row_id
+        counter = self.trace.change_counter
+        self._counters = row_id, counter.changes(), counter.total_changes()
+
+    def interrupt(self) -> None:
+        """Make the running query, if any, fail with `Interrupted`. Any thread may call this."""
+        with contextlib.suppress(apsw.ConnectionClosedError):
+            self.trace.deadline.interrupt(Interrupted("the query"))
+
+    @property
+    def ends_at(self) -> float:
+        """The `boottime` at which the running query times out. Any thread may read this.
+
+        It is infinite between queries, and while a commit is being delivered, which can wait for the followers.
+        """
+        return math.inf if self._commits.broken else self.trace.deadline.ends_at
+
+    def expire(self) -> None:
+        """Make the running statement time out at SQLite's next step. Any thread may call this."""
+        with contextlib.suppress(apsw.ConnectionClosedError):
+            self.trace.deadline.expire()
+
+    def checkpoint_passive(self) -> tuple[int, int]:
+        """Run a passive checkpoint. Return the frames in the WAL and how many of them are checkpointed."""
+        for _ in range(_CHECKPOINT_ATTEMPTS):
+            frames, copied = self._checkpoint()
+            if frames >= 0:
+                return frames, copied
+            # SQLite opens the WAL on the first read.
+            self.internal.number("SELECT count(*) FROM sqlite_schema")
+        raise Corrupt("the database file", self.path, "SQLite cannot find the database's WAL file")
+
+    @property
+    def deadline(self) -> Deadline:
+        """The deadline of the running query, through which any thread can pause or interrupt the query."""
+        return self.trace.deadline
+
+    @property
+    def result_limits(self) -> ResultLimits:
+        """The size of the running query's result so far, and its limits. Any thread may read this."""
+        return self.trace.result_limits
+
+    @property
+    def commits(self) -> Commits:
+        """The progress of this connection's commits. Any thread may read this."""
+        return self._commits
+
+    @property
+    def lost_commit(self) -> bool:
+        """Whether a commit could not be delivered. The engine then rejects every query."""
+        return self._commits.lost
+
+    def lost_commit_error(self) -> Error:
+        """Return the error with which everything is rejected after a `lost_commit`."""
+        return Unreachable(
+            f"the database file {self.path}",
+            "the primary no longer uses this file, because an earlier write could not be added to the log",
+        )
+
+    @property
+    def known_bytes(self) -> int:
+        """The size of the database after the last commit or query. Any thread may read this."""
+        return self._size.known
+
+    @property
+    def page_count(self) -> int:
+        """The size of the database in pages."""
+        return self.internal.number("PRAGMA page_count")
+
+    def integrity_check(self) -> list[str]:
+        """Return the problems that `PRAGMA integrity_check` finds. This reads the whole database."""
+        try:
+            found = [str(row[0]) for row in self.internal.repeatable("PRAGMA integrity_check")]
+        except (apsw.CorruptError, apsw.NotADBError) as error:
+            return [str(error)]
+        except apsw.Error as error:
+            raise translate(error, self.path) from error
+        return [] if found == ["ok"] else found
+
+    def digest(self) -> tuple[int, str]:
+        """Return the page count and a digest of all pages of one snapshot."""
+        try:
+            return digest(self.connection, self.internal, self._size.page_bytes)
+        except apsw.Error as error:
+            raise translate(error, self.path) from error
+
+    def release_memory(self) -> None:
+        """Free the page cache, and close the descriptors that the next commit can open again."""
+        self.connection.release_memory()
+        self._size.close()
+
+    def close(self) -> None:
+        """Close the connection without a checkpoint, abandoning any running statement. Idempotent."""
+        self.connection.close(True)
+        self._size.close()
+
+    # The write transaction
+
+    def _begin(self) -> None:
+        self.internal.once(BEGIN)
+
+    def _commit(self) -> None:
+        """Commit, together with what the extensions have pending. The caller then delivers the commit."""
+        self._flush_extensions()
+        self.internal.once(COMMIT)
+
+    def _prepare_extensions(self) -> bool:
+        """Call `before_write`, and return whether an extension records writes."""
+        is_recorded = False
+        for extension in self._extensions:
+            extension.before_write()
+            is_recorded = is_recorded or extension.records_writes
+        return is_recorded
+
+    def _announce_transaction(self) -> None:
+        for extension in self._extensions:
+            extension.on_transaction()
+
+    def _flush_extensions(self) -> None:
+        for extension in self._extensions:
+            extension.after_write()
+
+    def _run_job(self, job: Job) -> None:
+        self._points.is_schema_checked = False
+        self._prepare_extensions()
+        self._announce_transaction()
+        self._begin()
+        job()
+        self._commit()
+
+    @contextlib.contextmanager
+    def _atomic(self, sql: str) -> Generator[None]:
+        """Run the block in a transaction of its own, if none is open and the statement `sql` can write."""
+        needs_transaction = not self.connection.in_transaction and first_word(sql) in _WRITE_WORDS
+        before = len(self.trace.done)
+        if needs_transaction:
+            self._begin()
+        try:
+            yield
+            if needs_transaction:
+                self._commit()
+        except CAUGHT:
+            del self.trace.done[before:]  # they will be rolled back
+            raise
+        if needs_transaction and self._commits.settle():
+            for run in self.trace.done[before:]:
+                run.changed |= run.size is None  # D1 measures its own flag
+
+    @contextlib.contextmanager
+    def _watched_by(self, watchers: Sequence[Extension], sql: str) -> Generator[None]:
+        with self._atomic(sql), contextlib.ExitStack() as stack:
+            for extension in watchers:
+                stack.enter_context(extension.around_statement(sql))
+            yield
+
+    def _clean_up(self) -> None:
+        """Roll back what the failed query left open, and make SQLite report any commit that the failure hid."""
+        for extension in self._extensions:
+            extension.after_rollback()
+        self._points.is_schema_checked = False
+        for cursor in (self._cursor, self.plain_cursor):
+            cursor.close(True)
+        self._cursor, self.plain_cursor = self._new_cursor(), self.connection.cursor()
+        is_there = self.connection.in_transaction
+        if self.is_open and (self.trace.mode is Mode.COMMIT or not is_there):
+            self.roll_back()  # after some errors SQLite has already rolled back
+        elif self.is_open and self._has_savepoint:
+            self.internal.repeatable(ROLLBACK_TO)
+            self.internal.repeatable(RELEASE)
+        elif is_there and not self.is_open:
+            self.internal.repeatable("ROLLBACK")
+        self._has_savepoint = False
+        self.internal.repeatable("SELECT 1")  # SQLite calls the WAL hook only after a statement succeeds
+
+    def _forget_writes(self, row_id: int) -> None:
+        """Reset what a rollback does not: the schema check, and the last rowid, which becomes `row_id` again."""
+        self._points.is_schema_checked = False
+        self.trace.last_row_id = row_id
+        self.connection.set_last_insert_rowid(row_id)
+
+    def _abandon(self, caught: Exception) -> NoReturn:
+        self.under_way = None
+        self.roll_back()
+        raise translate(caught, self.path) from caught
+
+    # Running a query
+
     def _has_usual_plan(self, query: Query) -> bool:
         """PRAGMA settings change the programs that SQLite compiles."""
         is_single = query.mode is Mode.RUN and len(query.statements) == 1 and not query.statements[0].tables
@@ -209,92 +730,115 @@ class Engine(EngineBase):
     def _run(self, query: Query) -> None:
         if query.transaction:
             self._run_inside(query)
-            return
-        if query.mode is Mode.SCRIPT:
+        elif query.mode is Mode.SCRIPT:
             self._run_script(query.statements[0].sql)
-            return
-        is_batch = query.mode is not Mode.RUN or bool(query.statements[0].tables)
-        if is_batch:
-            self._internal.once("BEGIN" if self._reader else BEGIN)
-        self._run_within(query)
-        if is_batch:
-            self._internal.once(COMMIT)
-            if self._commits.settle():
-                mark_changed(self._trace.done)
+        elif query.mode is not Mode.RUN or query.statements[0].tables:
+            self._run_batch(query)
+        elif self._reader:
+            self._run_statements(query)
+        elif query.statements[0].sql in self.commands and query.dialect is Dialect.RAYLITE:
+            self._run_command(query.statements[0])
+        else:
+            self._run_within(query)
+
+    def _run_batch(self, query: Query) -> None:
+        if self._reader:
+            self.internal.once("BEGIN")
+            self._run_statements(query)
+            self.internal.once(COMMIT)
+        else:
+            self._begin()
+            self._run_within(query)
+            self._commit()
+        if self._commits.settle():
+            mark_changed(self.trace.done)
+
+    def _run_command(self, statement: Statement) -> None:
+        job = self.commands[statement.sql](statement)
+        self.trace.start_write()
+        self._run_job(job)
+        self.trace.skip(statement.sql)
 
     def _run_inside(self, query: Query) -> None:
         """Run the next query of an interactive transaction. The first query opens the transaction."""
         if not query.step:
-            self._row_id = self._trace.last_row_id
-            self._internal.once(BEGIN)
+            self._row_id = self.trace.last_row_id
+            self._begin()
             self.is_open = True
         if not self.is_open:
             raise TransactionLost(query.database, "the transaction had ended before this query arrived")
         if query.mode is Mode.ROLLBACK:
             self.roll_back()
         elif query.mode is Mode.COMMIT:
-            self._trace.wrote = self._has_written
-            self._internal.once(COMMIT)
+            self.trace.wrote = self._has_written
+            self._commit()
             self.is_open = False
             self._commits.settle()
         elif self._may_keep_a_part(query):
-            self._internal.once(SAVEPOINT)
+            self.internal.once(SAVEPOINT)
             self._has_savepoint = True
-            enforced = enforces_foreign_keys(self._connection)
+            enforced = enforces_foreign_keys(self.connection)
             try:
                 self._run_within(query)
             except CAUGHT:
-                enforce_foreign_keys(self._connection, enforced)  # a savepoint does not restore settings
+                enforce_foreign_keys(self.connection, enforced)  # a savepoint does not restore settings
                 raise
-            self._internal.once(RELEASE)
+            self.internal.once(RELEASE)
             self._has_savepoint = False
         else:
-            self._authorizer.savepoints = True
+            self.authorizer.savepoints = True
             self._run_within(query)
-        mark_changed(self._trace.done)
+        mark_changed(self.trace.done)
 
     def _may_keep_a_part(self, query: Query) -> bool:
-        """Return whether a failure could leave some changes, as with OR FAIL or several statements."""
-        return query.mode is not Mode.RUN or changes_rows(query.statements[0].sql)
+        """Return whether a failure could leave some changes.
 
-    def roll_back(self) -> None:
-        """Roll back the interactive transaction, if one is open."""
-        if self.is_open:
-            self.is_open = self._points.is_schema_checked = False
-            if self._connection.in_transaction:
-                self._internal.repeatable("ROLLBACK")
-            self._trace.last_row_id = self._row_id
-            self._connection.set_last_insert_rowid(self._row_id)
-            if self._has_settings:
-                self._internal.restore_settings()
-            self._has_settings = self._has_written = False
+        That is so with several statements, with OR FAIL, and if an extension can reject a statement that has run.
+        """
+        if query.mode is not Mode.RUN or changes_rows(sql := query.statements[0].sql):
+            return True
+        return self.watching(sql) is not _NO_CONTEXT
 
     def _run_within(self, query: Query) -> None:
+        """Run a query's statements, between the extensions' hooks if one of them records writes."""
+        for extension in self._extensions:
+            if extension.records_writes and self._prepare_extensions():
+                break
+        else:
+            self._run_statements(query)
+            return
+        if not query.step:
+            self._announce_transaction()
+        with self._atomic(query.statements[0].sql if query.statements else ""):
+            self._run_statements(query)
+            self._flush_extensions()
+
+    def _run_statements(self, query: Query) -> None:
         """Run the query's statements in the open transaction, or in autocommit mode if there is none."""
         if query.dialect is Dialect.D1:
-            self._trace.measure(self._d1_metadata, self._d1_limits)
+            self.trace.measure(self._d1_metadata, self._d1_limits)
         if query.mode is Mode.MANY:
             self._run_many(query.statements[0])
-            self._trace.row = 0  # a later failure is not caused by the last row
+            self.trace.row = 0  # a later failure is not caused by the last row
             return
         for statement in query.statements:
             if statement.is_own:
-                self._trace.result_limits.apply_own_limits()
+                self.trace.result_limits.apply_own_limits()
             if statement.batch_bytes and query.mode is Mode.RUN:
-                self._trace.split = partial(self._batcher.first_batch, statement)
+                self.trace.split = partial(self._batcher.first_batch, statement)
             try:
                 if statement.raw_text:
                     self._run_raw_text(statement)
                 elif statement.tables:
                     self._run_with_tables(statement)
-                elif not self._trace.repeat(self._plain, statement):
+                elif not self.trace.repeat(self.plain_cursor, statement):
                     self._run_one(statement)
             except UnicodeDecodeError:
-                failed = self._trace.current
+                failed = self.trace.current
                 if query.dialect is not Dialect.D1 or failed is None or not can_wrap(statement.sql):
                     raise
-                self._trace.result_limits.discard(failed.rows)
-                self._trace.drop()
+                self.trace.result_limits.discard(failed.rows)
+                self.trace.drop()
                 self._run_undecoded(statement, replacing)
 
     def _run_with_tables(self, statement: Statement) -> None:
@@ -304,33 +848,33 @@ class Engine(EngineBase):
             yield selected
             for table in statement.tables:
                 yield [()]
-                yield self._plain.execute(f"SELECT * FROM {quoted(table)}", can_cache=False)
+                yield self.plain_cursor.execute(f"SELECT * FROM {quoted(table)}", can_cache=False)
 
-        self._trace.text(statement.sql)
+        self.trace.text(statement.sql)
         selected = self._cursor.execute(statement.sql, statement.params, can_cache=False)
-        self._trace.take(chain.from_iterable(sources()))
-        self._trace.finish()
+        self.trace.take(chain.from_iterable(sources()))
+        self.trace.finish()
 
     def _run_raw_text(self, statement: Statement) -> None:
         if can_wrap(statement.sql):
             self._run_undecoded(statement, bytewise)
             return
-        self._trace.split = None
+        self.trace.split = None
         self._run_one(statement)
-        run = self._trace.done[-1]
+        run = self.trace.done[-1]
         run.rows = [*map(as_raw_text, run.rows)]
 
     def _run_undecoded(self, statement: Statement, decode: Decode) -> None:
         """Compile a SELECT for its checks and its columns, and then run a wrapped query in its place."""
-        trace = self._trace
+        trace = self.trace
 
         def compile_only(cursor: apsw.Cursor, sql: str, bindings: object) -> bool:
             return trace.begin(cursor, sql, bindings) and not cursor.has_vdbe
 
         if self._reader:
-            self._internal.read_schema()
+            self.internal.read_schema()
         trace.text(statement.sql)
-        probe = self._connection.cursor()
+        probe = self.connection.cursor()
         probe.set_exec_trace(compile_only)
         try:
             probe.execute(statement.sql, statement.params, can_cache=False)
@@ -339,89 +883,116 @@ class Engine(EngineBase):
                 raise
         if trace.current is not None:
             sql = wrapped(trace.current.compiled.sql, len(trace.current.compiled.columns))
-            trace.take(unwrapped(self._plain.execute(sql, statement.params, can_cache=False), decode))
+            trace.take(unwrapped(self.plain_cursor.execute(sql, statement.params, can_cache=False), decode))
         trace.finish()
 
     def _run_many(self, statement: Statement) -> None:
         """Run a statement with each parameter row. The single result has no rows and sums the changes."""
-        done = self._trace.done
+        done = self.trace.done
         for number, row in enumerate(statement.rows):
-            self._trace.row = number + 1
+            self.trace.row = number + 1
             one = Statement(statement.sql, row)
-            if not self._trace.repeat(self._plain, one):
+            if not self.trace.repeat(self.plain_cursor, one):
                 self._run_one(one)
             done[0].rows.clear()
             if number:
                 done[0].add(done.pop())
-            elif self._trace.repeat_all(self._plain, statement):
+            elif self.trace.repeat_all(self.plain_cursor, statement):
                 return
 
     def _run_one(self, statement: Statement) -> None:
+        """Run a statement that is not in the tracer's cache."""
+        if self._reader:
+            self._compile_and_run(statement)
+        else:
+            with self.watching(statement.sql):
+                self._compile_and_run(statement)
+
+    def _compile_and_run(self, statement: Statement) -> None:
         sql, params = statement.sql, statement.params
         self._points.is_schema_checked = False  # a schema change is never a cached statement
-        self._trace.text(sql)
+        self.trace.text(sql)
         compiled = keeps_compiled(sql)
         if self._reader and not compiled:  # a PRAGMA, maybe
-            self._internal.read_schema()
-        kept, before = compiled and is_small(params), len(self._trace.done)
-        self._authorizer.foreign_keys = None
-        self._trace.take(self._cursor.execute(sql, params, can_cache=kept))
+            self.internal.read_schema()
+        kept, before = compiled and is_small(params), len(self.trace.done)
+        self.authorizer.foreign_keys = None
+        self.trace.take(self._cursor.execute(sql, params, can_cache=kept))
         if self.is_open:
             self._apply_foreign_keys_pragma()
         # A comment that follows the statement has ended it already.
-        if self._trace.running or len(self._trace.done) == before:
-            self._trace.finish()
+        if self.trace.running or len(self.trace.done) == before:
+            self.trace.finish()
         if compiled:
-            self._trace.describe(statement)
+            self.trace.describe(statement)
         if kept:
-            self._trace.remember()
+            self.trace.remember()
 
     def _apply_foreign_keys_pragma(self) -> None:
         """Apply the statement that just ran if it set `foreign_keys`, which SQLite ignores inside a transaction."""
-        value = self._authorizer.foreign_keys
-        if value is None or is_on(value) == enforces_foreign_keys(self._connection):
+        value = self.authorizer.foreign_keys
+        if value is None or is_on(value) == enforces_foreign_keys(self.connection):
             return
-        if not is_on(value) and (self._has_written or self._trace.wrote):
+        if not is_on(value) and (self._has_written or self.trace.wrote):
             raise NotAllowed(
                 "PRAGMA foreign_keys=OFF after a write in the same transaction",
                 "Foreign keys are still on. Run the PRAGMA before the first write.",
             )
-        enforce_foreign_keys(self._connection, is_on(value))
+        enforce_foreign_keys(self.connection, is_on(value))
 
-    def _run_script(self, sql: str) -> None:
+    def _run_script(self, script: str) -> None:
+        is_recorded = self._prepare_extensions()
+        if not (is_recorded or any(one.watches_script(script) for one in self._extensions)):
+            self._run_sql(script)
+            return
         self._points.is_schema_checked = False
-        self._trace.text(sql)
-        self._trace.take(self._cursor.execute(sql, can_cache=False))
-        if self._trace.running:
-            self._trace.finish()
+        self.trace.text(script)
+        # SQLite would compile the next statement before the previous one is committed, and a PRAGMA acts at that time.
+        for sql in _split(script):
+            self._announce_transaction()
+            with self._atomic(sql) if is_recorded else _NO_CONTEXT, self.watching(sql):
+                self._run_traced(sql)
+
+    def _run_sql(self, sql: str) -> None:
+        """Run any number of statements without parameters."""
+        self._points.is_schema_checked = False
+        self.trace.text(sql)
+        self._run_traced(sql)
+
+    def _run_traced(self, sql: str) -> None:
+        self.trace.take(self._cursor.execute(sql, can_cache=False))
+        if self.trace.running:
+            self.trace.finish()
+
+    # Failures
 
     def _failed(self, caught: Exception) -> Error | None:
-        if self._trace.mode is Mode.SCRIPT and self._next_does_not_compile(caught):
-            self._trace.finish()
-        error, refusal = self._error(caught), self._authorizer.refusal
-        if self._trace.row and isinstance(error, StatementError | ParameterError):
-            error = type(error)(f"row {self._trace.row}: {error.message}", *error.args[1:])
-        self._trace.drop()
+        if self.trace.mode is Mode.SCRIPT and self._next_does_not_compile(caught):
+            self.trace.finish()
+        error, refusal = self._error(caught), self.authorizer.refusal
+        if self.trace.row and isinstance(error, StatementError | ParameterError):
+            error = type(error)(f"row {self.trace.row}: {error.message}", *error.args[1:])
+        self.trace.drop()
         self._clean_up()
         may_succeed_on_writer = isinstance(caught, apsw.Error) and isinstance(error, _FORWARDED_ERRORS)
         if self._reader and not self._authoritative and may_succeed_on_writer:
-            self._trace.forward = True
+            self.trace.forward = True
         elif self._beside and isinstance(caught, apsw.ReadOnlyError):
             # A function or virtual table can write from within a statement that SQLite reports as read-only.
-            self._trace.forward = True
+            self.trace.forward = True
         return self._with_kept(refusal or error)
 
     def _error(self, caught: Exception) -> Error:
         if isinstance(caught, apsw.InterruptError):
-            return self._trace.deadline.error or Interrupted("the query")
-        return translate(caught, self._path)
+            return self.trace.deadline.error or Interrupted("the query")
+        return translate(caught, self.path)
 
     def _next_does_not_compile(self, caught: Exception) -> bool:
         """Return whether the error came from compiling the script's next statement, by compiling it again."""
-        rest = self._trace.rest()
-        if not self._trace.running or not isinstance(caught, apsw.Error) or not rest.strip():
+        rest = self.trace.rest()
+        if not self.trace.running or not isinstance(caught, apsw.Error) or not rest.strip():
             return False
-        cursor = self._connection.cursor()
+        cursor = self.connection.cursor()
         cursor.set_exec_trace(_never)
         try:
             cursor.execute(rest, can_cache=False)
@@ -431,8 +1002,8 @@ class Engine(EngineBase):
 
     def _with_kept(self, error: Error) -> Error | None:
         """Return the error, wrapped in `PartlyApplied` if part of the query was committed, or None if a batch was."""
-        done = self._trace.done
-        if self._trace.mode in (Mode.BATCH, Mode.MANY):
+        done = self.trace.done
+        if self.trace.mode in (Mode.BATCH, Mode.MANY):
             if self._commits.settle():  # the error came after the commit
                 mark_changed(done)
                 return None
@@ -446,29 +1017,47 @@ class Engine(EngineBase):
             return error
         return PartlyApplied(type(error).__name__, error.summary, kept)
 
-    def _clean_up(self) -> None:
-        """Roll back what the failed query left open, and make SQLite report any commit that the failure hid."""
-        self._points.is_schema_checked = False
-        for cursor in (self._cursor, self._plain):
-            cursor.close(True)
-        self._cursor, self._plain = self._new_cursor(), self._connection.cursor()
-        is_there = self._connection.in_transaction
-        if self.is_open and (self._trace.mode is Mode.COMMIT or not is_there):
-            self.roll_back()  # after some errors SQLite has already rolled back
-        elif self.is_open and self._has_savepoint:
-            self._internal.repeatable(ROLLBACK_TO)
-            self._internal.repeatable(RELEASE)
-        elif is_there and not self.is_open:
-            self._internal.repeatable("ROLLBACK")
-        self._has_savepoint = False
-        self._internal.repeatable("SELECT 1")  # SQLite calls the WAL hook only after a statement succeeds
+    # Setup
 
-    def _lost_commit_error(self) -> Error:
-        return Unreachable(
-            f"the database file {self._path}",
-            "the primary no longer uses this file, because an earlier write could not be added to the log",
-        )
+    def _checkpoint(self) -> tuple[int, int]:
+        try:
+            return self.connection.wal_checkpoint("main", apsw.SQLITE_CHECKPOINT_PASSIVE)
+        except apsw.InterruptError:
+            return -1, -1
+        except apsw.Error as error:
+            raise translate(error, self.path) from error
+
+    def _set_up(self) -> None:
+        connection = self.connection
+        connection.set_authorizer(self.authorizer)
+        self.internal.repeatable("PRAGMA synchronous=OFF")
+        self.internal.repeatable("PRAGMA wal_autocheckpoint=0")  # this clears the WAL hook, so it comes first
+        connection.set_commit_hook(self._commits.begins)
+        connection.set_wal_hook(self._commits.hook)
+        mode = self.internal.repeatable("PRAGMA journal_mode")
+        if mode != [("wal",)] and not self._authoritative:
+            connection.close(True)
+            reason = f"the file's journal mode is {mode[0][0]!r}, not WAL as raylite requires"
+            raise Corrupt("the database file", self.path, reason)
+        self._size = DatabaseSize(self.path, connection, self.internal, self._reader)
+        self.internal.repeatable(f"PRAGMA max_page_count={limits.DATABASE_BYTES // self._size.page_bytes}")
+        self._commits.noted = self._size.committed
+
+    def _new_cursor(self) -> Cursor:
+        cursor = self.connection.cursor()
+        cursor.set_exec_trace(self.trace.begin)
+        return cursor
 
 
 def _never(_cursor: apsw.Cursor, _sql: str, _bindings: object) -> bool:
     return False
+
+
+def _split(script: str) -> Iterator[str]:
+    """Yield the statements of a script. Together they are the whole text."""
+    start = 0
+    while start < len(script):
+        separators = _SEPARATORS.match(script, statement_end(script, start) or len(script))
+        assert separators is not None, "the pattern matches the empty string"
+        yield script[start : separators.end()]
+        start = separators.end()

@@ -8,14 +8,13 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from typing import Final, cast
+from typing import Final, Protocol, cast
 
 import apsw
 import msgspec
 
-from raylite.actors.features.vectors.functions import VectorFunctions
 from raylite.actors.platform.machine import boottime
 from raylite.actors.sqlite.apsw_types import Connection, Cursor, Row
 from raylite.actors.sqlite.authorizer import (
@@ -30,6 +29,7 @@ from raylite.actors.sqlite.connection import STATEMENTS_KEPT
 from raylite.actors.sqlite.d1_limits import D1Limits
 from raylite.actors.sqlite.d1_metadata import D1Metadata
 from raylite.actors.sqlite.deadline import Deadline
+from raylite.actors.sqlite.extension import Extension
 from raylite.actors.sqlite.result_limits import ResultLimits
 from raylite.actors.sqlite.row_estimates import reads_rows
 from raylite.actors.sqlite.statement_cache import CompiledStatement, StatementCache
@@ -37,6 +37,8 @@ from raylite.actors.sqlite.statement_run import StatementRun
 from raylite.policies import limits
 from raylite.policies.config import Config
 from raylite.policies.errors import Error, NotAllowed, StatementError
+from raylite.policies.features.vector_guard import check_statement
+from raylite.policies.features.vectors import PREFIX
 from raylite.policies.query import Mode, Statement, Value
 from raylite.policies.sql.tokens import is_empty
 from raylite.policies.sql.validation import is_small
@@ -62,6 +64,16 @@ _COUNTED_ONLY: Final = StatementRun(CompiledStatement("", (), False, False, Fals
 """Stands for a statement of an import that has no result. Describing each one would cost more than running it."""
 
 
+class ChangeCounter(Protocol):
+    """The source of SQL's `changes()` and `total_changes()`."""
+
+    def changes(self) -> int:
+        """Return the number of rows that the last write changed."""
+
+    def total_changes(self) -> int:
+        """Return the number of rows that were changed since the connection was opened."""
+
+
 class Tracer:
     """Tracks the query that runs on one connection. Only the engine's thread may call it.
 
@@ -74,7 +86,8 @@ class Tracer:
         row: The number of the current parameter row of a MANY query, or 0.
         last_row_id: The rowid of the last insert by any session.
         writer_changes: The value of `changes()` on a reader.
-        last_changes: Returns the value of `changes()` on the writer.
+        change_counter: Counts the clients' changes on the writer. An extension replaces it to hide its own writes.
+        extensions: The engine's extensions.
         on_loop: Whether the next query blocks an event loop.
         split: Selects the rows of a read that its result keeps. A write is never split, because the outcome that is
             stored for its retries must be complete.
@@ -87,7 +100,6 @@ class Tracer:
         self,
         connection: Connection,
         authorizer: Authorizer,
-        vectors: VectorFunctions,
         commits: Commits,
         config: Config,
         reader: bool,
@@ -96,12 +108,13 @@ class Tracer:
         statements: int = STATEMENTS_KEPT,
     ) -> None:
         self._connection, self._authorizer, self._commits = connection, authorizer, commits
-        self._reader, self._elsewhere, self._vectors = reader, elsewhere, vectors
+        self._reader, self._elsewhere = reader, elsewhere
+        self.extensions: Sequence[Extension] = ()
         self.deadline = Deadline(connection)
         self.result_limits = ResultLimits(connection, self.deadline, config)
         self._cache = StatementCache(statements)
         self.writer_changes = 0
-        self.last_changes = connection.changes
+        self.change_counter: ChangeCounter = connection
         self._current: StatementRun | None = None
         self._scanned = 0
         self._patient_until = math.inf
@@ -118,8 +131,7 @@ class Tracer:
         self._d1_limits: D1Limits | None = None
         self._lifted: D1Limits | None = None
         self.consumed = self.row = 0
-        vectors.set_profiling = self._set_profiling
-        self._set_profiling(True)
+        self.set_profiling(True)
         self._steps, self.on_loop = 0, False
         self.split: Callable[[Iterator[Row], StatementRun], Iterator[Row]] | None = None
 
@@ -175,17 +187,15 @@ class Tracer:
         self.result_limits.apply_d1_limits()
         metadata.restart()
 
-    def start_loading(
-        self, seconds: float, refusal: Error | None, check: Callable[[], None], *, keeps_results: bool = False
-    ) -> None:
-        """Start an import: many statements in one transaction, which by default are counted and return no results.
+    def start_job(self, seconds: float, poll: Callable[[], None] | None, *, keeps_results: bool) -> None:
+        """Start a job: many statements in one transaction, which by default are counted and return no results.
 
-        `seconds` is the timeout of the whole import. `check` is polled, and raises to abort it.
+        `seconds` is the timeout of the whole job. `poll` is called during long statements, and raises to abort it.
         """
-        self.start(Mode.SCRIPT, seconds, refusal=refusal)
+        self.start(Mode.SCRIPT, seconds)
         self._loading, self.loaded, self.scanned = True, 0, 0
         self._keeps_results = keeps_results
-        self.deadline.check_import = check
+        self.deadline.check_import = poll
 
     def skip(self, sql: str) -> None:
         """Record a statement that succeeded without being run by SQLite."""
@@ -226,7 +236,8 @@ class Tracer:
             self.result_limits.add_script_statement()
         authorizer = self._authorizer
         authorizer.refusal = None
-        self._vectors.inspect(sql, cursor)
+        if authorizer.schema or PREFIX in sql.lower():
+            self._inspect(sql, cursor)
         columns = tuple([name for name, _ in cursor.get_description()])
         if self._loading and not (columns or self._keeps_results or is_vacuum(sql)):
             self._current = _COUNTED_ONLY
@@ -346,12 +357,12 @@ class Tracer:
                 yield row
                 own += connection.changes()
 
-        self._set_profiling(False)
+        self.set_profiling(False)
         try:
             self._current = first  # attribute any error to a running statement
             cursor.executemany(statement.sql, remaining())
         finally:
-            self._set_profiling(True)
+            self.set_profiling(True)
         self._current = None
         first.duration = boottime() - first.started
         first.changes += connection.total_changes() - before
@@ -415,7 +426,7 @@ class Tracer:
         current = self._current
         wrote = any(changes_rows(one.compiled.sql) and not one.compiled.readonly for one in self.done)
         if self.recalls is None or wrote or current is None or not _CHANGES.search(current.compiled.sql):
-            return self.writer_changes if self._reader else self.last_changes()
+            return self.writer_changes if self._reader else self.change_counter.changes()
         return self.recalls[1]
 
     def drop(self) -> None:
@@ -436,6 +447,13 @@ class Tracer:
     def running(self) -> bool:
         """Whether a statement has started and is not known to have finished."""
         return self._current is not None
+
+    def _inspect(self, sql: str, cursor: apsw.Cursor) -> None:
+        """Guard the objects of vector indexes, with or without extensions, and then tell the extensions."""
+        if PREFIX in sql.lower():
+            check_statement(sql, readonly=cursor.is_readonly)
+        for extension in self.extensions:
+            extension.on_compile(sql, cursor)
 
     def _roll_back_statement(self, rows: Iterator[Row]) -> None:
         self._connection.interrupt()
@@ -487,7 +505,8 @@ class Tracer:
             return True
         return False
 
-    def _set_profiling(self, is_on: bool) -> None:
+    def set_profiling(self, is_on: bool) -> None:
+        """Switch the callback that counts scanned rows on or off."""
         self._connection.trace_v2(apsw.SQLITE_TRACE_PROFILE if is_on else 0, self._profile if is_on else None)
 
     def _profile(self, event: dict[str, Mapping[str, int]]) -> None:

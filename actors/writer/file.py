@@ -18,12 +18,11 @@ import msgspec
 
 from raylite.actors.core.entry_writer import EntryWriter, NewChunk
 from raylite.actors.core.idempotency import encode_notes
-from raylite.actors.features.calls.savepoints import CallEngine
-from raylite.actors.features.files.load_state import Load
 from raylite.actors.platform import machine
 from raylite.actors.platform.machine import boottime
 from raylite.actors.scheduler.cursors import Cursor
 from raylite.actors.scheduler.memory import MemoryBudget
+from raylite.actors.sqlite.engine import Engine, Extensions
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.sqlite.snapshot import Snapshot, Snapshots, checked
 from raylite.actors.storage.generation import Generation
@@ -79,6 +78,7 @@ class PrimaryFile:
         hand_on: Callable[[Sequence[NewChunk]], None],
         config: Config = DEFAULT_CONFIG,
         *,
+        extensions: Extensions,
         hosted: bool = False,
     ) -> None:
         """`hand_on` takes every new piece in the log's order, whether or not anyone still waits for its query."""
@@ -94,7 +94,7 @@ class PrimaryFile:
         # open for as long as SQLite's.
         self._pages = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         try:
-            self.engine = CallEngine.writer(str(path), self._committed, config, hosted=hosted)
+            self.engine = Engine.writer(str(path), self._committed, config, extensions, hosted=hosted)
         except Error:
             os.close(self._pages)
             raise
@@ -181,17 +181,11 @@ class PrimaryFile:
         """The newest log entry, which may not be committed yet."""
         return self._writer.tail
 
-    def load(self, load: Load, seconds: float, refusal: Error | None = None) -> Ran:
-        """Applies a whole file in one transaction, as `run`."""
+    def apply(self, write: Callable[[Engine], Execution]) -> Ran:
+        """Run a feature's write on the engine, within the memory budget."""
         before = self._writer.tail
         with self.memory.metered(self.engine):
-            return self.result_of(self.engine.load(load, seconds, refusal), before)
-
-    def index_vectors(self, seconds: float, refusal: Error | None) -> Ran:
-        """Run one step of the vector indexer."""
-        before = self._writer.tail
-        with self.memory.metered(self.engine):
-            return self.result_of(self.engine.index_vectors(seconds, refusal), before)
+            return self.result_of(write(self.engine), before)
 
     def replace(self, source: apsw.Connection) -> tuple[Bookmark, Ran]:
         """Makes the database what the one there is, as one entry; the bookmark of the entry before it."""

@@ -16,6 +16,7 @@ from raylite.actors.cold import marker, names
 from raylite.actors.cold.copying import Proven, copy, prove
 from raylite.actors.cold.folder import open_store
 from raylite.actors.cold.store import Store
+from raylite.actors.features.extensions import READER_EXTENSIONS
 from raylite.actors.platform.paths import data_directory
 from raylite.actors.primary.primary import Primary
 from raylite.actors.service.rpc import Call, remote
@@ -73,7 +74,7 @@ def back_up(place: str, data_dir: Path | None) -> list[BackedUp]:
             ]:
                 tell(Step(f"verifying {name}", len(found), len(entries) + 1))
                 is_new = one not in late and not any(at.list(names.folder(one)) for at in (source, target))
-                proven = Proven(one) if is_new else prove(target, one, Path(folder))
+                proven = Proven(one) if is_new else prove(target, one, Path(folder), READER_EXTENSIONS)
                 found.append(_backed_up(name, proven, late.get(one, "")))
     return found
 

@@ -4,45 +4,58 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Generator, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Final, cast
 
 import apsw
+import msgspec
 
 from raylite.actors.features.feed.buffer import ChangeBuffer
 from raylite.actors.features.feed.rows import RecordedTable
 from raylite.actors.features.feed.store import FeedStore
 from raylite.actors.features.feed.tables import FeedTables, Rename
 from raylite.actors.platform import machine
-from raylite.actors.sqlite.apsw_types import Connection, Row
-from raylite.actors.sqlite.deadline import Deadline
-from raylite.actors.sqlite.internal_sql import SCHEMA_VERSION, InternalSql
+from raylite.actors.sqlite.apsw_types import Row
+from raylite.actors.sqlite.authorizer import SCHEMA_WORDS
+from raylite.actors.sqlite.engine import Engine, Job
+from raylite.actors.sqlite.extension import Extension
+from raylite.actors.sqlite.internal_sql import SCHEMA_VERSION
 from raylite.policies import limits
-from raylite.policies.errors import NotAllowed
-from raylite.policies.features.feed import TRANSACTION_BYTES, Alteration, RowEntry, Settings, Table
+from raylite.policies.errors import NotAllowed, ParameterError
+from raylite.policies.features.feed import (
+    ALTER_FEED,
+    TRANSACTION_BYTES,
+    Alteration,
+    RowEntry,
+    Settings,
+    Table,
+)
+from raylite.policies.query import Statement
 from raylite.policies.sql.tokens import first_word, quoted
 
-SCHEMA_WORDS: Final = ("CREATE", "ALTER", "DROP")
 _NO_FEED: Final = Settings()
 
 
-class Recorder:
+class Recorder(Extension):
     """Collects changes through SQLite's preupdate hook, and appends them to the feed before their transaction commits.
 
-    The engine calls `refresh` before it runs statements. After them it calls `flush`, or rolls them back and calls
-    `discard`. Nothing is pending between queries, so savepoints need no further care. If a write path forgets to
-    flush, a commit hook rolls its transaction back rather than leave a gap.
+    Nothing is pending between queries, so savepoints need no further care. If a write path ever skips `after_write`, a
+    commit hook rolls its transaction back rather than leave a gap.
 
-    Attributes:
-        may_be_on: False if the feed is known to have no tables. The connection then has none of the hooks.
-        store: The feed's tables.
+    `records_writes` is False once the feed is known to have no tables. The connection then has neither hook.
     """
 
-    def __init__(self, path: str, connection: Connection, internal: InternalSql, deadline: Deadline) -> None:
-        self._connection, self._internal, self._deadline = connection, internal, deadline
-        self.may_be_on = True
-        self.store, self._schema = FeedStore(connection, internal), FeedTables(internal)
-        self._buffer = ChangeBuffer(Path(path).parent)
+    def __init__(self, engine: Engine) -> None:
+        self._connection, self._internal, self._deadline = (
+            engine.connection,
+            engine.internal,
+            engine.deadline,
+        )
+        self._store, self._schema = FeedStore(engine.connection, engine.internal), FeedTables(engine.internal)
+        engine.trace.change_counter = self._store
+        engine.commands[ALTER_FEED] = self._alteration_job
+        self._buffer = ChangeBuffer(Path(engine.path).parent)
         self._failure: Exception | None = None
         self._transaction = b""
         self._settings = _NO_FEED
@@ -51,70 +64,42 @@ class Recorder:
         self._schema_version: int | None = None
         self._has_hooks = False
 
-    def invalidate(self) -> None:
-        """Make `refresh` read the settings again, because they may have changed without the schema."""
-        self.may_be_on, self._schema_version = True, None
+    def on_open(self) -> None:
+        """Make `before_write` read the settings again, because they may have changed without the schema."""
+        self.records_writes, self._schema_version = True, None
 
-    def refresh(self) -> bool:
-        """Read the settings again if a rollback has changed the schema. Return whether the feed is on."""
-        if self.may_be_on and (version := self._internal.number(SCHEMA_VERSION)) != self._schema_version:
-            self._use(self.store.read_settings() or _NO_FEED, version)
-        return self.may_be_on
+    def before_write(self) -> None:
+        """Read the settings again if a rollback has changed the schema."""
+        if self.records_writes and (version := self._internal.number(SCHEMA_VERSION)) != self._schema_version:
+            self._use(self._store.read_settings() or _NO_FEED, version)
 
-    def start_transaction(self) -> None:
+    def on_transaction(self) -> None:
         """Make the next changes a new transaction for consumers, even if they share a commit with earlier ones."""
         self._transaction = b""
 
-    def flush(self) -> None:
-        """Append the pending changes to the feed. After an error, the caller must roll back their statements."""
+    def after_write(self) -> None:
+        """Append the pending changes to the feed."""
         if self._failure is not None:
             raise self._failure
-        self._read_insert()
+        if self._unread_insert is not None:
+            self._read_insert()
         if self._buffer:
             self._transaction = self._transaction or machine.here.token(TRANSACTION_BYTES)
-            self.store.append(self._transaction, self._timed_parts(), self._settings)
+            self._store.append(self._transaction, self._timed_parts(), self._settings)
             self._buffer.clear()
 
-    def discard(self) -> None:
+    def after_rollback(self) -> None:
         """Forget the pending changes, because their statements were rolled back."""
         self._failure = self._unread_insert = None
         self._buffer.clear()
 
-    def watching(self, sql: str) -> contextlib.AbstractContextManager[None]:
-        """Return a context in which to run one statement. If that changes a recorded table, the change is recorded."""
-        if self.may_be_on and first_word(sql) in SCHEMA_WORDS:
-            return self._watching_schema(sql)
-        return contextlib.nullcontext()
-
-    def alter(self, alteration: Alteration) -> None:
-        """Change the settings within the open transaction, and apply the retention limits in full."""
-        self.invalidate()
-        before = self.store.read_settings()
-        settings, gaps = self._schema.altered(before or _NO_FEED, alteration)
-        if settings == (before or _NO_FEED) and alteration.keep_bytes is alteration.keep_seconds is None:
-            return
-        if before is None:
-            self.store.create()
-        transaction = machine.here.token(TRANSACTION_BYTES)
-        # Trim first, because a database at its size limit has no room for another row.
-        self.store.append(transaction, [], settings, limits.DATABASE_BYTES)
-        self.store.write_settings(settings)
-        for gap in gaps:
-            self._buffer.add(gap)
-        # Even an empty row matters. A restore to an earlier state removes it, and so invalidates later snapshots.
-        parts = self._buffer.parts() if gaps else [(b"", False)]
-        self.store.append(transaction, parts, settings, limits.DATABASE_BYTES)
-        self._buffer.clear()
-
-    def _timed_parts(self) -> Iterator[tuple[bytes, bool]]:
-        """Yield the pending parts within the query's timeout. SQLite checks it only during long statements."""
-        for number, part in enumerate(self._buffer.parts()):
-            if number:
-                self._deadline.check(machine.boottime())
-            yield part
+    def watches(self, sql: str) -> bool:
+        """Return whether the feed is on and the statement changes the schema."""
+        return self.records_writes and first_word(sql) in SCHEMA_WORDS
 
     @contextlib.contextmanager
-    def _watching_schema(self, sql: str) -> Generator[None]:
+    def around_statement(self, sql: str) -> Generator[None]:
+        """Record how a schema statement changes the recorded tables."""
         self._read_insert()
         before = self._schema.names() if first_word(sql) == "ALTER" else None
         yield
@@ -123,12 +108,46 @@ class Recorder:
             rename = Rename(gone.pop(), (after - before).pop())
         settings, entries = self._schema.followed(self._settings, sql.strip(), rename)
         if settings != self._settings:
-            self.store.write_settings(settings)
+            self._store.write_settings(settings)
         self._use(settings, self._internal.number(SCHEMA_VERSION))
         for entry in entries:
             self._buffer.add(entry)
             if entry.old is None and entry.new is not None:
                 self._add_rows(entry.new)
+
+    def _alteration_job(self, statement: Statement) -> Job:
+        try:
+            alteration = msgspec.json.decode(str(*statement.params[:1]), type=Alteration)
+        except msgspec.DecodeError as error:
+            raise ParameterError(f"the settings of the change feed are invalid: {error}") from None
+        return partial(self._alter, alteration)
+
+    def _alter(self, alteration: Alteration) -> None:
+        """Change the settings within the open transaction, and apply the retention limits in full."""
+        self.on_open()
+        before = self._store.read_settings()
+        settings, gaps = self._schema.altered(before or _NO_FEED, alteration)
+        if settings == (before or _NO_FEED) and alteration.keep_bytes is alteration.keep_seconds is None:
+            return
+        if before is None:
+            self._store.create()
+        transaction = machine.here.token(TRANSACTION_BYTES)
+        # Trim first, because a database at its size limit has no room for another row.
+        self._store.append(transaction, [], settings, limits.DATABASE_BYTES)
+        self._store.write_settings(settings)
+        for gap in gaps:
+            self._buffer.add(gap)
+        # Even an empty row matters. A restore to an earlier state removes it, and so invalidates later snapshots.
+        parts = self._buffer.parts() if gaps else [(b"", False)]
+        self._store.append(transaction, parts, settings, limits.DATABASE_BYTES)
+        self._buffer.clear()
+
+    def _timed_parts(self) -> Iterator[tuple[bytes, bool]]:
+        """Yield the pending parts within the query's timeout. SQLite checks it only during long statements."""
+        for number, part in enumerate(self._buffer.parts()):
+            if number:
+                self._deadline.check(machine.boottime())
+            yield part
 
     def _add_rows(self, table: Table) -> None:
         """Record the rows with which a table joins the feed, after CREATE TABLE AS or a rename."""
@@ -143,7 +162,7 @@ class Recorder:
         if is_on != self._has_hooks:
             connection.preupdate_hook(self._on_row if is_on else None)
             connection.set_commit_hook(self._has_pending if is_on else None, id=Recorder)
-            connection.create_scalar_function("total_changes", self.store.total_changes, 0)
+            connection.create_scalar_function("total_changes", self._store.total_changes, 0)
             # This expires the compiled statements. Without a hook, SQLite compiles DELETE to clear a table at once.
             connection.set_authorizer(connection.authorizer)
             self._has_hooks = is_on
@@ -151,10 +170,10 @@ class Recorder:
         self._tables = {
             one.name: known.get(one.sql) or RecordedTable(one, self._internal) for one in settings.tables
         }
-        self._settings, self._schema_version, self.may_be_on = settings, schema_version, is_on
+        self._settings, self._schema_version, self.records_writes = settings, schema_version, is_on
 
     def _on_row(self, update: apsw.PreUpdate) -> None:
-        """SQLite's preupdate hook. It cannot fail its statement, so `flush` raises the error."""
+        """SQLite's preupdate hook. It cannot fail its statement, so `after_write` raises the error."""
         found = self._tables.get(update.table_name)
         if found is None or self._failure is not None or update.database_name != "main":
             return
@@ -167,7 +186,7 @@ class Recorder:
                 self._buffer.add(RowEntry(found.corrected(old), found.corrected(new)), found.table)
         except UnicodeDecodeError:
             self._failure = _invalid_text(found.table)
-        except Exception as error:  # noqa: BLE001 - raised by `flush`
+        except Exception as error:  # noqa: BLE001 - raised by `after_write`
             self._failure = error
 
     def _read_insert(self) -> None:

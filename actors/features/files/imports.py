@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import Awaitable, Coroutine
 from contextlib import ExitStack
 
+from raylite.actors.features.files.load import apply_load
 from raylite.actors.features.files.load_state import Load
 from raylite.actors.features.files.transfers import Exports, Taken, Transfers
 from raylite.actors.platform import threads
@@ -100,7 +101,7 @@ class ImportJob(FileJob):
 
     def run(self, file: PrimaryFile, seconds: float, refusal: Error | None) -> Ran:
         """Apply the file. After an error, the database is unchanged."""
-        return file.load(self._load, seconds, refusal)
+        return file.apply(lambda engine: apply_load(engine, self._load, seconds, refusal))
 
 
 class Imports:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -10,14 +11,14 @@ import apsw
 
 from raylite.actors.features.files.load_state import Load
 from raylite.actors.features.files.sqlite_file import adopt
+from raylite.actors.features.files.table_load import TableLoader
 from raylite.actors.features.files.transaction import FileTransaction
-from raylite.actors.features.vectors.extension import VectorEngine
 from raylite.actors.sqlite.authorizer import USE_SAVEPOINT, USE_TRANSACTION
-from raylite.actors.sqlite.connection import immutable, overwrite
+from raylite.actors.sqlite.connection import immutable
+from raylite.actors.sqlite.engine import Engine, Job
 from raylite.actors.sqlite.errors import CAUGHT, translate
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.sqlite.sql_text import FileStatement, file_statements
-from raylite.actors.sqlite.statement_run import mark_changed
 from raylite.actors.storage.spool import translated
 from raylite.policies import limits
 from raylite.policies.errors import Error, NotAllowed, ParameterError, StatementError
@@ -28,136 +29,84 @@ _MESSAGE_CHARACTERS: Final = 400
 _USER_OBJECTS: Final = f"SELECT count(*) FROM sqlite_schema WHERE name NOT GLOB 'sqlite_*' AND {NOT_INTERNAL}"
 
 
-class LoadingEngine(VectorEngine):
-    """A writer that also applies whole files."""
+def apply_load(engine: Engine, load: Load, seconds: float, refusal: Error | None = None) -> Execution:
+    """Apply the file within `seconds`. After an error, the database is unchanged.
 
-    def load(self, load: Load, seconds: float, refusal: Error | None = None) -> Execution:
-        """Apply the file within `seconds`. After an error, the database is unchanged.
+    A SQLite file replaces an empty database page by page. SQL and rows run as a job of the engine.
+    """
+    if engine.lost_commit:
+        return Execution([], False, engine.lost_commit_error())
+    if refusal is not None:
+        error: Error | None = refusal
+    elif load.kind is Kind.SQLITE:
+        error = _load_sqlite_file(engine, load)
+    elif load.kind is Kind.ROWS:
+        error = _run_job(engine, load, partial(TableLoader(engine).run, load), seconds)
+    else:
+        error = _load_sql(engine, load, seconds)
+    if error is None:
+        load.size_after = engine.known_bytes
+    return Execution([], True, error)
 
-        A SQLite file replaces an empty database page by page. SQL runs in a `FileTransaction`.
-        """
-        if self._commits.lost:
-            return Execution([], False, self._lost_commit_error())
-        if load.kind is Kind.SQLITE:
-            return self._adopt(load, refusal)
-        if load.kind is Kind.ROWS:
-            return self.load_table(load, seconds, refusal)
-        return self._load_sql(load, seconds, refusal)
 
-    def _load_sql(self, load: Load, seconds: float, refusal: Error | None) -> Execution:
-        trace, connection = self._trace, self._connection
-        trace.start_loading(seconds, refusal, load.check, keeps_results=load.keeps_results)
-        self._points.is_schema_checked = False
-        transaction = FileTransaction(
-            connection, self._authorizer, self._internal, self._run_file_statement, trace.skip
-        )
+def _run_job(engine: Engine, load: Load, job: Job, seconds: float) -> Error | None:
+    execution = engine.execute_job(job, seconds, poll=load.check, keeps_results=load.keeps_results)
+    if execution.error is None:
+        load.results = execution.results
+        load.last_row_id = engine.trace.last_row_id = engine.connection.last_insert_rowid()
+        engine.publish_counters()
+    return execution.error
 
-        def before_statement(cursor: apsw.Cursor, sql: str, bindings: object) -> bool:
-            transaction.after_compile(cursor)
-            return trace.begin(cursor, sql, bindings)
 
-        connection.set_authorizer(transaction.authorize)
-        self._cursor.set_exec_trace(before_statement)
-        problem: Error | None = None
-        line, changes = None, self._feed.store.total_changes()
-        try:
-            if refusal is not None:
-                raise refusal.with_traceback(None)
-            self._feed.refresh()
-            self._feed.start_transaction()
-            transaction.begin()
+def _load_sql(engine: Engine, load: Load, seconds: float) -> Error | None:
+    counter, location = engine.trace.change_counter, ""
+    changes_before = counter.total_changes()
+
+    def run_file() -> None:
+        nonlocal location
+        transaction = FileTransaction(engine)
+        with engine.observing(transaction.authorize, transaction.after_compile):
             for statement in _statements(load):
-                line = statement.line
-                self._execute_statement(transaction, statement)
-                line, load.done, load.statements = None, statement.end, trace.loaded
+                location = f"line {statement.line} of"
+                _run_statement(engine, transaction, statement)
+                location, load.done, load.statements = "", statement.end, engine.trace.loaded
                 load.check()
-            line = 0
-            self._feed.flush()
-            transaction.commit()
-            if self._commits.settle():
-                mark_changed(trace.done)
-            self._count(load, changes)
-            trace.last_row_id = load.last_row_id
-            self._publish_counters()
-        except CAUGHT as caught:
-            if self._commits.broken:
-                raise
-            problem = self._authorizer.refusal or self._error(caught)
-            if line is not None:
-                problem = _located(
-                    problem, f"line {line} of {load.name}" if line else f"at the end of {load.name}"
-                )
-            trace.drop()
-            self._clean_up()
-            self._commits.settle()
-        finally:
-            connection.set_authorizer(self._authorizer)
-            self._cursor.set_exec_trace(trace.begin)
-        trace.end()
-        trace.done = []
-        self._internal.restore_settings()
-        return Execution([], True, problem)
+            location = "at the end of"
+            transaction.finish()
 
-    def _execute_statement(self, transaction: FileTransaction, statement: FileStatement) -> None:
+    if (error := _run_job(engine, load, run_file, seconds)) is not None:
+        return _located(error, f"{location} {load.name}") if location else error
+    load.changes, load.rows_read = counter.total_changes() - changes_before, engine.trace.scanned
+    return None
+
+
+def _run_statement(engine: Engine, transaction: FileTransaction, statement: FileStatement) -> None:
+    connection = engine.connection
+    if statement.is_long:
+        connection.limit(apsw.SQLITE_LIMIT_SQL_LENGTH, limits.FILE_INSERT_BYTES)
+    try:
+        if sql := statement.sql[statement.start :]:
+            transaction.execute(sql)
+    finally:
         if statement.is_long:
-            self._connection.limit(apsw.SQLITE_LIMIT_SQL_LENGTH, limits.FILE_INSERT_BYTES)
-        try:
-            if sql := statement.sql[statement.start :]:
-                transaction.execute(sql)
-        finally:
-            if statement.is_long:
-                self._connection.limit(apsw.SQLITE_LIMIT_SQL_LENGTH, limits.SQL_BYTES)
-        if not self._connection.in_transaction:
-            raise StatementError("the statement ended the transaction that the file runs in")
+            connection.limit(apsw.SQLITE_LIMIT_SQL_LENGTH, limits.SQL_BYTES)
+    if not connection.in_transaction:
+        raise StatementError("the statement ended the transaction that the file runs in")
 
-    def _adopt(self, load: Load, refusal: Error | None) -> Execution:
-        try:
-            if refusal is not None:
-                raise refusal.with_traceback(None)
-            if self._internal.number(_USER_OBJECTS):
-                raise NotAllowed(
-                    "importing a SQLite file into a database that is not empty",
-                    "Import the file into a new database.",
-                )
-            adopt(load, self._connection, self._commits.begins)
-            self._commit_told()
-        except CAUGHT as caught:
-            if self._commits.broken:
-                raise
-            self._clean_up()
-            self._commits.settle()
-            return Execution([], True, translate(caught, self._path))
-        load.size_after = self._size.bytes_now()
-        return Execution([], True)
 
-    def _count(self, load: Load, changes_before: int) -> None:
-        load.changes = self._feed.store.total_changes() - changes_before
-        load.rows_read = self._trace.scanned
-        load.last_row_id = self._connection.last_insert_rowid()
-        load.size_after = self._size.bytes_now()
-        load.results = [one.result(load.size_after) for one in self._trace.done]
-
-    def replace(self, source: apsw.Connection) -> None:
-        """Makes the database what the one there is, in one transaction; its commit was handed on then.
-
-        Raises `StorageFull`, and whatever else SQLite says; nothing is changed then.
-        """
-        if self._commits.lost:
-            raise self._lost_commit_error()
-        try:
-            overwrite(self._connection, source, lambda pages: None, self._commits.begins)
-        except apsw.Error as error:
-            self._clean_up()
-            self._commits.settle()
-            raise translate(error, self._path) from error
-        self._commit_told()
-
-    def _commit_told(self) -> None:
-        self._feed.invalidate()
-        self._points.is_schema_checked = False
-        self._internal.repeatable("SELECT 1")  # SQLite calls the WAL hook only when a statement ends well
-        self._commits.settle()
-        self.find_vector_indexes()
+def _load_sqlite_file(engine: Engine, load: Load) -> Error | None:
+    try:
+        if engine.internal.number(_USER_OBJECTS):
+            return NotAllowed(
+                "importing a SQLite file into a database that is not empty",
+                "Import the file into a new database.",
+            )
+        adopt(load, engine)
+    except CAUGHT as caught:
+        if engine.lost_commit:
+            raise
+        return translate(caught, engine.path)
+    return None
 
 
 def opened(path: Path) -> apsw.Connection:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Final
 
 import apsw
@@ -12,7 +11,7 @@ from raylite.actors.features.files.functions import add_file_functions
 from raylite.actors.features.files.load_state import Load
 from raylite.actors.features.vectors.files import check_definitions, reduce_indexes
 from raylite.actors.sqlite.apsw_types import Connection, viewed
-from raylite.actors.sqlite.connection import overwrite
+from raylite.actors.sqlite.engine import Engine
 from raylite.actors.storage.spool import translated
 from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.policies.errors import Error, ParameterError
@@ -26,10 +25,8 @@ _PROGRESS_STEPS: Final = 100_000
 _CONSTRAINT_PROBLEMS: Final = ("CHECK constraint failed", "NULL value in")
 
 
-def adopt(load: Load, target: Connection, commits: Callable[[], object]) -> None:
-    """Replace `target` with the file in one commit, in bounded memory. An error leaves `target` unchanged.
-
-    SQLite calls the WAL hook for this commit only after the next statement.
+def adopt(load: Load, engine: Engine) -> None:
+    """Replace the database with the file in one commit, in bounded memory. An error leaves the database unchanged.
 
     Raises:
         ParameterError: The file is corrupt, or has the wrong page format or encoding.
@@ -43,8 +40,9 @@ def adopt(load: Load, target: Connection, commits: Callable[[], object]) -> None
     source = apsw.Connection(str(load.path), flags=apsw.SQLITE_OPEN_READWRITE)
     try:
         _examine(load, source)
-        overwrite(target, source, watch, commits)
-        load.done = load.path.stat().st_size
+        size = load.path.stat().st_size
+        engine.replace(source, watch)
+        load.done = size
     finally:
         source.close(True)
 

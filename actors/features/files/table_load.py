@@ -10,16 +10,14 @@ from typing import BinaryIO, Final, TypeVar
 import apsw
 import msgspec
 
-from raylite.actors.features.feed.extension import FeedEngine
 from raylite.actors.features.files.load_state import Load
 from raylite.actors.platform.machine import boottime
 from raylite.actors.sqlite.connection import enforce_foreign_keys, enforces_foreign_keys
-from raylite.actors.sqlite.errors import CAUGHT, code_of
-from raylite.actors.sqlite.execution import Execution
-from raylite.actors.sqlite.internal_sql import BEGIN, COMMIT
+from raylite.actors.sqlite.engine import Engine
+from raylite.actors.sqlite.errors import code_of
 from raylite.actors.storage.spool import translated
 from raylite.policies import limits
-from raylite.policies.errors import ConstraintError, Error, ParameterError, StatementError
+from raylite.policies.errors import ConstraintError, ParameterError, StatementError
 from raylite.policies.features.table_load import COMMITTED, LENGTH_BYTES, Chunk, Staged, TableLoad
 from raylite.policies.features.vector_guard import check_table
 from raylite.policies.query import Value
@@ -36,38 +34,14 @@ _ORPHAN: Final = "SELECT rowid, parent FROM pragma_foreign_key_check(?) LIMIT 1"
 _REPLACE: Final = re.compile(r"\bREPLACE\b", re.IGNORECASE)
 
 
-class TableEngine(FeedEngine):
-    """A writer that also loads rows into a table. Its SQL passes the same authorizer as any client's."""
+class TableLoader:
+    """Inserts the rows of a table load. Its SQL passes the same authorizer as any client's."""
 
-    def load_table(self, load: Load, seconds: float, refusal: Error | None = None) -> Execution:
-        """Load the file's rows within `seconds`. After an error, the database is unchanged."""
-        self._trace.start_loading(seconds, refusal, load.check)
-        self._points.is_schema_checked = False
-        problem: Error | None = None
-        try:
-            if refusal is not None:
-                raise refusal.with_traceback(None)
-            self._feed.refresh()
-            self._feed.start_transaction()
-            self._internal.once(BEGIN)
-            self._load_rows(load)
-            self._feed.flush()
-            self._internal.once(COMMIT)
-            self._commits.settle()
-            load.size_after = self._size.bytes_now()
-            load.last_row_id = self._trace.last_row_id = self._connection.last_insert_rowid()
-            self._publish_counters()
-        except CAUGHT as caught:
-            if self._commits.broken:
-                raise
-            problem = self._authorizer.refusal or self._error(caught)
-            self._clean_up()
-            self._commits.settle()
-        self._trace.end()
-        self._internal.restore_settings()
-        return Execution([], True, problem)
+    def __init__(self, engine: Engine) -> None:
+        self._engine, self._connection, self._cursor = engine, engine.connection, engine.plain_cursor
 
-    def _load_rows(self, load: Load) -> None:
+    def run(self, load: Load) -> None:
+        """Insert the file's rows, and create the table if it is missing. Call this within a job of the engine."""
         target, chunks_end = _read_trailer(load.path)
         check_table(target.table)
         chunks = _read_chunks(load.path, chunks_end)
@@ -78,12 +52,12 @@ class TableEngine(FeedEngine):
         if not self._select(_TABLE, target.table):
             columns = ", ".join(f"{_quoted(name)} {kind}".rstrip() for name, kind in target.columns.items())
             create = f"CREATE TABLE {_quoted(target.table)} ({columns})"
-            with self._feed.watching(create):
+            with self._engine.watching(create):
                 self._select(create)
         self._postpone_foreign_keys(target.table)
         for encoded in chunks:
             load.check()
-            self._trace.deadline.check(boottime())
+            self._engine.deadline.check(boottime())
             load.changes += self._insert(target.table, _decode(encoded, Chunk), load.changes)
             load.done += LENGTH_BYTES + len(encoded)
         if not enforces_foreign_keys(self._connection):
@@ -106,7 +80,7 @@ class TableEngine(FeedEngine):
             sql = full if is_full else start + ",".join([row] * (len(group) // width))
             try:
                 # The last statement is not cached, so that the cache does not retain the values of a large row.
-                self._plain.execute(sql, tuple(group), can_cache=is_full and offset + step < len(values))
+                self._cursor.execute(sql, tuple(group), can_cache=is_full and offset + step < len(values))
             except (apsw.ConstraintError, apsw.MismatchError, apsw.TooBigError) as error:
                 first = rows_before + offset // width + 1
                 # After a ROLLBACK conflict clause a retry would commit, and after FAIL it would meet its own rows.
@@ -130,7 +104,7 @@ class TableEngine(FeedEngine):
             values = tuple([chunk.values[row * width + at] for at in present])
             try:
                 # A large row has a chunk of its own, and the cache must not retain its values.
-                self._plain.execute(statements[present], values, can_cache=rows > 1)
+                self._cursor.execute(statements[present], values, can_cache=rows > 1)
             except (apsw.ConstraintError, apsw.MismatchError, apsw.TooBigError) as error:
                 raise _at_rows(f"row {rows_before + row + 1}", error) from error
         return rows
@@ -153,7 +127,7 @@ class TableEngine(FeedEngine):
             return
         [(definition,)] = self._select(_TABLE, table)
         if self._select(_TRIGGERS, table) or _REPLACE.search(str(definition)) or self._select(_ORPHAN, table):
-            self._internal.once("PRAGMA defer_foreign_keys=ON")
+            self._engine.internal.once("PRAGMA defer_foreign_keys=ON")
         else:
             enforce_foreign_keys(self._connection, False)
 
@@ -184,7 +158,7 @@ class TableEngine(FeedEngine):
         self._select(f"INSERT INTO {table} (attempt, number) VALUES (?, 0)", COMMITTED)
 
     def _select(self, sql: str, *params: Value) -> list[tuple[Value, ...]]:
-        return list(self._plain.execute(sql, params, can_cache=False))
+        return list(self._cursor.execute(sql, params, can_cache=False))
 
 
 def _read_trailer(path: Path) -> tuple[TableLoad, int]:

@@ -7,16 +7,14 @@ other statement passes the engine's authorizer.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
 from typing import Final
 
 import apsw
 
 from raylite.actors.features.files.dump_idioms import DumpIdioms
 from raylite.actors.features.files.foreign_keys import FileForeignKeys
-from raylite.actors.sqlite.apsw_types import Connection
-from raylite.actors.sqlite.authorizer import PRAGMAS, Authorizer
-from raylite.actors.sqlite.internal_sql import BEGIN, COMMIT, InternalSql
+from raylite.actors.sqlite.authorizer import PRAGMAS
+from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.pragmas import DEFER_FOREIGN_KEYS, FOREIGN_KEYS, is_on, parse_pragma
 from raylite.policies.errors import StatementError
 from raylite.policies.sql.tokens import first_word, tokens
@@ -35,30 +33,14 @@ _STORAGE_PRAGMAS: Final = frozenset({
 
 
 class FileTransaction:
-    """The transaction of one SQL file.
+    """The state of one SQL file, inside the transaction of the job that runs it."""
 
-    Args:
-        run: Runs a statement of the file on the engine's cursor.
-        skip: Records a statement of the file that SQLite did not run.
-    """
-
-    def __init__(
-        self,
-        connection: Connection,
-        authorizer: Authorizer,
-        internal: InternalSql,
-        run: Callable[[str], None],
-        skip: Callable[[str], None],
-    ) -> None:
-        self._authorizer, self._internal, self._skip = authorizer, internal, skip
-        self._keys = FileForeignKeys(connection, internal, run)
-        self._idioms = DumpIdioms(connection, internal)
+    def __init__(self, engine: Engine) -> None:
+        self._authorizer, self._skip = engine.authorizer, engine.trace.skip
+        self._keys = FileForeignKeys(engine.connection, engine.internal, engine.run_statement)
+        self._idioms = DumpIdioms(engine.connection, engine.internal)
         self._awaits_commit = False
         self.after_compile = self._keys.after_compile
-
-    def begin(self) -> None:
-        """Open the enclosing transaction."""
-        self._internal.once(BEGIN)
         self._keys.begin()
 
     def authorize(
@@ -82,8 +64,8 @@ class FileTransaction:
                 raise
             self._keys.run(word, sql)
 
-    def commit(self) -> None:
-        """Commit, unless the file is incomplete (`StatementError`) or leaves orphan rows (`ConstraintError`)."""
+    def finish(self) -> None:
+        """Prepare the commit. Raise `StatementError` if the file is incomplete, or `ConstraintError` for an orphan."""
         if self._awaits_commit:
             raise StatementError(
                 "a transaction is still open, so the file may be truncated. "
@@ -91,7 +73,6 @@ class FileTransaction:
             )
         self._idioms.attach_virtual_tables()
         self._keys.check()
-        self._internal.once(COMMIT)
 
     def _intercept(self, word: str, sql: str) -> bool:
         """Carry out a statement that SQLite must not run. Return False for any other statement."""

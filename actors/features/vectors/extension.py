@@ -7,87 +7,84 @@ import re
 from collections.abc import Generator
 from typing import Final
 
-from raylite.actors.features.files.table_load import TableEngine
+import apsw
+
+from raylite.actors.features.vectors.functions import VectorFunctions
 from raylite.actors.features.vectors.indexer import VectorIndexer
 from raylite.actors.sqlite.authorizer import changes_triggers
+from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.errors import CAUGHT
 from raylite.actors.sqlite.execution import Execution
-from raylite.actors.sqlite.internal_sql import BEGIN, COMMIT
+from raylite.actors.sqlite.extension import Extension
 from raylite.policies.errors import Error
 from raylite.policies.features.vectors import PREFIX
-from raylite.policies.query import Mode, Query
 from raylite.policies.sql.tokens import first_word
 
 _MAY_AFFECT_INDEXES: Final = re.compile("ALTER|TRIGGER", re.IGNORECASE)
 
 
-class VectorEngine(TableEngine):
-    """A writer that also maintains vector indexes."""
+class VectorExtension(Extension):
+    """The vector functions and the vector indexer of a write connection.
 
-    def _set_up(self) -> None:
-        super()._set_up()
-        self.find_vector_indexes()
+    Attributes:
+        is_due: Whether the indexer may have work. The event loop reads it between the writer's jobs.
+    """
 
-    def find_vector_indexes(self) -> None:
-        """Look for indexes in a database that was opened or replaced. Their build may be incomplete."""
-        self._indexer = VectorIndexer(self._connection)
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+        self._trusted = VectorFunctions(engine, self._mark_due).trusted
+        self.is_due = self._may_have_indexes = False
+
+    def index_step(self, seconds: float, refusal: Error | None) -> Execution:
+        """Run one step of the indexer in its own transaction. `is_due` then tells whether another must follow."""
+        connection, state = self._engine.connection, (self.is_due, self._may_have_indexes)
+
+        def step() -> None:
+            nonlocal state
+            row_id = connection.last_insert_rowid()
+            try:
+                with self._trusted():
+                    state = self._indexer.step(), self._indexer.has_catalog()
+            finally:
+                connection.set_last_insert_rowid(row_id)
+
+        execution = self._engine.execute_job(step, seconds, refusal)
+        if execution.error is None:
+            self.is_due, self._may_have_indexes = state
+        return execution
+
+    def on_open(self) -> None:
+        """Look for indexes, whose build may be incomplete."""
+        self._indexer = VectorIndexer(self._engine.connection)
         try:
-            with self.vectors.trusted():
-                self.vectors.is_used = self.vectors.is_due = self._indexer.has_catalog()
+            with self._trusted():
+                self._may_have_indexes = self.is_due = self._indexer.has_catalog()
         except CAUGHT:  # the first step looks again, and reports an error that persists
-            self.vectors.is_due = True
+            self.is_due = True
 
-    def index_vectors(self, seconds: float, refusal: Error | None) -> Execution:
-        """Run one step in its own transaction. `vectors.is_due` then tells whether another step must follow."""
-        if self._commits.lost:
-            return Execution([], False, self._lost_commit_error())
-        if refusal is not None:
-            return Execution([], False, refusal)
-        self._trace.start(Mode.BATCH, seconds)
-        self._points.is_schema_checked = False
-        problem, row_id = None, self._connection.last_insert_rowid()
-        try:
-            self._feed.refresh()  # this step could repeat the schema version of a migration that was rolled back
-            self._internal.once(BEGIN)
-            with self.vectors.trusted():
-                has_worked, is_used = self._indexer.step(), self._indexer.has_catalog()
-            self._internal.once(COMMIT)
-            self.vectors.is_due, self.vectors.is_used = has_worked, is_used
-        except CAUGHT as caught:
-            problem = self._error(caught)
-            self._clean_up()
-        self._trace.end()
-        self._connection.set_last_insert_rowid(row_id)
-        return Execution([], self._commits.settle(), problem)
+    def on_compile(self, sql: str, cursor: apsw.Cursor) -> None:
+        """Schedule a step after a request for an index, and after a schema change that can concern one."""
+        if PREFIX not in sql.lower():
+            self.is_due = self.is_due or self._may_have_indexes
+        elif not cursor.is_readonly:
+            self._may_have_indexes = self.is_due = True
 
-    def _run_script(self, sql: str) -> None:
-        if (self.vectors.is_used or PREFIX in sql) and _MAY_AFFECT_INDEXES.search(sql):
-            self._feed.refresh()
-            self._run_watched_script(sql)
-        else:
-            super()._run_script(sql)
+    def watches(self, sql: str) -> bool:
+        """Return whether the statement can make the triggers of an index outdated."""
+        return self._may_have_indexes and (first_word(sql) == "ALTER" or changes_triggers(sql))
 
-    def _watching(self, sql: str) -> contextlib.AbstractContextManager[None]:
-        if self.vectors.is_used and _affects_indexes(sql):
-            return self._following_schema(sql)
-        return super()._watching(sql)
+    def watches_script(self, sql: str) -> bool:
+        """Return whether the script may alter a table or a trigger while the database has an index."""
+        return (self._may_have_indexes or PREFIX in sql) and _MAY_AFFECT_INDEXES.search(sql) is not None
 
     @contextlib.contextmanager
-    def _following_schema(self, sql: str) -> Generator[None]:
+    def around_statement(self, sql: str) -> Generator[None]:
         """Adapt the indexes in the statement's transaction, so that no write meets outdated triggers."""
-        with self._atomic(sql), super()._watching(sql):
-            with self.vectors.trusted():
-                requested = self._indexer.requested_columns()
-            yield
-            with self.vectors.trusted():
-                self._indexer.follow_schema(requested)
+        with self._trusted():
+            requested = self._indexer.requested_columns()
+        yield
+        with self._trusted():
+            self._indexer.follow_schema(requested)
 
-    def _may_keep_a_part(self, query: Query) -> bool:
-        """Adapting the indexes can fail after SQLite has run the statement."""
-        return super()._may_keep_a_part(query) or (
-            self.vectors.is_used and _affects_indexes(query.statements[0].sql)
-        )
-
-
-def _affects_indexes(sql: str) -> bool:
-    return first_word(sql) == "ALTER" or changes_triggers(sql)
+    def _mark_due(self) -> None:
+        self.is_due = True

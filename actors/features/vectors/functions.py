@@ -13,16 +13,14 @@ import msgspec
 
 from raylite.actors.features.vectors import catalog, vec1
 from raylite.actors.features.vectors.catalog import Build
-from raylite.actors.sqlite.apsw_types import Connection
-from raylite.actors.sqlite.authorizer import Authorizer
+from raylite.actors.sqlite.engine import Engine
+from raylite.actors.sqlite.extension import Extension
 from raylite.policies import limits
 from raylite.policies.errors import ParameterError
-from raylite.policies.features.vector_guard import check_statement
 from raylite.policies.features.vectors import (
     ELEMENT_BYTES,
     MAX_SQUARED_NORM,
     MIN_OVERSAMPLING,
-    PREFIX,
     TUNED_K,
     IndexRequest,
     describe_mismatch,
@@ -37,21 +35,19 @@ _CHANGES_PER_STEP: Final = limits.VECTOR_PENDING_ROWS // 4
 _TYPES: Final = {type(None): "null", int: "integer", float: "real", str: "text", bytes: "blob"}
 
 
-class VectorFunctions:
-    """The vector functions of one connection.
+class VectorFunctions(Extension):
+    """Gives one connection vec1 and the vector functions.
 
-    Attributes:
-        is_used: Whether the database may have vector indexes, or requests for them. Only a writer uses it.
-        is_due: Whether the indexer may have work. The event loop reads it between the writer's jobs.
-        set_profiling: Switches the connection's profile callback on or off. The tracer provides it.
+    Args:
+        on_backlog: Called when triggers have marked enough rows as changed for a step of the indexer.
     """
 
-    def __init__(self, connection: Connection, authorizer: Authorizer) -> None:
-        self._connection, self._authorizer = connection, authorizer
-        self.is_used = self.is_due = False
-        self.set_profiling: Callable[[bool], None] = lambda _: None
+    def __init__(self, engine: Engine, on_backlog: Callable[[], None] = lambda: None) -> None:
+        self._connection, self._authorizer = engine.connection, engine.authorizer
+        self._set_profiling, self._on_backlog = engine.trace.set_profiling, on_backlog
         self._changes = 0
-        create = connection.create_scalar_function
+        vec1.load_restricted(engine.connection)
+        create = engine.connection.create_scalar_function
         # The flags make SQLite call the function once for each statement, and keep it out of indexes.
         create(
             "raylite_vector_metric", self._metric, 2, flags=apsw.SQLITE_DETERMINISTIC | apsw.SQLITE_DIRECTONLY
@@ -62,15 +58,6 @@ class VectorFunctions:
         create(CHECK, self._check, 4)
         create(CHANGED, self._changed, 0)
 
-    def inspect(self, sql: str, cursor: apsw.Cursor) -> None:
-        """Check a user's statement before it runs, and note whether it can concern an index."""
-        if PREFIX in sql.lower():
-            check_statement(sql, readonly=cursor.is_readonly)
-            if not cursor.is_readonly:
-                self.is_used = self.is_due = True
-        elif self.is_used and self._authorizer.schema:
-            self.is_due = True
-
     @contextmanager
     def trusted(self) -> Generator[None]:
         """Let raylite's own SQL, and the SQL that vec1 runs for it, bypass the authorizer and the profile callback.
@@ -78,12 +65,12 @@ class VectorFunctions:
         vec1 runs a statement for each bucket that it scans, and each callback would have to take the GIL.
         """
         before, self._authorizer.own = self._authorizer.own, True
-        self.set_profiling(False)
+        self._set_profiling(False)
         try:
             yield
         finally:
             self._authorizer.own = before
-            self.set_profiling(True)
+            self._set_profiling(True)
 
     def _indexes(self) -> str:
         with self.trusted():
@@ -171,7 +158,7 @@ class VectorFunctions:
     def _changed(self) -> None:
         self._changes += 1
         if self._changes % _CHANGES_PER_STEP == 0:
-            self.is_due = True
+            self._on_backlog()
 
 
 def _check_query(query: Value, build: Build) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
+from raylite.actors.features.vectors.extension import VectorExtension
 from raylite.actors.platform import machine
 from raylite.actors.service.service import Hold
 from raylite.actors.writer.file import PrimaryFile, Ran
@@ -23,19 +24,15 @@ class IndexStep(FileJob):
 
     def run(self, file: PrimaryFile, seconds: float, refusal: Error | None) -> Ran:
         """Run the step."""
-        return file.index_vectors(seconds, refusal)
+        return file.apply(lambda engine: engine.extension(VectorExtension).index_step(seconds, refusal))
 
 
 class VectorIndexing:
     """Queues one step at a time like any other write, so that clients' writes run between the steps."""
 
     def __init__(self, database_id: str, file: PrimaryFile, runner: JobRunner, hold: Hold) -> None:
-        self._database_id, self._vectors, self._runner, self._hold = (
-            database_id,
-            file.engine.vectors,
-            runner,
-            hold,
-        )
+        self._database_id, self._runner, self._hold = database_id, runner, hold
+        self._vectors = file.engine.extension(VectorExtension)
         self._is_running = False
 
     def start_if_due(self) -> None:

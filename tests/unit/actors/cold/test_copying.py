@@ -12,6 +12,7 @@ from raylite.actors.cold import marker
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.copying import copy, prove
 from raylite.actors.cold.marker import Marker
+from raylite.actors.features.extensions import READER_EXTENSIONS
 from raylite.policies.errors import ForeignDirectory, Unreachable
 
 
@@ -61,7 +62,7 @@ def test_cut_after_any_write_a_backup_gives_back_what_it_gave_and_the_next_call_
         target.crash_at = None
         assert restored(Archive(target, DATABASE), held.newest.bookmark, tmp_path / "cut")
         copy(source, target, silent)
-        found = prove(target, DATABASE, tmp_path)
+        found = prove(target, DATABASE, tmp_path, READER_EXTENSIONS)
         assert (found.bookmark, found.problems) == (str(newest.newest.bookmark), ())
 
 
@@ -70,7 +71,7 @@ def test_a_backup_that_misses_a_part_is_not_proven(log: Log, tmp_path: Path) -> 
     upload(begun(source), log, [9, 12], 6)
     first_behind = sorted(name for name in source.objects if "/log/" in name)[-2]
     source.delete(first_behind)
-    assert "missing or corrupt" in " ".join(prove(source, DATABASE, tmp_path).problems)
+    assert "missing or corrupt" in " ".join(prove(source, DATABASE, tmp_path, READER_EXTENSIONS).problems)
 
 
 def test_a_first_backup_that_was_cut_is_none(log: Log) -> None:
@@ -90,7 +91,7 @@ def test_what_cold_storage_has_lost_stays_in_a_backup(log: Log, tmp_path: Path) 
         source.delete(name)
     copy(source, target, silent)
     assert target.objects == whole
-    assert not prove(target, DATABASE, tmp_path).problems
+    assert not prove(target, DATABASE, tmp_path, READER_EXTENSIONS).problems
 
 
 def test_a_system_copies_over_no_other_one_not_even_its_successor(log: Log) -> None:
@@ -112,6 +113,8 @@ def test_a_damaged_backup_and_an_empty_one_are_noticed(log: Log, tmp_path: Path)
     for name, (data, _) in list(store.objects.items()):
         if "/chunks/" in name or "/log/" in name:
             store.change(name, bytes(len(data)))
-    (problem,) = prove(store, DATABASE, tmp_path).problems
+    (problem,) = prove(store, DATABASE, tmp_path, READER_EXTENSIONS).problems
     assert "corrupt data in cold storage" in problem
-    assert prove(store, "another", tmp_path).problems == ("no snapshot of this database was found",)
+    assert prove(store, "another", tmp_path, READER_EXTENSIONS).problems == (
+        "no snapshot of this database was found",
+    )

@@ -267,7 +267,9 @@ def test_bookmark_of_a_read_covers_an_entry_that_became_visible_after_the_query_
         source._file = copy.file
         resources = Resources.dedicated("test", Config(), pytest.fail)
         workers, reads = Workers("test", pytest.fail, resources), PendingReads(pytest.fail)
-        pool = ReadPool("test", str(copy.file.database), Config(), workers, source, reads, on_primary=False)
+        pool = ReadPool(
+            "test", str(copy.file.database), Config(), workers, source, reads, on_primary=False, extensions=()
+        )
         await reads.run(pool, Request(query, machine.boottime(), 10.0))
         monkeypatch.setattr(SpeedHints, "is_fast", lambda *_: True)
         monkeypatch.setattr(Engine, "execute", late)

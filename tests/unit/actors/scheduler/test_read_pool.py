@@ -51,7 +51,9 @@ class Host:
 
     def __init__(self, path: Path, workers: Workers) -> None:
         self.committing = self.wal_is_large = False
-        self.pool = ReadPool("shop", str(path), DEFAULT_CONFIG, workers, self, self, on_primary=True)
+        self.pool = ReadPool(
+            "shop", str(path), DEFAULT_CONFIG, workers, self, self, on_primary=True, extensions=()
+        )
 
     def submit(self, sql: str, seconds: float = 60.0, *, only_reads: bool = False) -> Read:
         read = Read(sql, seconds, only_reads=only_reads)

@@ -8,7 +8,8 @@ import apsw
 import msgspec
 import pytest
 
-from raylite.actors.features.files.load import LoadingEngine, opened
+from raylite.actors.features.extensions import WRITER_EXTENSIONS
+from raylite.actors.features.files.load import opened
 from raylite.actors.platform.machine import boottime
 from raylite.actors.sqlite import trace
 from raylite.actors.sqlite.connection import connect
@@ -36,8 +37,11 @@ class Database:
         self.path = folder / "db"
         self.path.write_bytes(EMPTY)
         self.commits: list[int] = []
-        self.writer = LoadingEngine.writer(
-            str(self.path), lambda frames, _: self.commits.append(frames), config
+        self.writer = Engine.writer(
+            str(self.path),
+            lambda frames, _: self.commits.append(frames),
+            config,
+            extensions=WRITER_EXTENSIONS,
         )
 
     def run(self, sql: str, *params: Value) -> Execution:
@@ -552,7 +556,7 @@ def test_after_a_commit_that_was_not_handed_on_nothing_runs_together_or_is_repla
         raise OSError("the WAL cannot be read")
 
     (tmp_path / "db").write_bytes(EMPTY)
-    writer = LoadingEngine.writer(str(tmp_path / "db"), fail)
+    writer = Engine.writer(str(tmp_path / "db"), fail, extensions=WRITER_EXTENSIONS)
     with pytest.raises(OSError, match="cannot be read"):
         run(writer, "CREATE TABLE t (a)")
     with pytest.raises(Apart):

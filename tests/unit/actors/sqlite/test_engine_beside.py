@@ -41,7 +41,7 @@ def reader(tmp_path: Path, writer: Engine, monkeypatch: pytest.MonkeyPatch) -> I
     def add_functions(connection: Connection) -> None:
         connection.create_scalar_function("hidden_write", lambda: len(list(connection.execute(WRITES[0]))), 0)
 
-    monkeypatch.setattr("raylite.actors.sqlite.engine_base.add_functions", add_functions)
+    monkeypatch.setattr("raylite.actors.sqlite.engine.add_functions", add_functions)
     with closing(Engine.beside(str(tmp_path / "db"))) as engine:
         yield engine
 

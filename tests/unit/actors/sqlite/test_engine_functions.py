@@ -49,7 +49,7 @@ def test_every_connection_has_them_and_no_text_runs_twice(engine: Engine, path: 
     assert (done.error, done.forward) == (None, False)
     assert done.results[0].rows == [(2026, None)]
     reader.close()
-    guest = Engine.guest(str(path))
+    guest = Engine.in_process_reader(str(path))
     assert run(guest, "SELECT id FROM t").error is None
     assert run(guest, "SELECT md5(id) FROM t").forward, "so that its replica is asked"
     guest.close()

@@ -12,6 +12,7 @@ import apsw
 import pytest
 
 from raylite.actors.core.entry_writer import EntryWriter, NewChunk
+from raylite.actors.features.extensions import WRITER_EXTENSIONS
 from raylite.actors.platform.machine import boottime
 from raylite.actors.sqlite.apsw_types import Connection
 from raylite.actors.sqlite.connection import connect
@@ -39,7 +40,7 @@ class Copy:
         self.generation = Generation.begin(self.directory, DATABASE)
         self.made: list[NewChunk] = []
         self.writer = EntryWriter(1, origin(DATABASE), 0, lambda: 1)
-        self.file = PrimaryFile(self.generation, self.writer, self._take)
+        self.file = PrimaryFile(self.generation, self.writer, self._take, extensions=WRITER_EXTENSIONS)
 
     def _take(self, made: Sequence[NewChunk]) -> None:
         self.made += made

@@ -19,6 +19,7 @@ import pytest
 from raylite.actors.core.chunk import decode_pages
 from raylite.actors.core.entry_writer import EntryWriter, NewChunk
 from raylite.actors.core.idempotency import Keys
+from raylite.actors.features.extensions import WRITER_EXTENSIONS
 from raylite.actors.features.files.load import opened
 from raylite.actors.sqlite.connection import connect
 from raylite.actors.storage.directory import Directory, Record
@@ -106,7 +107,7 @@ class Life:
         self._directory.cut = self.cut
         self._open: list[bytes] = []
         self._writer = EntryWriter(1, origin(DATABASE), 0, lambda: 1)
-        self.file = PrimaryFile(generation, self._writer, self._take)
+        self.file = PrimaryFile(generation, self._writer, self._take, extensions=WRITER_EXTENSIONS)
 
     @property
     def tail(self) -> Bookmark:

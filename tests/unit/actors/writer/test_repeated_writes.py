@@ -12,6 +12,7 @@ import pytest
 from raylite.actors.core.chunk import Kind, decode_header, notes_of
 from raylite.actors.core.entry_writer import EntryWriter, NewChunk, Span
 from raylite.actors.core.idempotency import Keys
+from raylite.actors.features.extensions import WRITER_EXTENSIONS
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.storage.directory import Directory
 from raylite.actors.storage.generation import Generation, Replay
@@ -46,7 +47,7 @@ class Primary:
                     if decode_header(one)[0].sequence > generation.certain.sequence:
                         replay.write(one)
         self.writer = EntryWriter(self.tail.epoch + 1, self.tail, 0, lambda: 1)
-        self.file = PrimaryFile(generation, self.writer, self._take)
+        self.file = PrimaryFile(generation, self.writer, self._take, extensions=WRITER_EXTENSIONS)
 
     def _take(self, made: Sequence[NewChunk]) -> None:
         for one in made:

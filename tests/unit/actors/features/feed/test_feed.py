@@ -11,10 +11,12 @@ import msgspec
 import pytest
 from tests.feed_mirror import Mirror
 
+from raylite.actors.features.extensions import WRITER_EXTENSIONS
 from raylite.actors.features.feed.buffer import ChangeBuffer
 from raylite.actors.features.feed.recorder import Recorder
-from raylite.actors.features.files.load import LoadingEngine
+from raylite.actors.features.files.load import apply_load
 from raylite.actors.features.files.load_state import Load
+from raylite.actors.features.vectors.extension import VectorExtension
 from raylite.actors.platform import machine
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import Apart
@@ -34,7 +36,7 @@ from raylite.policies.errors import (
     StorageFull,
 )
 from raylite.policies.features.feed import ALTER_FEED, CHANGES_TABLE, SETTINGS_TABLE, Alteration
-from raylite.policies.features.table_load import STAGING_COLUMNS, Chunk, Staged, TableLoad
+from raylite.policies.features.table_load import LENGTH_BYTES, STAGING_COLUMNS, Chunk, Staged, TableLoad
 from raylite.policies.features.transfer import Kind
 from raylite.policies.features.vectors import CREATE_REQUESTS
 from raylite.policies.query import Answer, Dialect, Mode, Query, Statement
@@ -69,7 +71,7 @@ class Writer:
         self.alter(enable=("t",))
 
     def open(self):
-        self.engine = LoadingEngine.writer(str(self.folder / "db"), self._committed)
+        self.engine = Engine.writer(str(self.folder / "db"), self._committed, extensions=WRITER_EXTENSIONS)
 
     def _committed(self, frames, executions):
         self.commits += 1
@@ -93,7 +95,7 @@ class Writer:
     def load(self, sql):
         (self.folder / "file.sql").write_text(sql)
         load = Load(self.folder / "file.sql", Kind.SQL, lambda: None)
-        return load, self.engine.load(load, SECONDS).error
+        return load, apply_load(self.engine, load, SECONDS).error
 
     async def ask(self, mode, statements, seconds, permit=None):
         execution = self.engine.execute(Query("id", mode, statements, "", SECONDS), SECONDS)
@@ -149,6 +151,57 @@ def test_each_kind_of_query_is_one_commit_and_one_transaction(db):
     assert db.summary() == "insert:1 insert:2; update:1 delete:2; insert:3 insert:4 insert:5;"
     update = db.changes()[2]
     assert (update.table, update.old, update.new) == ("t", {"id": 1, "a": "a"}, {"id": 1, "a": "c"})
+
+
+def write_in_transaction(db):
+    db.step("INSERT INTO t (id) VALUES (1)")
+    db.step("COMMIT", Mode.COMMIT)
+
+
+def write_in_calls(db):
+    db.step("SELECT 1")
+    for row_id in (1, 2):
+        db.engine.begin_call(query("SELECT 1"))
+        db.step(f"INSERT INTO t (id) VALUES ({row_id})")
+        db.engine.end_call(keep=row_id == 1)
+    db.step("COMMIT", Mode.COMMIT)
+
+
+def write_in_table_load(db):
+    chunk = msgspec.msgpack.encode(Chunk(("id",), [1]))
+    (db.folder / "rows").write_bytes(len(chunk).to_bytes(LENGTH_BYTES) + chunk)
+    write_trailer(db.folder / "rows", TableLoad("t", {"id": "INTEGER"}))
+    assert apply_load(db.engine, Load(db.folder / "rows", Kind.ROWS, lambda: None), SECONDS).error is None
+
+
+def write_in_index_step(db):
+    """The real indexer writes only tables that cannot join the feed."""
+    vectors = db.engine.extension(VectorExtension)
+    vectors._indexer.step = lambda: not db.engine.connection.execute("INSERT INTO t (id) VALUES (1)")
+    assert vectors.index_step(SECONDS, None).error is None
+
+
+WRITES = {
+    "query": lambda db: db.run("INSERT INTO t (id) VALUES (1)"),
+    "batch": lambda db: db.run("SELECT 1", "INSERT INTO t (id) VALUES (1)"),
+    "group": lambda db: db.engine.execute_group([query("INSERT INTO t (id) VALUES (1)")], SECONDS),
+    "script": lambda db: db.script("INSERT INTO t (id) VALUES (1)"),
+    "transaction": write_in_transaction,
+    "call": write_in_calls,
+    "import": lambda db: db.load("INSERT INTO t (id) VALUES (1)"),
+    "table load": write_in_table_load,
+    "index step": write_in_index_step,
+}
+
+
+@pytest.mark.parametrize("kind", WRITES)
+def test_every_kind_of_write_reaches_the_feed_through_the_engines_transaction(db, kind, monkeypatch):
+    """The feed has just been switched on, so a write that skips `before_write` is not recorded."""
+    commit, commits, before = Engine._commit, [], db.commits
+    monkeypatch.setattr(Engine, "_commit", lambda engine: commits.append(commit(engine)))
+    WRITES[kind](db)
+    assert (len(commits), db.commits - before) == (1, 1)
+    assert db.summary() == "insert:1;"
 
 
 def test_group_commit_keeps_transactions_apart_and_forgets_a_rollback(db):
@@ -215,7 +268,7 @@ def test_staged_load_records_the_target_and_never_the_staging_table(db):
     with pytest.raises(NotAllowed, match="internal table"):
         db.alter(enable=(staging,))
     write_trailer(db.folder / "rows", TableLoad("t", {"id": "INTEGER"}, Staged(staging, {"first": 1})))
-    assert db.engine.load(Load(db.folder / "rows", Kind.ROWS, lambda: None), SECONDS).error is None
+    assert apply_load(db.engine, Load(db.folder / "rows", Kind.ROWS, lambda: None), SECONDS).error is None
     assert db.summary() == "schema:t; schema:t insert:1 insert:2;"
 
 
@@ -345,7 +398,7 @@ def test_vector_indexer_does_not_revive_a_definition_that_was_rolled_back(db):
     db.run(CREATE_REQUESTS)  # the indexer drops this table, which is one schema change
     with pytest.raises(StatementError):
         db.run("ALTER TABLE t RENAME TO u", "SELECT nothing")
-    assert db.engine.index_vectors(SECONDS, None).error is None
+    assert db.engine.extension(VectorExtension).index_step(SECONDS, None).error is None
     db.run("INSERT INTO t VALUES (1, 1)")
     assert db.summary() == "insert:1;"
 
@@ -434,7 +487,7 @@ def test_full_disk_under_the_buffer_rolls_back(db, monkeypatch):
 
 def test_feed_of_a_full_database_can_be_trimmed(db):
     db.run("INSERT INTO t VALUES (1, 0)")
-    db.engine._internal.once(f"PRAGMA max_page_count={db.engine.page_count + 2}")
+    db.engine.internal.once(f"PRAGMA max_page_count={db.engine.page_count + 2}")
     for write in (lambda: db.run("UPDATE t SET a = 1"), lambda: db.alter(keep_seconds=3600)):
         with pytest.raises(StorageFull):
             [write() for _ in range(1000)]
@@ -459,7 +512,7 @@ def test_cancellation_stops_a_long_flush(db, monkeypatch):
 
 
 def test_write_path_that_does_not_flush_cannot_commit(db, monkeypatch):
-    monkeypatch.setattr(Recorder, "flush", lambda self: None)
+    monkeypatch.setattr(Recorder, "after_write", lambda self: None)
     with pytest.raises(ConstraintError):
         db.run("INSERT INTO t VALUES (1, 1)")
     assert db.run("SELECT * FROM t")[0].rows == []
@@ -530,8 +583,8 @@ def test_feed_without_tables_runs_no_statement_of_its_own(db, monkeypatch):
     db.alter(disable=("t",))
     db.run("INSERT INTO t (id) VALUES (1)")
     for method in ("once", "bound"):
-        monkeypatch.setattr(db.engine._internal, method, None)
-    monkeypatch.setattr(db.engine._feed, "_tables", None)  # the hook would raise
+        monkeypatch.setattr(db.engine.internal, method, None)
+    monkeypatch.setattr(db.engine.extension(Recorder), "_tables", None)  # the hook would raise
     db.run("INSERT INTO t (id) VALUES (2)")
     db.script("ALTER TABLE t ADD b; DELETE FROM t")
 

@@ -8,7 +8,7 @@ import apsw
 import pytest
 from tests.unit.actors.features.files.test_load import Loading
 
-from raylite.actors.features.files.load import LoadingEngine
+from raylite.actors.sqlite.engine import Engine
 from raylite.policies import limits
 from raylite.policies.errors import ConstraintError, NoQuorum, NotAllowed, ParameterError, StatementError
 from raylite.policies.features.transfer import Kind
@@ -54,7 +54,7 @@ FULL_TEXT_ROW = virtual_table_row("f", "CREATE VIRTUAL TABLE f USING fts5(body)"
 )
 def test_virtual_table_is_restored_for_every_connection(loading, tmp_path, layout):
     assert loading.load("CREATE TABLE other (a)") is None
-    with closing(LoadingEngine.beside(str(tmp_path / "db"))) as reader:
+    with closing(Engine.beside(str(tmp_path / "db"))) as reader:
         query = Query("test", Mode.RUN, (Statement("SELECT rowid FROM f('fox')"),), "", 10.0)
         assert reader.execute(query, 10.0).error is not None
         assert (
@@ -96,7 +96,7 @@ def test_file_cannot_edit_the_schema_table(loading):
     ):
         assert isinstance(loading.load(WRITABLE + sql), NotAllowed | StatementError), sql
         assert loading.rows("SELECT name, sql FROM sqlite_schema") == [("t", "CREATE TABLE t (a)")]
-        assert loading.engine._connection.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, -1)
+        assert loading.engine.connection.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, -1)
     assert isinstance(loading.load(restored, refusal=NoQuorum("test", 1, 3)), NoQuorum)
     assert len(loading.commits) == 1
     assert loading.load(FULL_TEXT) is None
@@ -127,7 +127,7 @@ def test_storage_settings_and_vacuum_are_skipped(loading):
         "wal_checkpoint",
     )
     assert loading.load("".join(f"PRAGMA {one};" for one in settings) + "CREATE TABLE t (a); VACUUM;") is None
-    assert loading.engine._internal.once("PRAGMA journal_mode; PRAGMA synchronous") == [("wal",), (0,)]
+    assert loading.engine.internal.once("PRAGMA journal_mode; PRAGMA synchronous") == [("wal",), (0,)]
 
 
 @pytest.mark.parametrize("rows_per_insert", [1, 200])

@@ -10,9 +10,11 @@ import apsw
 import pytest
 from tests.unit.actors.sqlite.test_engine import Database, batch
 
-from raylite.actors.features.files.load import LoadingEngine
+from raylite.actors.features.extensions import WRITER_EXTENSIONS
+from raylite.actors.features.files.load import apply_load
 from raylite.actors.features.files.load_state import Load
 from raylite.actors.sqlite.apsw_types import viewed
+from raylite.actors.sqlite.engine import Engine
 from raylite.actors.storage.wal_format import EMPTY
 from raylite.policies import limits
 from raylite.policies.config import DEFAULT_CONFIG
@@ -36,7 +38,9 @@ class Loading:
         self._folder = folder
         (folder / "db").write_bytes(EMPTY)
         self.commits: list[int] = []
-        self.engine = LoadingEngine.writer(str(folder / "db"), lambda frames, _: self.commits.append(frames))
+        self.engine = Engine.writer(
+            str(folder / "db"), lambda frames, _: self.commits.append(frames), extensions=WRITER_EXTENSIONS
+        )
 
     def load(self, sql: str, seconds: float = 30.0, refusal: Error | None = None) -> Error | None:
         return self.apply(self.file(sql), seconds, refusal)
@@ -47,7 +51,7 @@ class Loading:
         return Load(path, Kind.SQL, check)
 
     def apply(self, load: Load, seconds: float = 30.0, refusal: Error | None = None) -> Error | None:
-        execution = self.engine.load(load, seconds, refusal)
+        execution = apply_load(self.engine, load, seconds, refusal)
         assert execution.results == []
         return execution.error
 
@@ -240,7 +244,7 @@ def test_a_statement_over_the_limit_is_refused(loading: Loading) -> None:
     text = "x" * limits.SQL_BYTES
     long_insert = f"CREATE TABLE t (a); INSERT INTO t VALUES ('{text}');"
     assert isinstance(loading.load(f"{long_insert} CREATE VIEW v AS SELECT '{text}';"), LimitExceeded)
-    assert loading.engine._connection.limit(apsw.SQLITE_LIMIT_SQL_LENGTH) == limits.SQL_BYTES
+    assert loading.engine.connection.limit(apsw.SQLITE_LIMIT_SQL_LENGTH) == limits.SQL_BYTES
     assert loading.commits == []
 
 

@@ -14,9 +14,11 @@ import numpy as np
 import pytest
 from tests.vector_data import DIMENSIONS, nearest, vectors
 
-from raylite.actors.features.files.load import LoadingEngine
+from raylite.actors.features.extensions import READER_EXTENSIONS, WRITER_EXTENSIONS
+from raylite.actors.features.files.load import apply_load
 from raylite.actors.features.files.load_state import Load
 from raylite.actors.features.vectors import schema
+from raylite.actors.features.vectors.extension import VectorExtension
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.storage.wal_format import EMPTY
 from raylite.policies import limits
@@ -52,7 +54,7 @@ class Database:
         self.open()
 
     def open(self):
-        self.engine = LoadingEngine.writer(str(self.path))
+        self.engine = Engine.writer(str(self.path), extensions=WRITER_EXTENSIONS)
 
     def execute(self, statement, mode=Mode.RUN, engine=None, **options):
         execution = (engine or self.engine).execute(Query("d", mode, (statement,), "", 60.0, **options), 60.0)
@@ -81,9 +83,9 @@ class Database:
     def steps(self):
         """Yield the error of each step of the indexer."""
         for _ in range(100):
-            if not self.engine.vectors.is_due:
+            if not self.engine.extension(VectorExtension).is_due:
                 return
-            yield self.engine.index_vectors(60.0, None).error
+            yield self.engine.extension(VectorExtension).index_step(60.0, None).error
         raise AssertionError("the indexer does not finish")
 
     def settle(self):
@@ -110,7 +112,7 @@ class Database:
         self.open()
 
     def load(self, path, kind):
-        if (error := self.engine.load(Load(path, kind, lambda: None), 60.0).error) is not None:
+        if (error := apply_load(self.engine, Load(path, kind, lambda: None), 60.0).error) is not None:
             raise error
 
 
@@ -159,7 +161,8 @@ def test_search_reranks_a_small_part_of_the_table_on_every_kind_of_connection(db
     assert recall(db, stored) >= 0.9
     db.engine.checkpoint_passive()
     path = str(db.path)
-    for reader in (Engine.reader(path), Engine.beside(path), Engine.guest(path), Engine.past(db.path)):
+    for open_reader in (Engine.reader, Engine.beside, Engine.in_process_reader, Engine.past):
+        reader = open_reader(db.path if open_reader == Engine.past else path, extensions=READER_EXTENSIONS)
         with closing(reader):
             assert db.candidates(query, engine=reader) == db.candidates(query)
             assert db.search(query, engine=reader) == db.search(query)
@@ -168,7 +171,7 @@ def test_search_reranks_a_small_part_of_the_table_on_every_kind_of_connection(db
 def test_database_without_an_index_never_runs_the_indexer(tmp_path):
     db = filled(tmp_path / "db", 300)
     db.script("CREATE INDEX i ON docs (e); DROP INDEX i")
-    assert not db.engine.vectors.is_due
+    assert not db.engine.extension(VectorExtension).is_due
 
 
 def test_writes_are_found_before_and_after_the_indexer_has_run(db, stored):
@@ -245,7 +248,7 @@ def test_build_runs_in_bounded_steps_while_writes_and_searches_continue(db, stor
 def test_step_writes_nothing_while_writes_are_refused(db):
     db.request(IndexRequest("docs", "e"))
     refusal = NoQuorum("d", 1, 3)
-    assert db.engine.index_vectors(60.0, refusal).error is refusal
+    assert db.engine.extension(VectorExtension).index_step(60.0, refusal).error is refusal
     assert db.candidates(vectors(1)[0])
 
 
@@ -253,17 +256,17 @@ def test_step_can_be_interrupted_anywhere(db, monkeypatch):
     """vec1 frees memory twice if its write at a savepoint is interrupted."""
     monkeypatch.setattr(limits, "VECTOR_PENDING_ROWS", 1)
     db.rows("UPDATE docs SET e = (SELECT e FROM docs WHERE rowid = 9) WHERE rowid < 4")
-    db.engine.vectors.is_due = True
+    db.engine.extension(VectorExtension).is_due = True
     for allowed in itertools.count(0, 3):
         calls = itertools.count()
 
         def interrupts(allowed=allowed, calls=calls):
             return next(calls) == allowed and not db.engine.commits.begun > db.engine.commits.ended
 
-        db.engine._connection.set_progress_handler(interrupts, 1)
-        if db.engine.index_vectors(60.0, None).error is None:
+        db.engine.connection.set_progress_handler(interrupts, 1)
+        if db.engine.extension(VectorExtension).index_step(60.0, None).error is None:
             break
-    db.engine._connection.set_progress_handler(None)
+    db.engine.connection.set_progress_handler(None)
     assert allowed > 300
     assert db.rows(f"SELECT count(*) FROM {VEC1}_pending") == [(0,)]
     assert db.engine.integrity_check() == []
@@ -588,7 +591,8 @@ def test_triggers_that_an_earlier_release_left_behind_in_a_rename_are_renewed(co
 def test_rows_that_a_trigger_kept_from_an_earlier_release_are_indexed(released):
     db, stored = released
     db.engine.close()
-    with closing(Engine.writer(str(db.path))) as unaware:  # like release 0.2.0, it never renews triggers
+    with closing(Engine.writer(str(db.path), extensions=READER_EXTENSIONS)) as unaware:
+        # Like release 0.2.0, this writer never renews triggers.
         db.rows(IGNORING.format("INSERT"), engine=unaware)
         db.rows("INSERT INTO docs (rowid, e) VALUES (5000, ?)", -stored[1], engine=unaware)
     db.open()

@@ -1,0 +1,55 @@
+"""The hooks through which a feature takes part in the work of an `Engine`."""
+
+from __future__ import annotations
+
+from contextlib import AbstractContextManager, nullcontext
+
+import apsw
+
+
+class Extension:
+    """One feature's state on one connection. Every hook does nothing by default, and runs on the engine's thread.
+
+    The engine creates its extensions before it reads the schema, so a constructor can register SQL functions but must
+    run no SQL. Hooks are called in the order of the list that the engine was given.
+
+    Attributes:
+        records_writes: Whether the extension may need `before_write` and `after_write` around each query. While that
+            is so, no write runs in autocommit mode, and a failed statement leaves nothing, even with OR FAIL.
+            Otherwise a cached statement that runs by itself calls no hook.
+    """
+
+    records_writes = False
+
+    def on_open(self) -> None:
+        """Forget what is known about the database, which was just opened or replaced."""
+
+    def before_write(self) -> None:
+        """Prepare for statements that may write, and bring `records_writes` up to date."""
+
+    def on_transaction(self) -> None:
+        """Note that a client's transaction starts. Several of them can share one SQLite transaction."""
+
+    def on_compile(self, sql: str, cursor: apsw.Cursor) -> None:
+        """Note a client's statement that is about to run, and that changes the schema or names an internal object."""
+
+    def watches(self, sql: str) -> bool:
+        """Return whether a statement must run in `around_statement`. Cached statements are never watched."""
+        return False
+
+    def watches_script(self, sql: str) -> bool:
+        """Return whether a script may contain a statement to watch. The engine then runs its statements singly."""
+        return False
+
+    def around_statement(self, sql: str) -> AbstractContextManager[None]:
+        """Return the context of a watched statement. If the context raises, the statement is rolled back."""
+        return nullcontext()
+
+    def after_write(self) -> None:
+        """Write what is pending into the open transaction, at the end of a query and before each COMMIT.
+
+        If this raises, the statements since the previous call are rolled back.
+        """
+
+    def after_rollback(self) -> None:
+        """Discard what is pending, because its statements failed."""
