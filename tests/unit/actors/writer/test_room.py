@@ -57,7 +57,7 @@ class Reign:
 
     def answer(self, peer: str, *, has_space: bool = True) -> None:
         ship = self.sent[peer]
-        reply = m.Appended("db", ship.number, 3, ship.position, True, room)
+        reply = m.Appended("db", ship.number, 3, ship.position, True, has_space)
         self.take(self.leader.received(peer, reply, self.now))
 
     def fill(self, peer: str) -> None:
@@ -76,11 +76,11 @@ class Reign:
 def test_a_follower_says_in_each_answer_whether_it_has_room() -> None:
     log = FollowerLog("db", "i0", StoredLog(LogIndex(ORIGIN, MEMBERS)), started=0.0)
     heartbeat = m.Append("db", "i0", 1, 1, "dir", ORIGIN, [], ORIGIN, ORIGIN)
-    for room in (True, False):
+    for has_space in (True, False):
         log.has_room = has_space
         (answer,) = [one.message for one in log.receive(heartbeat, None, 10.0) if isinstance(one, SendReply)]
         assert isinstance(answer, m.Appended)
-        assert answer.has_space is room
+        assert answer.has_space is has_space
 
 
 def test_writes_are_begun_while_a_quorum_of_those_who_answer_has_room() -> None:
