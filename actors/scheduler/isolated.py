@@ -12,9 +12,9 @@ import threading
 import time
 from typing import Final
 
+from raylite.actors.platform.cancellation import cancelled_queries
 from raylite.actors.platform.child import Channel, ChildProcess
 from raylite.actors.scheduler.isolated_protocol import FROM_CHILD, File, Request, Setup
-from raylite.actors.sqlite.cancellation import cancelled_queries
 from raylite.actors.sqlite.deadline import timeout_error
 from raylite.actors.sqlite.execution import Execution
 from raylite.policies.config import Config

@@ -11,7 +11,7 @@ from typing import Final
 
 from raylite.actors.platform import tracing
 from raylite.actors.platform.machine import boottime
-from raylite.actors.sqlite.execution import Execution
+from raylite.actors.ports.client import QueryOutcome
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Error, Invalid, PartlyApplied
@@ -50,7 +50,7 @@ class Responder:
         self._tally_by_sql = SqlCache(GUEST_TALLIED_TEXTS)
 
     def answer(
-        self, query: Query, execution: Execution, mark: Bookmark, began: float, ran: float | None = None
+        self, query: Query, execution: QueryOutcome, mark: Bookmark, began: float, ran: float | None = None
     ) -> Answer | Failure:
         """Record an executed query and return its response.
 

@@ -10,13 +10,13 @@ from pathlib import Path
 from typing import Any, Final
 
 from raylite.actors.platform import log
+from raylite.actors.platform.cancellation import cancel
 from raylite.actors.platform.machine import boottime
 from raylite.actors.platform.paths import node_directory as node_directory  # noqa: PLC0414
 from raylite.actors.ports.cluster import Surroundings as Surroundings  # noqa: PLC0414
 from raylite.actors.ports.rpc import actor_in_words as actor_in_words  # noqa: PLC0414
 from raylite.actors.service.metrics import Metric, measured
 from raylite.actors.service.responses import Responder
-from raylite.actors.sqlite.cancellation import cancel
 from raylite.actors.stream.codec import Payload, decode_payload, encode_payload
 from raylite.actors.stream.connection import Connection, Cork, Handler, stopped_before_reply
 from raylite.actors.stream.group import Party

@@ -6,9 +6,9 @@ import math
 from collections.abc import Callable
 from typing import Final
 
+from raylite.actors.platform.cancellation import cancelled_queries
 from raylite.actors.platform.machine import boottime
 from raylite.actors.sqlite.apsw_types import Connection
-from raylite.actors.sqlite.cancellation import cancelled_queries
 from raylite.policies.errors import Cancelled, Error, LimitExceeded
 
 _QUERY_ADVICE: Final = (

@@ -10,9 +10,9 @@ from raylite.actors.features.calls.pool import FunctionProcess
 from raylite.actors.features.calls.protocol import QUICK_SECONDS
 from raylite.actors.features.calls.recording import Recording
 from raylite.actors.features.calls.run import TRANSACTION, CallRun, CallSite, Evicted
+from raylite.actors.platform.cancellation import cancelled_queries
 from raylite.actors.platform.machine import boottime
 from raylite.actors.scheduler.request import SEE_QUERIES
-from raylite.actors.sqlite.cancellation import cancelled_queries
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.sqlite.result_limits import row_bytes
 from raylite.actors.writer.file import PrimaryFile, Ran

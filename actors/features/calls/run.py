@@ -12,9 +12,9 @@ from raylite.actors.features.calls.pool import FunctionPool, FunctionProcess
 from raylite.actors.features.calls.process import describe_exit
 from raylite.actors.features.calls.protocol import QUICK_SECONDS, Finished, Invoke, Printed, Step
 from raylite.actors.features.calls.recording import Recording
+from raylite.actors.platform.cancellation import cancelled_queries
 from raylite.actors.platform.child import POLL_SECONDS
 from raylite.actors.platform.machine import boottime
-from raylite.actors.sqlite.cancellation import cancelled_queries
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.writer.file import PrimaryFile
 from raylite.policies import limits

@@ -17,10 +17,10 @@ from msgspec.structs import replace
 from raylite.actors.core.history import History
 from raylite.actors.features.live.budget import WatchBudget
 from raylite.actors.platform import machine
+from raylite.actors.platform.cancellation import cancel
 from raylite.actors.platform.machine import boottime
 from raylite.actors.service.idle_timer import IdleTimer
 from raylite.actors.service.service import Service
-from raylite.actors.sqlite.cancellation import cancel
 from raylite.actors.stream.connection import Later
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark

@@ -11,7 +11,7 @@ from tests.simulation.system.workload import prepared
 
 from raylite.actors.features.live.watchers import Watchers
 from raylite.actors.platform import machine
-from raylite.actors.sqlite.cancellation import cancelled_queries
+from raylite.actors.platform.cancellation import cancelled_queries
 from raylite.actors.sqlite.statement_run import StatementRun
 from raylite.actors.sqlite.trace import Tracer
 from raylite.policies import limits

@@ -13,10 +13,10 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from raylite.actors.platform.cancellation import cancel
 from raylite.actors.scheduler import isolated
 from raylite.actors.scheduler.isolated import IsolatedReader
 from raylite.actors.scheduler.isolated_protocol import File
-from raylite.actors.sqlite.cancellation import cancel
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.storage.wal_format import EMPTY
