@@ -18,9 +18,10 @@ from typing import Final
 import msgspec
 
 from raylite.actors.cluster import handles, nodes, ray_actors, system
-from raylite.actors.cluster.listing import for_each_primary, list_databases
+from raylite.actors.cluster.listing import for_each_primary
 from raylite.actors.cluster.system import ClusterFile
 from raylite.actors.host.host import Host
+from raylite.actors.ports.listing import list_databases
 from raylite.actors.ports.rpc import Call, remote
 from raylite.actors.primary.primary import Primary
 from raylite.policies import limits

@@ -21,7 +21,8 @@ from raylite.actors.follower.log_store import LogStore
 from raylite.actors.follower.ownership import JournalOwner
 from raylite.actors.platform import log, progress, threads
 from raylite.actors.platform.machine import boottime
-from raylite.actors.service.service import Service, Surroundings
+from raylite.actors.ports.cluster import Surroundings
+from raylite.actors.service.service import Service
 from raylite.actors.storage.directory import UnusedDirectories, remove_database_directories
 from raylite.actors.storage.files import Files
 from raylite.actors.storage.mounts import network_file_system, network_warning

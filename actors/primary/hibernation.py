@@ -7,9 +7,9 @@ import contextlib
 from functools import partial
 
 from raylite.actors.core.leader import Leader
+from raylite.actors.ports.actors import Registrar
 from raylite.actors.primary.archiving import Archiving
 from raylite.actors.service.idle_timer import IdleTimer
-from raylite.actors.service.registry_client import Registrar
 from raylite.actors.service.service import Service
 from raylite.actors.writer.file import PrimaryFile
 from raylite.actors.writer.writer import Writer

@@ -18,8 +18,8 @@ from raylite.actors.core.primary import Phase
 from raylite.actors.core.progress import follower_peer_id
 from raylite.actors.core.takeover import Takeover
 from raylite.actors.platform.machine import boottime
+from raylite.actors.ports.actors import Registrar
 from raylite.actors.primary.replicator import Replicator
-from raylite.actors.service.registry_client import Registrar
 from raylite.actors.stream.codec import Payload
 from raylite.policies import limits
 from raylite.policies.errors import Error, NotAllowed, NotPrimary, Unreachable

@@ -26,6 +26,8 @@ from raylite.actors.features.vectors.indexing import VectorIndexing
 from raylite.actors.hosting import Hosting
 from raylite.actors.platform.machine import boottime, token_hex, wall, wall_us
 from raylite.actors.platform.shutdown import Shutdown
+from raylite.actors.ports.actors import Registrar
+from raylite.actors.ports.cluster import Surroundings
 from raylite.actors.primary.archiving import Archiving
 from raylite.actors.primary.committed_log import CommittedLog
 from raylite.actors.primary.dispatcher import Dispatcher
@@ -42,8 +44,7 @@ from raylite.actors.primary.status import primary_status
 from raylite.actors.scheduler.cursors import Cursors
 from raylite.actors.scheduler.workers import Workers
 from raylite.actors.service.idle_timer import IdleTimer
-from raylite.actors.service.registry_client import Registrar
-from raylite.actors.service.service import Service, Surroundings
+from raylite.actors.service.service import Service
 from raylite.actors.storage.directory import Directory
 from raylite.actors.storage.generation import Generation
 from raylite.actors.storage.spool import Spool
@@ -532,7 +533,7 @@ class Primary(Service):
         return leader.members
 
     def propose(self, members: Members) -> None:
-        """Have the writer create an entry that changes the membership, so that it is in order with all other entries."""
+        """Have the writer create an entry that changes the membership, so that it is ordered with all others."""
         assert self._file is not None, "the core proposes nothing before the file is open"
         assert self._dispatcher is not None, "the dispatcher is created with the file"
         self.hold(self._propose(self._dispatcher.writer, self._file, members))

@@ -23,6 +23,7 @@ from raylite.actors.hosting import Hosting
 from raylite.actors.platform import threads
 from raylite.actors.platform.machine import boottime, wall
 from raylite.actors.platform.shutdown import Shutdown
+from raylite.actors.ports.cluster import Surroundings
 from raylite.actors.replica.copy import ReplicaCopy, Shown
 from raylite.actors.replica.following import Following
 from raylite.actors.replica.reads import PendingReads
@@ -32,7 +33,7 @@ from raylite.actors.scheduler.read_pool import Found
 from raylite.actors.scheduler.request import Request
 from raylite.actors.scheduler.workers import Workers
 from raylite.actors.service.idle_timer import IdleTimer
-from raylite.actors.service.service import Service, Surroundings
+from raylite.actors.service.service import Service
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.storage.files import RealFiles
 from raylite.actors.storage.spool import Spool

@@ -17,7 +17,7 @@ import raylite
 from benchmarks.tenants.fleet import PATTERN, TIMEOUT_SECONDS, for_each, query, registry, timed_ms
 from raylite.actors.cluster import handles
 from raylite.actors.host.host import Host
-from raylite.actors.service.rpc import remote
+from raylite.actors.ports.rpc import remote
 
 IN_USE = 4
 ENDLESS = "WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT {} FROM n"

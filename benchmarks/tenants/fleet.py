@@ -12,8 +12,8 @@ from typing import TypeVar
 
 import raylite
 from raylite.actors.cluster import handles
+from raylite.actors.ports.rpc import remote
 from raylite.actors.registry.registry import Registry
-from raylite.actors.service.rpc import remote
 from raylite.policies.system import REGISTRY
 from raylite.router.cli.cluster import descendants
 

@@ -11,15 +11,16 @@ from pathlib import Path
 import msgspec
 
 from raylite.actors.cluster import handles
-from raylite.actors.cluster.listing import for_each_primary, list_databases
+from raylite.actors.cluster.listing import for_each_primary
 from raylite.actors.cold import marker, names
 from raylite.actors.cold.copying import Proven, copy, prove
 from raylite.actors.cold.folder import open_store
 from raylite.actors.cold.store import Store
 from raylite.actors.features.extensions import READER_EXTENSIONS
 from raylite.actors.platform.paths import data_directory
+from raylite.actors.ports.listing import list_databases
+from raylite.actors.ports.rpc import Call, remote
 from raylite.actors.primary.primary import Primary
-from raylite.actors.service.rpc import Call, remote
 from raylite.actors.startup import cold_location, data_format
 from raylite.actors.startup.data_directory import DataDirectory
 from raylite.policies import limits

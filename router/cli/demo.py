@@ -24,8 +24,8 @@ from rich.table import Table
 from rich.text import Text
 
 from raylite.actors.cluster import handles
+from raylite.actors.ports.rpc import remote
 from raylite.actors.primary.primary import Primary
-from raylite.actors.service.rpc import remote
 from raylite.policies import limits
 from raylite.policies.errors import DatabaseExists, Error
 from raylite.policies.status import ActorStatus, CopyCheck

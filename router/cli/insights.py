@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 
 from raylite.actors.cluster.handles import call
-from raylite.actors.service.rpc import remote
+from raylite.actors.ports.rpc import remote
 from raylite.actors.service.service import Service
 from raylite.policies.errors import Error
 from raylite.policies.query import OwnSql

@@ -12,11 +12,11 @@ import msgspec
 
 from raylite.actors.cluster import gateways, handles, head_status, nodes, restart_history, system
 from raylite.actors.cluster.head import asked as asked_of_head
-from raylite.actors.cluster.listing import fetch_page, list_databases
 from raylite.actors.cluster.nodes import Home
 from raylite.actors.host.host import Host
+from raylite.actors.ports.listing import fetch_page, list_databases
+from raylite.actors.ports.rpc import remote
 from raylite.actors.registry.registry import Registry
-from raylite.actors.service.rpc import remote
 from raylite.actors.service.service import Service
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, DatabasePage

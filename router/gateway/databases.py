@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections import OrderedDict
 
 from raylite.actors.cluster import handles
-from raylite.actors.cluster.listing import fetch_page
+from raylite.actors.ports.listing import fetch_page
+from raylite.actors.ports.rpc import changing, remote
 from raylite.actors.registry.registry import Registry
-from raylite.actors.service.rpc import remote
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, DatabasePage
 from raylite.policies.system import REGISTRY
@@ -64,7 +64,7 @@ class GatewayDatabases:
 
     async def create(self, name: str, location_hint: str, replication: str) -> DatabaseEntry:
         """Create a database. See `Management.create`."""
-        with handles.changing(name):
+        with changing(name):
             return await _registry(limits.START_SECONDS).create(
                 name, location_hint, self._region, replication
             )
@@ -84,19 +84,19 @@ class GatewayDatabases:
     async def replicate(self, name: str, replication: str) -> DatabaseEntry:
         """Change a database's read replication. See `Management.replicate`."""
         known = await self.lookup(name)
-        with handles.changing(known.name):
+        with changing(known.name):
             return await _registry(limits.START_SECONDS).replicate(known.name, replication, known.database_id)
 
     async def delete(self, name: str) -> None:
         """Delete a database. See `Management.delete`."""
         known = await self.lookup(name)
-        with handles.changing(known.name):
+        with changing(known.name):
             await _registry(limits.START_SECONDS).delete(known.name, known.database_id)
 
     async def undelete(self, name: str, new_name: str) -> DatabaseEntry:
         """Recover a deleted database. See `Management.undelete`."""
         seconds = limits.COLD_FLUSH_SECONDS + 2 * limits.START_SECONDS
-        with handles.changing(new_name or name):
+        with changing(new_name or name):
             return await _registry(seconds).undelete(name, new_name)
 
 

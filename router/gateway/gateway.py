@@ -18,7 +18,7 @@ from raylite.actors.cluster import gateways, nodes, scheduling
 from raylite.actors.cluster.gateways import Listen
 from raylite.actors.cluster.ray_actors import asked
 from raylite.actors.platform import log
-from raylite.actors.service.service import node_directory
+from raylite.actors.platform.paths import node_directory
 from raylite.policies import limits
 from raylite.policies.errors import Error, NotAllowed, Unreachable
 from raylite.policies.status import ActorStatus

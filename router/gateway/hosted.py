@@ -16,9 +16,9 @@ from starlette.routing import Mount
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from raylite.actors.cluster import handles
+from raylite.actors.ports.rpc import remote
 from raylite.actors.registry.registry import Registry
 from raylite.actors.service.metrics import Metric
-from raylite.actors.service.rpc import remote
 from raylite.actors.service.service import Service
 from raylite.policies import limits
 from raylite.policies.system import REGISTRY, Settings

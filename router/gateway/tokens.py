@@ -8,9 +8,9 @@ from collections.abc import Iterable
 from contextlib import suppress
 
 from raylite.actors.cluster import handles
-from raylite.actors.cluster.listing import list_databases
+from raylite.actors.ports.listing import list_databases
+from raylite.actors.ports.rpc import changing, remote
 from raylite.actors.registry.registry import Registry
-from raylite.actors.service.rpc import remote
 from raylite.policies.errors import DatabaseNotFound, ParameterError
 from raylite.policies.system import REGISTRY
 from raylite.policies.tokens import (
@@ -63,7 +63,7 @@ async def create(name: str, scope: Scope, database: str = "", days: float = 0.0)
         now_us,
         expires_us,
     )
-    with handles.changing(f"token {name!r}"):
+    with changing(f"token {name!r}"):
         await _registry().add_token(token)
     return token, text_of(token.token_id, secret)
 
@@ -78,7 +78,7 @@ async def revoke(name: str) -> None:
 
     Every gateway rejects it after its next refresh. Raises `NotAllowed` for an unknown name.
     """
-    with handles.changing(f"token {name!r}"):
+    with changing(f"token {name!r}"):
         await _registry().revoke_token(name)
 
 

@@ -7,9 +7,9 @@ from collections.abc import Awaitable, Callable, Sequence
 import msgspec
 
 from raylite.actors.platform.machine import boottime
+from raylite.actors.ports.actors import Registrar
+from raylite.actors.ports.cluster import Surroundings
 from raylite.actors.primary.primary import Primary
-from raylite.actors.service.registry_client import Registrar
-from raylite.actors.service.service import Surroundings
 from raylite.policies.config import Config
 from raylite.policies.query import Answer, Failure, Query
 from raylite.policies.quorum import Members

@@ -14,7 +14,7 @@ import uvicorn
 from playwright.sync_api import expect
 
 import raylite
-from raylite.actors.cluster.listing import fetch_page
+from raylite.actors.ports.listing import fetch_page
 from raylite.router.cli.session import SystemStatus
 from raylite.router.cli.ui.serving import application
 from raylite.router.cli.ui.watched import Watched

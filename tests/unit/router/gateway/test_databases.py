@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raylite.actors.cluster.handles import changing
+from raylite.actors.ports.rpc import changing
 from raylite.policies.errors import DatabaseExists, OutcomeUnknown, Unreachable
 from raylite.router.http.envelope import UNCERTAIN_STATUS, error_response
 
