@@ -13,19 +13,19 @@ from collections.abc import Collection, Iterator, Sequence
 import msgspec
 
 from raylite.actors.cold import names
-from raylite.actors.cold.chain import Chain, Segments, Step
+from raylite.actors.cold.chain import ChainFinder, SegmentChain, SegmentRange
 from raylite.actors.cold.manifest import Manifest, read_manifest
 from raylite.actors.cold.names import SegmentName, SnapshotName
-from raylite.actors.cold.segment import Contents, Entry, cut
+from raylite.actors.cold.segment import IndexedChunk, SegmentIndex, encode_segment
 from raylite.actors.cold.segment_reader import SegmentReader
-from raylite.actors.cold.snapshot import EmptySource, PageSource, Run, write_snapshot
+from raylite.actors.cold.snapshot import EmptyDatabasePages, PageSource, Run, write_snapshot
 from raylite.actors.cold.store import Object, Store
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.errors import BookmarkError, Corrupt
 from raylite.policies.limits import COLD_LOG_LEAST_BYTES, COLD_LOG_SEGMENTS
 
 
-class Moment(msgspec.Struct, frozen=True):
+class RestorePoint(msgspec.Struct, frozen=True):
     """A complete log entry to which a database can be restored, with its timestamp in microseconds since 1970."""
 
     bookmark: Bookmark
@@ -42,9 +42,9 @@ class Held(msgspec.Struct, frozen=True):
         gap: The name of the first segment after a missing part of the log, or "" if nothing is missing.
     """
 
-    newest: Moment
+    newest: RestorePoint
     manifest: Manifest
-    chain: Chain
+    chain: SegmentChain
     log_bytes: int
     problems: tuple[str, ...] = ()
     gap: str = ""
@@ -72,15 +72,17 @@ class Held(msgspec.Struct, frozen=True):
     ) -> bool:
         """Return whether a snapshot is due: the log since the last one outgrew it, or has too many segments."""
         segments = len(self.chain.steps) + sum(len(one.segments) for one in self.manifest.tails)
-        return segments > most_segments or self.log_bytes > max(self.manifest.chunk_bytes, least_bytes)
+        return segments > most_segments or self.log_bytes > max(
+            self.manifest.snapshot_chunk_bytes, least_bytes
+        )
 
 
-class Plan(msgspec.Struct, frozen=True):
+class RestorePlan(msgspec.Struct, frozen=True):
     """The objects that restore a database to `goal`: a snapshot, and the log segments from there to `goal`."""
 
     goal: Bookmark
     manifest: Manifest
-    chain: Chain
+    chain: SegmentChain
 
 
 class Archive:
@@ -97,41 +99,41 @@ class Archive:
 
     # Writing
 
-    def found(self, run: Run) -> Manifest:
+    def found(self, snapshot_upload: Run) -> Manifest:
         """Archive the empty snapshot with which every database except a fork starts.
 
         The call is idempotent.
         """
-        return write_snapshot(self.store, EmptySource(self.database_id), None, run)
+        return write_snapshot(self.store, EmptyDatabasePages(self.database_id), None, snapshot_upload)
 
     def upload(self, after: Bookmark, chunks: Sequence[bytes]) -> SegmentName:
         """Upload a segment as `append` does, and return its name."""
         return self.append(after, chunks).name
 
-    def append(self, after: Bookmark, chunks: Sequence[bytes]) -> Contents:
+    def append(self, after: Bookmark, chunks: Sequence[bytes]) -> SegmentIndex:
         """Upload the committed log chunks that follow `after` as one segment, read it back, and return its index.
 
         `after` must already be archived. A corrupt object with the segment's name is replaced. Raises the
         store's errors, and `Corrupt` if the log chunks do not follow `after`.
         """
-        segment = cut(self.database_id, after, chunks)
+        segment = encode_segment(self.database_id, after, chunks)
         self.store.put(str(segment.name), segment.data)
         try:
-            return self.reader.verified(segment.name)
+            return self.reader.verify(segment.name)
         except Corrupt:
             self.store.delete(str(segment.name))
             self.store.put(str(segment.name), segment.data)
-            return self.reader.verified(segment.name)
+            return self.reader.verify(segment.name)
 
-    def snapshot(self, source: PageSource, run: Run, damaged: Collection[str] = ()) -> Manifest:
+    def snapshot(self, source: PageSource, snapshot_upload: Run, corrupt: Collection[str] = ()) -> Manifest:
         """Archive a snapshot of `source`. Snapshot chunks named in `corrupt` are uploaded again instead of reused.
 
         Raises `BookmarkError` unless the archived log leads to the source's entry, because a snapshot that is
         ahead of the log would leave a gap before it.
         """
         newest = next(self._manifests((), {}), None)
-        self.plan(source.state.bookmark, damaged)
-        return write_snapshot(self.store, source, newest, run, damaged)
+        self.plan(source.state.bookmark, corrupt)
+        return write_snapshot(self.store, source, newest, snapshot_upload, corrupt)
 
     # Reading
 
@@ -146,7 +148,7 @@ class Archive:
         Objects with invalid names are skipped.
         """
         folder = names.log_folder(self.database_id)
-        after = f"{folder}/{names.from_sequence(since)}" if since else ""
+        after = f"{folder}/{names.entry_prefix(since)}" if since else ""
         return [(name, one) for one in self.store.list(folder, after) if (name := _parsed_segment(one.name))]
 
     def held(self) -> Held | None:
@@ -157,19 +159,19 @@ class Archive:
         and reported as problems. Raises `Corrupt` if there are snapshots but none is readable, so that
         corruption is never mistaken for an empty archive.
         """
-        damaged: dict[str, str] = {}
+        corrupt: dict[str, str] = {}
         while True:
             try:
-                found = self._verified(damaged)
+                found = self._inspect_once(corrupt)
                 # A listing that runs during uploads can miss a segment, so only a second listing proves a
                 # gap.
-                return self._verified(damaged) if found and found.gap else found
+                return self._inspect_once(corrupt) if found and found.gap else found
             except Corrupt as error:
-                if error.where in damaged or _parsed_segment(error.where) is None:
+                if error.where in corrupt or _parsed_segment(error.where) is None:
                     raise
-                damaged[error.where] = error.summary
+                corrupt[error.where] = error.summary
 
-    def plan(self, goal: Bookmark, without: Collection[str] = ()) -> Plan:
+    def plan(self, goal: Bookmark, without: Collection[str] = ()) -> RestorePlan:
         """Plan a restore to the complete entry `goal` that uses none of the objects in `without`.
 
         Raises `BookmarkError` if the archive does not lead to `goal`, and `Corrupt` if it does so only
@@ -179,12 +181,12 @@ class Archive:
             raise BookmarkError(str(goal), "belongs to another database", "Use a bookmark of this database.")
         problems: dict[str, str] = {}
         for manifest in self._manifests(without, problems, goal):
-            if chain := self.lead(manifest.state.bookmark, goal, without):
-                return Plan(goal, manifest, chain)
+            if chain := self.chain_to(manifest.state.bookmark, goal, without):
+                return RestorePlan(goal, manifest, chain)
         if problems or without:
             reason = "too few objects are intact to restore the database to this bookmark"
             if problems:
-                reason += f" ({self._listed(problems)})"
+                reason += f" ({self._format_problems(problems)})"
             raise Corrupt("cold storage", f"history up to bookmark {goal}", reason)
         raise BookmarkError(
             str(goal),
@@ -192,84 +194,92 @@ class Archive:
             "`raylite time-travel info` shows the range that can be restored.",
         )
 
-    def last_whole(self, steps: Sequence[Step], until_us: int | None = None) -> Entry | None:
+    def last_complete_chunk(
+        self, steps: Sequence[SegmentRange], until_us: int | None = None
+    ) -> IndexedChunk | None:
         """Return the last log chunk in `ranges` that completes an entry no later than `until_us`, or None."""
         for step in reversed(steps):
-            contents = self.reader.contents(step.segment)
-            first, end = contents.index(step.after), contents.index(step.last)
-            for entry in reversed(contents.entries[first:end]):
-                if entry.last and (until_us is None or entry.time_us <= until_us):
-                    return entry
+            index = self.reader.read_index(step.segment)
+            first, end = index.count_up_to(step.after), index.count_up_to(step.last)
+            for indexed in reversed(index.log_chunks[first:end]):
+                if indexed.last and (until_us is None or indexed.time_us <= until_us):
+                    return indexed
         return None
 
-    def _verified(self, damaged: dict[str, str]) -> Held | None:
-        found = self._best(damaged)
+    def _inspect_once(self, corrupt: dict[str, str]) -> Held | None:
+        found = self._furthest_state(corrupt)
         if found and found.chain.steps:
-            self.reader.verified(found.chain.steps[-1].segment)
+            self.reader.verify(found.chain.steps[-1].segment)
         return found
 
-    def _best(self, damaged: dict[str, str]) -> Held | None:
+    def _furthest_state(self, corrupt: dict[str, str]) -> Held | None:
         """Return the archive's state from the snapshot whose log extends furthest, normally the newest snapshot."""
         best: Held | None = None
-        problems = dict(damaged)
-        reach = (0, 0, False)
-        for manifest in self._manifests(damaged, problems):
+        problems = dict(corrupt)
+        end_key = (0, 0, False)
+        for manifest in self._manifests(corrupt, problems):
             listed = self.segments(manifest.state.bookmark)
-            segments = Segments([one for one, _ in listed if str(one) not in damaged], self.reader.contents)
-            chain = segments.follow(manifest.state.bookmark)
-            problems.update({str(name): text for name, text in segments.damaged.items()})
-            reach = max([reach, *(one.reach for one, _ in listed)])
-            if best is None or chain.reach > best.chain.reach:
-                best = self._held(manifest, chain, {str(name): one.size for name, one in listed})
-            if best.chain.reach >= reach:
+            segments = ChainFinder(
+                [one for one, _ in listed if str(one) not in corrupt], self.reader.read_index
+            )
+            chain = segments.longest_chain(manifest.state.bookmark)
+            problems.update({str(name): text for name, text in segments.corrupt.items()})
+            end_key = max([end_key, *(one.end_key for one, _ in listed)])
+            if best is None or chain.end_key > best.chain.end_key:
+                best = self._state_of(manifest, chain, {str(name): one.size for name, one in listed})
+            if best.chain.end_key >= end_key:
                 return msgspec.structs.replace(best, problems=tuple(problems.values()))
         if best is None:
             if problems:
-                reason = f"none of the database's snapshots can be used ({self._listed(problems)})"
+                reason = f"none of the database's snapshots can be used ({self._format_problems(problems)})"
                 raise Corrupt("cold storage", names.folder(self.database_id), reason)
             return None
         problem = f"the log in cold storage has a gap after {best.chain.end}"
-        behind = [name for name, _ in self.segments() if name.reach > best.chain.reach]
+        after_gap = [name for name, _ in self.segments() if name.end_key > best.chain.end_key]
         return msgspec.structs.replace(
             best,
             problems=(*problems.values(), problem),
-            gap=min(map(str, behind), default="the end of the log"),
+            gap=min(map(str, after_gap), default="the end of the log"),
         )
 
-    def _listed(self, problems: dict[str, str]) -> str:
+    def _format_problems(self, problems: dict[str, str]) -> str:
         """List corrupt objects for another `Corrupt` error, with names relative to the database's folder."""
         folder = f"{names.folder(self.database_id)}/"
         return "; ".join(without_prefix(problem).removeprefix(folder) for problem in problems.values())
 
-    def _held(self, manifest: Manifest, chain: Chain, sizes: dict[str, int]) -> Held:
-        last = self.last_whole(chain.steps)
+    def _state_of(self, manifest: Manifest, chain: SegmentChain, sizes: dict[str, int]) -> Held:
+        last = self.last_complete_chunk(chain.steps)
         state = manifest.state
-        newest = Moment(last.position, last.time_us) if last else Moment(state.bookmark, state.time_us)
+        newest = (
+            RestorePoint(last.position, last.time_us) if last else RestorePoint(state.bookmark, state.time_us)
+        )
         size = sum(sizes[str(step.segment)] for step in chain.steps)
         return Held(newest, manifest, chain, size + manifest.tail_bytes)
 
     def _manifests(
-        self, bad: Collection[str], problems: dict[str, str], until: Bookmark | None = None
+        self, excluded: Collection[str], problems: dict[str, str], until: Bookmark | None = None
     ) -> Iterator[Manifest]:
         """Yield the readable manifests up to the entry `until` that need no `excluded` object, newest first."""
         for name, _ in reversed(self.snapshots()):
-            if until and name.reach > (until.epoch, until.sequence, True):
+            if until and name.end_key > (until.epoch, until.sequence, True):
                 continue
             try:
                 manifest = read_manifest(self.store, name)
             except Corrupt as error:
                 problems[str(name)] = error.summary
                 continue
-            if manifest.objects.isdisjoint(bad):
+            if manifest.objects.isdisjoint(excluded):
                 yield manifest
 
-    def lead(self, start: Bookmark, goal: Bookmark, bad: Collection[str] = ()) -> Chain | None:
+    def chain_to(
+        self, start: Bookmark, goal: Bookmark, excluded: Collection[str] = ()
+    ) -> SegmentChain | None:
         """Return a chain from the complete entry `start` to `goal` that avoids `excluded` segments, or None."""
-        listed = [name for name, _ in self.segments(start) if str(name) not in bad]
-        chain = Segments(listed, self.reader.contents).lead(start, goal)
+        listed = [name for name, _ in self.segments(start) if str(name) not in excluded]
+        chain = ChainFinder(listed, self.reader.read_index).chain_to(start, goal)
         if chain is None or not chain.steps:
             return chain if start == goal else None
-        last = self.last_whole(chain.steps[-1:])
+        last = self.last_complete_chunk(chain.steps[-1:])
         return chain if last and last.position == goal else None
 
 

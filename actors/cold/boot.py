@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from raylite.actors.cold import marker
 from raylite.actors.cold.archive import Archive
-from raylite.actors.cold.chain import Chain
+from raylite.actors.cold.chain import SegmentChain
 from raylite.actors.cold.folder import open_store
 from raylite.actors.cold.restore import restore
 from raylite.actors.cold.segment_reader import SegmentReader
@@ -36,7 +36,7 @@ def advance_to(archive: Archive, generation: Generation, goal: Bookmark) -> Gene
     Raise `Unreachable` if the archive does not have that entry.
     """
     try:
-        return _reach(archive, generation, goal)
+        return _apply_or_restore(archive, generation, goal)
     except BookmarkError as error:
         raise Unreachable(f"cold storage {archive.store.address}", error.summary) from error
 
@@ -60,16 +60,16 @@ def advance(archive: Archive, generation: Generation, until: Bookmark | None = N
                 f"cold storage {archive.store.address}",
                 f"the stored log has entries after bookmark {until}, so another primary has taken over",
             )
-        generation = _reach(archive, generation, goal)
+        generation = _apply_or_restore(archive, generation, goal)
         if boottime() - began < COLD_NEAR_SECONDS:
             return generation
 
 
-def _reach(archive: Archive, generation: Generation, goal: Bookmark) -> Generation:
-    chain = archive.lead(generation.certain, goal)
+def _apply_or_restore(archive: Archive, generation: Generation, goal: Bookmark) -> Generation:
+    chain = archive.chain_to(generation.certain, goal)
     if chain is not None:
         try:
-            return _follow(archive, generation, goal, chain)
+            return _apply_log(archive, generation, goal, chain)
         except Corrupt as error:
             return _restore(archive, generation, goal, error.summary)
     return _restore(
@@ -77,17 +77,17 @@ def _reach(archive: Archive, generation: Generation, goal: Bookmark) -> Generati
     )
 
 
-def _follow(archive: Archive, generation: Generation, goal: Bookmark, chain: Chain) -> Generation:
+def _apply_log(archive: Archive, generation: Generation, goal: Bookmark, chain: SegmentChain) -> Generation:
     reader = SegmentReader(archive.store)
     with Replay(generation, goal) as replay:
         for step in chain.steps:
-            for encoded in reader.chunks(step.segment, step.after, step.last):
+            for encoded in reader.log_chunks(step.segment, step.after, step.last):
                 replay.write(encoded)
     return generation
 
 
-def _restore(archive: Archive, generation: Generation, goal: Bookmark, doubt: str) -> Generation:
-    fresh = Generation.anew(generation.directory, archive.database_id, doubt)
+def _restore(archive: Archive, generation: Generation, goal: Bookmark, reason: str) -> Generation:
+    fresh = Generation.anew(generation.directory, archive.database_id, reason)
     fresh.set_goal(goal)
     state = restore(archive, goal, RealFiles(), fresh.database)
     fresh.set_certain(goal, Keys.decode(state.keys, goal.sequence))

@@ -19,29 +19,29 @@ from raylite.policies.versions import check_stored
 T = TypeVar("T")
 
 VERSION: Final = 1
-CHECK_BYTES: Final = 16
-_FIXED: Final = struct.Struct(">4sBxxxI")
-ENVELOPE_BYTES: Final = _FIXED.size + CHECK_BYTES
-_LEVEL: Final = 3
+CHECKSUM_BYTES: Final = 16
+_HEADER: Final = struct.Struct(">4sBxxxI")
+ENVELOPE_BYTES: Final = _HEADER.size + CHECKSUM_BYTES
+_ZSTD_LEVEL: Final = 3
 
 
-def check(data: bytes | memoryview) -> bytes:
+def checksum(data: bytes | memoryview) -> bytes:
     """Return the checksum that objects in cold storage use."""
-    return blake2b(data, digest_size=CHECK_BYTES).digest()
+    return blake2b(data, digest_size=CHECKSUM_BYTES).digest()
 
 
 def seal(magic: bytes, body: msgspec.Struct, version: int = VERSION) -> bytes:
     """Encode `body` inside a checksummed envelope."""
     encoded = msgspec.msgpack.encode(body)
-    fixed = _FIXED.pack(magic, version, len(encoded))
-    return b"".join((fixed, check(fixed + encoded), encoded))
+    fixed = _HEADER.pack(magic, version, len(encoded))
+    return b"".join((fixed, checksum(fixed + encoded), encoded))
 
 
-def sealed_bytes(magic: bytes, head: bytes, where: str) -> int:
+def envelope_size(magic: bytes, head: bytes, where: str) -> int:
     """Return the size of the envelope that starts with `head`. Raise `Corrupt` if the header is invalid."""
     if len(head) < ENVELOPE_BYTES:
         raise Corrupt("cold storage", where, f"the object's header is truncated ({len(head)} bytes)")
-    found, _, length = _FIXED.unpack_from(head)
+    found, _, length = _HEADER.unpack_from(head)
     if found != magic:
         raise Corrupt(
             "cold storage", where, f"the object starts with the wrong magic number (0x{found.hex()})"
@@ -51,40 +51,42 @@ def sealed_bytes(magic: bytes, head: bytes, where: str) -> int:
 
 def version_of(data: bytes) -> int:
     """Return the version of an envelope whose checksum has been verified."""
-    return int(_FIXED.unpack_from(data)[1])
+    return int(_HEADER.unpack_from(data)[1])
 
 
-def unseal(magic: bytes, data: bytes, kind: type[T], where: str, newest: int = VERSION) -> tuple[T, int]:
+def decode_envelope(
+    magic: bytes, data: bytes, kind: type[T], where: str, max_version: int = VERSION
+) -> tuple[T, int]:
     """Decode the envelope at the start of `data`, and return its body and the envelope's size.
 
     Raises `Corrupt` for any corruption, and `UnsupportedVersion` for an intact envelope with a version above
-    `newest`.
+    `max_version`.
     """
-    size = sealed_bytes(magic, data, where)
+    size = envelope_size(magic, data, where)
     body = data[ENVELOPE_BYTES:size]
-    if len(data) < size or check(data[: _FIXED.size] + body) != data[_FIXED.size : ENVELOPE_BYTES]:
+    if len(data) < size or checksum(data[: _HEADER.size] + body) != data[_HEADER.size : ENVELOPE_BYTES]:
         raise Corrupt("cold storage", where, "header checksum mismatch")
-    check_stored(f"cold storage object {where}", version_of(data), newest)
+    check_stored(f"cold storage object {where}", version_of(data), max_version)
     try:
         return msgspec.msgpack.decode(body, type=kind), size
     except (ValueError, RecursionError) as error:
         raise Corrupt("cold storage", where, "the object's header has an invalid structure") from error
 
 
-def unseal_all(magic: bytes, data: bytes, kind: type[T], where: str, newest: int = VERSION) -> T:
+def decode_object(magic: bytes, data: bytes, kind: type[T], where: str, max_version: int = VERSION) -> T:
     """Return the body of an object that consists of exactly one envelope."""
-    body, size = unseal(magic, data, kind, where, newest)
+    body, size = decode_envelope(magic, data, kind, where, max_version)
     if size != len(data):
         raise Corrupt("cold storage", where, f"the object has {len(data)} bytes, expected {size}")
     return body
 
 
-def pack(data: bytes) -> bytes:
+def compress(data: bytes) -> bytes:
     """Compress `data` into a zstd frame that records the uncompressed size."""
-    return zstandard.ZstdCompressor(level=_LEVEL).compress(data)
+    return zstandard.ZstdCompressor(level=_ZSTD_LEVEL).compress(data)
 
 
-def unpack(frame: bytes, size: int, where: str) -> bytes:
+def decompress(frame: bytes, size: int, where: str) -> bytes:
     """Decompress a zstd frame. Raise `Corrupt` unless it holds exactly `size` bytes.
 
     The size in the frame's header is checked before any memory is allocated.

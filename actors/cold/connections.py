@@ -19,7 +19,7 @@ _MAX_STORES: Final = 16
 """A process normally uses one store."""
 
 _lock: Final = threading.Lock()
-_checked: Final[dict[tuple[str, str], tuple[Store, float]]] = {}
+_checked_stores: Final[dict[tuple[str, str], tuple[Store, float]]] = {}
 
 
 def connect(address: str, system_id: str, max_age_seconds: float = MARKER_SECONDS) -> Store:
@@ -28,22 +28,22 @@ def connect(address: str, system_id: str, max_age_seconds: float = MARKER_SECOND
     Raises what `marker.upgrade` raises. A failure is never cached.
     """
     key, now = (address, system_id), boottime()
-    store, checked_at = _checked.get(key, (None, 0.0))
+    store, checked_at = _checked_stores.get(key, (None, 0.0))
     if store is not None:
         if now - checked_at < max_age_seconds:
             return store
         with contextlib.suppress(Error):
-            return _check(key, store, now)
+            return _check_marker(key, store, now)
         with _lock:  # a folder may have been replaced, and the old store would reject it permanently
-            _checked.pop(key, None)
-    return _check(key, open_store(address), now)
+            _checked_stores.pop(key, None)
+    return _check_marker(key, open_store(address), now)
 
 
-def _check(key: tuple[str, str], store: Store, now: float) -> Store:
+def _check_marker(key: tuple[str, str], store: Store, now: float) -> Store:
     marker.upgrade(store, key[1])
     if isinstance(store, TimedStore):  # simulated processes share this module, but must not share a check
         with _lock:
-            _checked[key] = store, now
-            if len(_checked) > _MAX_STORES:
-                del _checked[next(iter(_checked))]
+            _checked_stores[key] = store, now
+            if len(_checked_stores) > _MAX_STORES:
+                del _checked_stores[next(iter(_checked_stores))]
     return store

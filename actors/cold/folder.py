@@ -21,7 +21,7 @@ from typing import Final, TypeVar
 from obstore.store import LocalStore
 
 from raylite.actors.cold import marker
-from raylite.actors.cold.object_store import OPENERS, ObjectStore, TimedStore, translated
+from raylite.actors.cold.object_store import OPENERS, ObjectStore, TimedStore, translate_error
 from raylite.actors.cold.store import Object, Store
 from raylite.actors.platform import machine
 from raylite.actors.platform.machine import token_hex, wall
@@ -47,11 +47,11 @@ class FolderSyncs:
 
     def file(self, path: Path) -> None:
         """Make a file's contents durable."""
-        _sync(path, os.O_RDONLY)
+        _fsync(path, os.O_RDONLY)
 
     def folder(self, path: Path) -> None:
         """Make a folder's entries durable."""
-        _sync(path, os.O_RDONLY | os.O_DIRECTORY)
+        _fsync(path, os.O_RDONLY | os.O_DIRECTORY)
 
 
 class FolderStore(TimedStore):
@@ -69,14 +69,14 @@ class FolderStore(TimedStore):
         try:
             path.mkdir(mode=0o700, parents=True, exist_ok=True)
         except OSError as error:
-            raise translated(str(path), error) from error
+            raise translate_error(str(path), error) from error
         super().__init__(str(path), seconds)
         self._path = path
         self._syncs = syncs or FolderSyncs()
         self._lock = threading.Lock()
-        self._durable: set[Path] = set()
+        self._durable_folders: set[Path] = set()
         self._marker, self._marker_path = b"", str(path / marker.NAME)
-        self._run(self._clean)
+        self._run(self._remove_stale_temporaries)
 
     def put(self, name: str, data: bytes) -> None:
         """See `Store.put`."""
@@ -89,7 +89,7 @@ class FolderStore(TimedStore):
     def read(self, name: str, first: int = 0, size: int | None = None) -> bytes | None:
         """See `Store.read`."""
 
-        def found() -> bytes | None:
+        def read_file() -> bytes | None:
             try:
                 with self._file(name).open("rb") as file:
                     left = os.fstat(file.fileno()).st_size - first
@@ -100,7 +100,7 @@ class FolderStore(TimedStore):
             except (FileNotFoundError, IsADirectoryError):
                 return None
 
-        return b"" if size == 0 else self._run(found)
+        return b"" if size == 0 else self._run(read_file)
 
     def list(self, prefix: str, after: str = "") -> list[Object]:
         """See `Store.list`."""
@@ -123,11 +123,11 @@ class FolderStore(TimedStore):
     def _objects(self, folder: str, after: str) -> Iterator[Object]:
         """Yield the objects in a folder and below. An object that is deleted meanwhile may be left out."""
         try:
-            entries = os.scandir(self._file(folder))
+            log_chunks = os.scandir(self._file(folder))
         except FileNotFoundError:
             return
-        with entries:
-            for entry in entries:
+        with log_chunks:
+            for entry in log_chunks:
                 name = f"{folder}/{entry.name}" if folder else entry.name
                 if entry.is_dir():
                     yield from self._objects(name, after)
@@ -137,15 +137,15 @@ class FolderStore(TimedStore):
                         yield Object(name, status.st_size, status.st_mtime)
 
     def _run(self, call: Callable[[], T], seconds: float | None = None) -> T:
-        def where_the_marker_is() -> T:
-            self._look_for_marker()
+        def with_marker_checks() -> T:
+            self._check_marker()
             found = call()
-            self._look_for_marker()
+            self._check_marker()
             return found
 
-        return super()._run(where_the_marker_is, seconds)
+        return super()._run(with_marker_checks, seconds)
 
-    def _look_for_marker(self) -> None:
+    def _check_marker(self) -> None:
         try:
             found = _read_marker(self._marker_path)
         except (FileNotFoundError, NotADirectoryError):
@@ -167,30 +167,30 @@ class FolderStore(TimedStore):
         with contextlib.ExitStack() as undo:
             temporary.parent.mkdir(parents=True, exist_ok=True)
             with temporary.open("xb") as file:
-                undo.callback(_discard, temporary)
+                undo.callback(_unlink_quietly, temporary)
                 file.write(data)
             self._syncs.file(temporary)
             self._make_folder(target.parent)
             with contextlib.suppress(FileExistsError):
                 _link(temporary, target)
-                undo.callback(_discard, target)
+                undo.callback(_unlink_quietly, target)
             self._syncs.folder(target.parent)
             undo.pop_all()
-        _discard(temporary)
+        _unlink_quietly(temporary)
 
     def _make_folder(self, folder: Path) -> None:
         """Create a folder and its parents inside the store, and make them durable."""
-        if folder in self._durable or folder == self._path:
+        if folder in self._durable_folders or folder == self._path:
             return
         self._make_folder(folder.parent)
         folder.mkdir(exist_ok=True)
         self._syncs.folder(folder.parent)
         with self._lock:
-            if len(self._durable) >= _MAX_DURABLE_FOLDERS:
-                self._durable.clear()
-            self._durable.add(folder)
+            if len(self._durable_folders) >= _MAX_DURABLE_FOLDERS:
+                self._durable_folders.clear()
+            self._durable_folders.add(folder)
 
-    def _clean(self) -> None:
+    def _remove_stale_temporaries(self) -> None:
         """Remove temporary files that are so old that their writer must have died."""
         folder = self._path / TEMPORARY
         if not folder.is_dir():
@@ -219,7 +219,7 @@ def _read_marker(path: str) -> bytes:
         os.close(descriptor)
 
 
-def _sync(path: Path, flags: int) -> None:
+def _fsync(path: Path, flags: int) -> None:
     descriptor = os.open(path, flags | os.O_CLOEXEC)
     try:
         machine.here.sync(descriptor)
@@ -253,6 +253,6 @@ def open_existing(address: str, seconds: float = COLD_CALL_SECONDS) -> Store | N
     return ObjectStore(str(path), LocalStore(path), seconds) if os.path.isdir(path) else None
 
 
-def _discard(path: Path) -> None:
+def _unlink_quietly(path: Path) -> None:
     with contextlib.suppress(OSError):
         path.unlink(missing_ok=True)

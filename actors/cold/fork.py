@@ -14,15 +14,15 @@ from typing import Final
 import msgspec
 
 from raylite.actors.cold import names
-from raylite.actors.cold.archive import Archive, Plan
+from raylite.actors.cold.archive import Archive, RestorePlan
 from raylite.actors.cold.codec import seal
-from raylite.actors.cold.manifest import Manifest, State, Tail, read_manifest, write_manifest
-from raylite.actors.cold.store import fetch_small
+from raylite.actors.cold.manifest import LogTail, Manifest, State, read_manifest, write_manifest
+from raylite.actors.cold.store import fetch_object
 from raylite.policies.bookmark import Bookmark, extend, origin
 from raylite.policies.errors import BookmarkError, Corrupt, Unreachable
 from raylite.policies.limits import COLD_RUN_SECONDS
 
-_PIN: Final = b"RLCP"
+_PIN_MAGIC: Final = b"RLCP"
 
 
 class Pin(msgspec.Struct, frozen=True, array_like=True):
@@ -50,13 +50,13 @@ def fork(archive: Archive, fork_id: str, goal: Bookmark, clock: Callable[[], flo
     """
     end = clock() + COLD_RUN_SECONDS
     plan = archive.plan(goal)
-    manifest = _manifest(archive, plan, fork_id)
-    pin = seal(_PIN, Pin(fork_id, str(goal)))
+    manifest = _fork_manifest(archive, plan, fork_id)
+    pin = seal(_PIN_MAGIC, Pin(fork_id, str(goal)))
     for owner in sorted(manifest.owners):
         archive.store.put(names.pin_name(owner, fork_id), pin)
         # Without the pin, retention would delete objects that the fork needs.
-        fetch_small(archive.store, names.pin_name(owner, fork_id))
-    _check_still_there(archive, plan)
+        fetch_object(archive.store, names.pin_name(owner, fork_id))
+    _check_source_snapshot(archive, plan)
     if clock() > end:
         raise Unreachable(
             f"cold storage {archive.store.address}",
@@ -65,9 +65,9 @@ def fork(archive: Archive, fork_id: str, goal: Bookmark, clock: Callable[[], flo
     return write_manifest(archive.store, manifest)
 
 
-def _manifest(archive: Archive, plan: Plan, fork_id: str) -> Manifest:
+def _fork_manifest(archive: Archive, plan: RestorePlan, fork_id: str) -> Manifest:
     parent, steps = plan.manifest, plan.chain.steps
-    last = archive.last_whole(steps)
+    last = archive.last_complete_chunk(steps)
     time_us = last.time_us if last else parent.state.time_us
     tails, part = [*parent.tails], list[str]()
     sizes = {str(name): one.size for name, one in archive.segments(plan.chain.start)} if steps else {}
@@ -77,24 +77,24 @@ def _manifest(archive: Archive, plan: Plan, fork_id: str) -> Manifest:
         # A tail uses every segment but its last in full. A recovery can abandon the end of a segment, so a
         # new tail starts after such a segment.
         if step is steps[-1] or step.last != step.segment.last:
-            tails.append(Tail(after, step.last, tuple(part), sum(sizes.get(name, 0) for name in part)))
+            tails.append(LogTail(after, step.last, tuple(part), sum(sizes.get(name, 0) for name in part)))
             after, part = step.last, []
     state = State(fork_id, fork_base(fork_id, plan.goal), time_us, _database_pages(archive, plan))
     return Manifest(state, parent.chunks, tuple(tails), str(plan.goal))
 
 
-def _database_pages(archive: Archive, plan: Plan) -> int:
+def _database_pages(archive: Archive, plan: RestorePlan) -> int:
     """Return the database's size in pages at the plan's goal, which the newest entry with pages records."""
     for step in reversed(plan.chain.steps):
-        contents = archive.reader.contents(step.segment)
-        first, end = contents.index(step.after), contents.index(step.last)
-        for entry in reversed(contents.entries[first:end]):
-            if entry.last and entry.database_pages:
-                return entry.database_pages
+        index = archive.reader.read_index(step.segment)
+        first, end = index.count_up_to(step.after), index.count_up_to(step.last)
+        for indexed in reversed(index.log_chunks[first:end]):
+            if indexed.last and indexed.database_pages:
+                return indexed.database_pages
     return plan.manifest.state.database_pages
 
 
-def _check_still_there(archive: Archive, plan: Plan) -> None:
+def _check_source_snapshot(archive: Archive, plan: RestorePlan) -> None:
     """Raise `BookmarkError` if retention deleted the source snapshot before the pins were written."""
     try:
         read_manifest(archive.store, plan.manifest.state.name)

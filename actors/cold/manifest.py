@@ -11,9 +11,16 @@ from typing import Final
 
 import msgspec
 
-from raylite.actors.cold.codec import seal, unseal_all
-from raylite.actors.cold.names import CHUNK_DIGEST_BYTES, ChunkName, Reach, SegmentName, SnapshotName, is_id
-from raylite.actors.cold.store import Store, fetch_small
+from raylite.actors.cold.codec import decode_object, seal
+from raylite.actors.cold.names import (
+    SNAPSHOT_CHUNK_DIGEST_BYTES,
+    PositionKey,
+    SegmentName,
+    SnapshotChunkName,
+    SnapshotName,
+    is_valid_database_id,
+)
+from raylite.actors.cold.store import Store, fetch_object
 from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.errors import Corrupt, ParameterError
@@ -48,25 +55,25 @@ class State(msgspec.Struct, frozen=True, array_like=True):
         return SnapshotName(self.database_id, self.bookmark, self.time_us)
 
 
-class ChunkRef(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class SnapshotChunkRef(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A manifest's reference to a snapshot chunk of `pages` consecutive pages.
 
     `size` is the object's size in bytes.
     """
 
     database_id: str
-    run: str
+    upload_id: str
     digest: bytes
     pages: int
     size: int
 
     @property
-    def name(self) -> ChunkName:
+    def name(self) -> SnapshotChunkName:
         """The object name of the snapshot chunk."""
-        return ChunkName(self.database_id, self.run, self.digest)
+        return SnapshotChunkName(self.database_id, self.upload_id, self.digest)
 
 
-class Tail(msgspec.Struct, frozen=True, array_like=True):
+class LogTail(msgspec.Struct, frozen=True, array_like=True):
     """A range of an ancestor's log in a fork's manifest, from the complete entry `after` to the complete entry `last`.
 
     `segments` names the consecutive, possibly overlapping, log segments that hold it. `size` is their total
@@ -85,18 +92,18 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True):
     """
 
     state: State
-    chunks: tuple[ChunkRef, ...]
-    tails: tuple[Tail, ...] = ()
-    made_from: str = ""
+    chunks: tuple[SnapshotChunkRef, ...]
+    tails: tuple[LogTail, ...] = ()
+    parent_bookmark: str = ""
     """The parent's bookmark if this is a fork's first snapshot, for operators only."""
 
     @property
-    def reach(self) -> Reach:
+    def end_key(self) -> PositionKey:
         """The sort key of the snapshot's log position."""
         return self.state.bookmark.epoch, self.state.bookmark.sequence, True
 
     @property
-    def chunk_bytes(self) -> int:
+    def snapshot_chunk_bytes(self) -> int:
         """The stored size of all snapshot chunks."""
         return sum(one.size for one in self.chunks)
 
@@ -125,7 +132,7 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True):
     def validate(self, where: str) -> None:
         """Raise `Corrupt` unless the manifest is consistent and matches the object name `where`."""
         state = self.state
-        if not is_id(state.database_id) or str(state.name) != where:
+        if not is_valid_database_id(state.database_id) or str(state.name) != where:
             raise Corrupt(
                 "cold storage",
                 where,
@@ -141,7 +148,7 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True):
                 f"({state.database_pages} pages of {state.page_size} bytes in "
                 f"{len(self.chunks)} chunks)",
             )
-        if any(one.pages < 1 or len(one.digest) != CHUNK_DIGEST_BYTES for one in self.chunks):
+        if any(one.pages < 1 or len(one.digest) != SNAPSHOT_CHUNK_DIGEST_BYTES for one in self.chunks):
             raise Corrupt(
                 "cold storage", where, "the snapshot lists a chunk with no pages or with an invalid checksum"
             )
@@ -159,7 +166,7 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True):
 
 def read_manifest(store: Store, name: SnapshotName) -> Manifest:
     """Read and validate a manifest. Raise `Corrupt` if it is missing, corrupt or does not match its name."""
-    manifest = unseal_all(MAGIC, fetch_small(store, str(name)), Manifest, str(name))
+    manifest = decode_object(MAGIC, fetch_object(store, str(name)), Manifest, str(name))
     manifest.validate(str(name))
     return manifest
 

@@ -17,7 +17,7 @@ from typing import Final
 
 import msgspec
 
-from raylite.actors.cold.codec import seal, unseal_all, version_of
+from raylite.actors.cold.codec import decode_object, seal, version_of
 from raylite.actors.cold.store import Store
 from raylite.policies.errors import ForeignDirectory, NotAllowed, StorageFull, Unreachable
 from raylite.policies.versions import DATA_FORMAT
@@ -37,7 +37,7 @@ class Marker(msgspec.Struct, frozen=True, array_like=True):
     registry_id: str = ""
 
 
-class _Newest(msgspec.Struct, frozen=True):
+class _CurrentMarker(msgspec.Struct, frozen=True):
     """The current marker, the store's format version, and the object name for the next marker."""
 
     marker: Marker
@@ -51,7 +51,7 @@ def claim(store: Store, marker: Marker) -> None:
     Raises `ForeignDirectory` if another system owns the store, and the store's errors.
     """
     owner(store)  # refuses an unknown format before anything is written
-    store.put(NAME, _sealed(marker))
+    store.put(NAME, _encode(marker))
     check(store, marker.system_id)
 
 
@@ -61,9 +61,9 @@ def succeed(store: Store, marker: Marker, predecessor: str) -> None:
     A system has at most one successor. Raises `ForeignDirectory` if a third system owns the store, and
     otherwise as `check`.
     """
-    found = _required(store)
-    if found.marker.system_id == predecessor:
-        store.put(found.next_name, _sealed(marker))
+    current = _require_current(store)
+    if current.marker.system_id == predecessor:
+        store.put(current.next_name, _encode(marker))
     check(store, marker.system_id)
 
 
@@ -73,15 +73,15 @@ def check(store: Store, system_id: str) -> None:
     Raises `Unreachable` if there is no marker, `ForeignDirectory` if another system owns the store, and as
     `owner`.
     """
-    _owned(store, system_id)
+    _require_owner(store, system_id)
 
 
 def upgrade(store: Store, system_id: str) -> None:
     """Check the store as `check` does, and mark it with the current format if it has an earlier one."""
-    found = _owned(store, system_id)
-    if found.version < DATA_FORMAT:
+    current = _require_owner(store, system_id)
+    if current.version < DATA_FORMAT:
         with suppress(NotAllowed, StorageFull):  # a store that takes no writes can still be read
-            store.put(found.next_name, _sealed(found.marker))
+            store.put(current.next_name, _encode(current.marker))
         check(store, system_id)  # a recovered system may have taken that name first
 
 
@@ -90,32 +90,32 @@ def owner(store: Store) -> Marker | None:
 
     Raises `Corrupt` if the marker is corrupt, and `UnsupportedVersion` if the store has an unknown format.
     """
-    found = _newest(store)
-    return None if found is None else found.marker
+    current = _read_current(store)
+    return None if current is None else current.marker
 
 
 def read(store: Store) -> Marker:
     """Return the store's current marker as `owner` does, but raise `Unreachable` if there is none."""
-    return _required(store).marker
+    return _require_current(store).marker
 
 
-def _sealed(marker: Marker) -> bytes:
+def _encode(marker: Marker) -> bytes:
     return seal(_MAGIC, marker, DATA_FORMAT)
 
 
-def _newest(store: Store) -> _Newest | None:
+def _read_current(store: Store) -> _CurrentMarker | None:
     successors = store.list(SUCCESSORS)
     name = successors[-1].name if successors else NAME
     data = store.read(name)
     if data is None:
         return None
-    marker = unseal_all(_MAGIC, data, Marker, f"{store.address}/{name}", DATA_FORMAT)
-    return _Newest(marker, version_of(data), f"{SUCCESSORS}/{len(successors) + 1:08x}")
+    marker = decode_object(_MAGIC, data, Marker, f"{store.address}/{name}", DATA_FORMAT)
+    return _CurrentMarker(marker, version_of(data), f"{SUCCESSORS}/{len(successors) + 1:08x}")
 
 
-def _required(store: Store) -> _Newest:
-    found = _newest(store)
-    if found is None:
+def _require_current(store: Store) -> _CurrentMarker:
+    current = _read_current(store)
+    if current is None:
         raise Unreachable(
             f"cold storage {store.address}",
             "the marker file that identifies raylite's cold storage was not found, so the location is wrong "
@@ -123,11 +123,11 @@ def _required(store: Store) -> _Newest:
             "Check the path or URL. Every node must see the same storage at the location given to "
             "`raylite up --cold`.",
         )
-    return found
+    return current
 
 
-def _owned(store: Store, system_id: str) -> _Newest:
-    found = _required(store)
-    if found.marker.system_id != system_id:
-        raise ForeignDirectory(store.address, f"system {found.marker.system_id}", f"system {system_id}")
-    return found
+def _require_owner(store: Store, system_id: str) -> _CurrentMarker:
+    current = _require_current(store)
+    if current.marker.system_id != system_id:
+        raise ForeignDirectory(store.address, f"system {current.marker.system_id}", f"system {system_id}")
+    return current

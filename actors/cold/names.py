@@ -13,19 +13,19 @@ import msgspec
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import BookmarkError, Corrupt, ParameterError
 
-Reach = tuple[int, int, bool]
+PositionKey = tuple[int, int, bool]
 """Orders log positions: the epoch, the sequence number, and whether the entry is complete at the position."""
 
-CHUNK_DIGEST_BYTES: Final = 32
+SNAPSHOT_CHUNK_DIGEST_BYTES: Final = 32
 DATABASES: Final = "databases"
 TIMES: Final = "times"
 _ID: Final = re.compile(r"[A-Za-z0-9_-]{1,128}")
-_RUN: Final = re.compile(r"[0-9a-f]{16}")
+_UPLOAD_ID: Final = re.compile(r"[0-9a-f]{16}")
 _TIME: Final = re.compile(r"[0-9a-f]{16}")
 _ENDS: Final = {"whole": True, "part": False}
 
 
-def is_id(text: str) -> bool:
+def is_valid_database_id(text: str) -> bool:
     """Return whether `text` is a database id that is safe as one component of an object name."""
     return _ID.fullmatch(text) is not None
 
@@ -35,7 +35,7 @@ def folder(database_id: str) -> str:
 
     Raise `ParameterError` if the id is not valid in an object name.
     """
-    if not is_id(database_id):
+    if not is_valid_database_id(database_id):
         raise ParameterError(f"{database_id[:200]!r} is not a valid database id for cold storage")
     return f"{DATABASES}/{database_id}"
 
@@ -60,7 +60,7 @@ def is_manifest(name: str) -> bool:
     return name.split("/")[2:3] == ["snapshots"]
 
 
-def chunk_folder(database_id: str) -> str:
+def snapshot_chunk_folder(database_id: str) -> str:
     """Return the folder of the snapshot chunks that a database has uploaded itself."""
     return f"{folder(database_id)}/chunks"
 
@@ -76,7 +76,7 @@ def pin_name(database_id: str, fork_id: str) -> str:
     return f"{pin_folder(database_id)}/{fork_id}"
 
 
-def pinned(pin: str) -> str:
+def fork_id_of_pin(pin: str) -> str:
     """Return the id of the fork that wrote the pin with this object name."""
     return pin.rpartition("/")[2]
 
@@ -86,12 +86,12 @@ def time_name(seconds: float) -> str:
     return f"{TIMES}/{int(seconds):016x}"
 
 
-def noted(name: str) -> float:
+def parse_time_name(name: str) -> float:
     """Return the time that `time_name` encoded in an object name. Raise `Corrupt` if the name is invalid."""
-    return float(_time(name.rpartition("/")[2], name))
+    return float(_parse_time(name.rpartition("/")[2], name))
 
 
-def from_sequence(position: Bookmark) -> str:
+def entry_prefix(position: Bookmark) -> str:
     """Return a string that sorts just before the names of all objects that end at or after the position's entry."""
     return str(position)[: len("EEEEEEEE-SSSSSSSS-ssssssss")]
 
@@ -107,16 +107,16 @@ class SegmentName(msgspec.Struct, frozen=True):
     after: Bookmark
     last: Bookmark
     last_us: int
-    whole: bool
+    ends_entry: bool
 
     def __str__(self) -> str:
-        end = "whole" if self.whole else "part"
+        end = "whole" if self.ends_entry else "part"
         return f"{log_folder(self.database_id)}/{self.last}.{self.after}.{self.last_us:016x}.{end}"
 
     @property
-    def reach(self) -> Reach:
+    def end_key(self) -> PositionKey:
         """The sort key of the segment's last log position."""
-        return self.last.epoch, self.last.sequence, self.whole
+        return self.last.epoch, self.last.sequence, self.ends_entry
 
     @classmethod
     def parse(cls, name: str) -> SegmentName:
@@ -125,12 +125,12 @@ class SegmentName(msgspec.Struct, frozen=True):
         parts = rest.split(".")
         if kind != "log" or len(parts) != 4 or parts[3] not in _ENDS:
             raise Corrupt("cold storage", name, "the object has an invalid name for a log segment")
-        last, after = _bookmark(parts[0], name), _bookmark(parts[1], name)
+        last, after = _parse_bookmark(parts[0], name), _parse_bookmark(parts[1], name)
         if (after.epoch, after.sequence) > (last.epoch, last.sequence) or after.digest == last.digest:
             raise Corrupt(
                 "cold storage", name, "the log segment's name gives an empty or reversed range of log entries"
             )
-        return cls(database_id, after, last, _time(parts[2], name), _ENDS[parts[3]])
+        return cls(database_id, after, last, _parse_time(parts[2], name), _ENDS[parts[3]])
 
 
 class SnapshotName(msgspec.Struct, frozen=True):
@@ -147,7 +147,7 @@ class SnapshotName(msgspec.Struct, frozen=True):
         return f"{snapshot_folder(self.database_id)}/{self.bookmark}.{self.time_us:016x}"
 
     @property
-    def reach(self) -> Reach:
+    def end_key(self) -> PositionKey:
         """The sort key of the snapshot's log position."""
         return self.bookmark.epoch, self.bookmark.sequence, True
 
@@ -158,42 +158,42 @@ class SnapshotName(msgspec.Struct, frozen=True):
         parts = rest.split(".")
         if kind != "snapshots" or len(parts) != 2:
             raise Corrupt("cold storage", name, "the object has an invalid name for a snapshot")
-        return cls(database_id, _bookmark(parts[0], name), _time(parts[1], name))
+        return cls(database_id, _parse_bookmark(parts[0], name), _parse_time(parts[1], name))
 
 
-class ChunkName(msgspec.Struct, frozen=True):
+class SnapshotChunkName(msgspec.Struct, frozen=True):
     """The object name of a snapshot chunk: the upload's id (16 hexadecimal digits) and the digest of the pages."""
 
     database_id: str
-    run: str
+    upload_id: str
     digest: bytes
 
     def __post_init__(self) -> None:
-        if _RUN.fullmatch(self.run) is None or len(self.digest) != CHUNK_DIGEST_BYTES:
+        if _UPLOAD_ID.fullmatch(self.upload_id) is None or len(self.digest) != SNAPSHOT_CHUNK_DIGEST_BYTES:
             raise ParameterError(
-                f"cannot build an object name for a snapshot chunk from invalid parts (upload id {self.run[:40]!r}, "
-                f"checksum of {len(self.digest)} bytes)"
+                "cannot build an object name for a snapshot chunk from invalid parts "
+                f"(upload id {self.upload_id[:40]!r}, checksum of {len(self.digest)} bytes)"
             )
 
     def __str__(self) -> str:
-        return f"{chunk_folder(self.database_id)}/{self.run}/{self.digest.hex()}"
+        return f"{snapshot_chunk_folder(self.database_id)}/{self.upload_id}/{self.digest.hex()}"
 
 
 def _split(name: str) -> tuple[str, str, str]:
     parts = name.split("/")
-    if len(parts) != 4 or parts[0] != DATABASES or not is_id(parts[1]):
+    if len(parts) != 4 or parts[0] != DATABASES or not is_valid_database_id(parts[1]):
         raise Corrupt("cold storage", name, "the object has an invalid name for a snapshot or log segment")
     return parts[1], parts[2], parts[3]
 
 
-def _bookmark(text: str, name: str) -> Bookmark:
+def _parse_bookmark(text: str, name: str) -> Bookmark:
     try:
         return Bookmark.parse(text)
     except BookmarkError as error:
         raise Corrupt("cold storage", name, "the object's name contains a malformed bookmark") from error
 
 
-def _time(text: str, name: str) -> int:
+def _parse_time(text: str, name: str) -> int:
     if _TIME.fullmatch(text) is None:
         raise Corrupt("cold storage", name, f"invalid timestamp {text[:40]!r} in the object name")
     return int(text, 16)

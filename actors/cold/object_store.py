@@ -46,18 +46,18 @@ from raylite.policies.limits import COLD_HANGING_CALLS
 
 T = TypeVar("T")
 
-_CLOCK: Final = "clock"
-_TEXT_CHARACTERS: Final = 300
+_CLOCK_FOLDER: Final = "clock"
+_MAX_MESSAGE_CHARACTERS: Final = 300
 _RETRIES: Final = 3
 _PAGE_OBJECTS: Final = 1000
-_FAR: Final = 1 << 62
+_MAX_OFFSET: Final = 1 << 62
 _OS_ERROR: Final = re.compile(r"\(os error (\d+)\)")
-_SAID: Final = re.compile(r"<Code>(\w+)</Code>\s*<Message>([^<]*)</Message>")
+_PROVIDER_ERROR: Final = re.compile(r"<Code>(\w+)</Code>\s*<Message>([^<]*)</Message>")
 _NO_BUCKET: Final = re.compile(r"NoSuchBucket|ContainerNotFound|bucket does not exist")
 _EXISTS: Final = "412 Precondition Failed"
 _CONFLICT_BACKOFF: Final = Backoff(COLD_CONFLICT_SECONDS, COLD_CALL_SECONDS)
-_FULL: Final = frozenset((errno.ENOSPC, errno.EDQUOT, errno.EFBIG))
-_REFUSED: Final = frozenset((errno.EACCES, errno.EPERM, errno.EROFS))
+_FULL_ERRNOS: Final = frozenset((errno.ENOSPC, errno.EDQUOT, errno.EFBIG))
+_DENIED_ERRNOS: Final = frozenset((errno.EACCES, errno.EPERM, errno.EROFS))
 _REQUESTS: Final = DaemonExecutor(1024, "cold-storage")
 """The threads that send requests. The callers' own pools keep their number far below this limit."""
 
@@ -67,7 +67,7 @@ class TimedStore(Store):
 
     def __init__(self, address: str, seconds: float) -> None:
         self._address, self._seconds = address, seconds
-        self._calls = Calls(f"cold storage {address}")
+        self._runner = DeadlineRunner(f"cold storage {address}")
 
     @property
     def address(self) -> str:
@@ -76,9 +76,9 @@ class TimedStore(Store):
 
     def now(self) -> float:
         """See `Store.now`. This writes a probe object, reads its modification time, and deletes it."""
-        name = f"{_CLOCK}/{token_hex(8)}"
+        name = f"{_CLOCK_FOLDER}/{token_hex(8)}"
         self.put(name, b"raylite")
-        probes = self.list(_CLOCK)
+        probes = self.list(_CLOCK_FOLDER)
         now = next((one.modified for one in probes if one.name == name), None)
         if now is None:
             raise Unreachable(
@@ -91,14 +91,14 @@ class TimedStore(Store):
 
     def _run(self, call: Callable[[], T], seconds: float | None = None) -> T:
         try:
-            return self._calls.run(call, seconds or self._seconds)
+            return self._runner.run(call, seconds or self._seconds)
         except (
             BaseError,
             OSError,
             ValueError,
             NotImplementedError,  # the provider lacks the operation
         ) as error:
-            raise translated(self._address, error) from error
+            raise translate_error(self._address, error) from error
 
 
 class ObjectStore(TimedStore):
@@ -114,7 +114,7 @@ class ObjectStore(TimedStore):
     def put(self, name: str, data: bytes) -> None:
         """See `Store.put`: a conditional request, which the provider answers once the object is durable."""
 
-        def make() -> None:
+        def create_with_retries() -> None:
             for attempt in range(COLD_CONFLICT_ATTEMPTS):
                 if attempt:
                     machine.here.sleep(_CONFLICT_BACKOFF.delay(attempt - 1, machine.here.random()))
@@ -126,7 +126,7 @@ class ObjectStore(TimedStore):
             )
             raise Unreachable(f"cold storage {self._address}", reason)
 
-        self._run(make)
+        self._run(create_with_retries)
 
     def sync(self, name: str) -> None:
         """See `Store.sync`. A provider lists only durable objects, so this sends no request."""
@@ -150,11 +150,11 @@ class ObjectStore(TimedStore):
     def read(self, name: str, first: int = 0, size: int | None = None) -> bytes | None:
         """See `Store.read`."""
 
-        def found() -> bytes | None:
+        def read_range() -> bytes | None:
             try:
                 if size is None and not first:
                     return bytes(obstore.get(self._backend, name).bytes())
-                end = _FAR if size is None else first + size
+                end = _MAX_OFFSET if size is None else first + size
                 return bytes(obstore.get_range(self._backend, name, start=first, end=end))
             except FileNotFoundError as error:
                 if _NO_BUCKET.search(str(error)):
@@ -167,7 +167,7 @@ class ObjectStore(TimedStore):
                     return b""
                 raise
 
-        return b"" if size == 0 else self._run(found)
+        return b"" if size == 0 else self._run(read_range)
 
     def list(self, prefix: str, after: str = "") -> list[Object]:
         """See `Store.list`. The whole listing is held in memory, about 300 bytes an object."""
@@ -185,28 +185,28 @@ class ObjectStore(TimedStore):
     def delete(self, name: str) -> None:
         """See `Store.delete`."""
 
-        def gone() -> None:
+        def delete_if_present() -> None:
             try:
                 obstore.delete(self._backend, name)
             except FileNotFoundError as error:
                 if _NO_BUCKET.search(str(error)):
                     raise
 
-        self._run(gone)
+        self._run(delete_if_present)
 
 
-def translated(address: str, error: Exception) -> Error:
+def translate_error(address: str, error: Exception) -> Error:
     """Convert an error of `obstore` or of the operating system into the matching raylite error."""
-    said = _SAID.search(str(error))
-    text = f"{said[1]}: {said[2]}" if said else _first_line(error, address)
+    provider_error = _PROVIDER_ERROR.search(str(error))
+    text = f"{provider_error[1]}: {provider_error[2]}" if provider_error else _first_line(error, address)
     found = _OS_ERROR.search(text)
     number = error.errno if isinstance(error, OSError) and error.errno else int(found[1]) if found else 0
-    if isinstance(error, PermissionDeniedError | UnauthenticatedError) or number in _REFUSED:
+    if isinstance(error, PermissionDeniedError | UnauthenticatedError) or number in _DENIED_ERRNOS:
         return NotAllowed(
             f"access to cold storage {address} ({text})",
             "Check the credentials and permissions for cold storage.",
         )
-    if number in _FULL:
+    if number in _FULL_ERRNOS:
         return StorageFull(f"cold storage {address}", text)
     return Unreachable(f"cold storage {address}", f"a request failed: {text}")
 
@@ -220,7 +220,7 @@ def open_remote(address: str, seconds: float = COLD_CALL_SECONDS) -> ObjectStore
     connections for each address, because a new client takes 16 ms to read certificates.
     """
     profile = aws_profile.store_options() if address.startswith("s3://") else {}
-    allow_http = _plain_http() or profile.get("endpoint", "").startswith("http://")
+    allow_http = _allows_plain_http() or profile.get("endpoint", "").startswith("http://")
     options: ClientConfig = {"timeout": timedelta(seconds=seconds), "allow_http": allow_http}
     retries: RetryConfig = {"max_retries": _RETRIES, "retry_timeout": timedelta(seconds=seconds)}
     try:
@@ -238,26 +238,26 @@ OPENERS: Final[dict[str, Callable[[str, float], Store]]] = dict.fromkeys(("s3", 
 
 
 def _first_line(error: Exception, address: str) -> str:
-    return describe_cause(error, address).partition("\n")[0][:_TEXT_CHARACTERS]
+    return describe_cause(error, address).partition("\n")[0][:_MAX_MESSAGE_CHARACTERS]
 
 
-def _plain_http() -> bool:
+def _allows_plain_http() -> bool:
     """Return whether the environment allows or names an endpoint without TLS, as local S3 servers need."""
     names = (*aws_profile.ENDPOINT_VARIABLES, "AZURE_STORAGE_ENDPOINT")
-    asked = ("AWS_ALLOW_HTTP", "AZURE_ALLOW_HTTP")
+    flags = ("AWS_ALLOW_HTTP", "AZURE_ALLOW_HTTP")
     return any(os.environ.get(name, "").startswith("http://") for name in names) or any(
-        os.environ.get(name, "").lower() in ("1", "true") for name in asked
+        os.environ.get(name, "").lower() in ("1", "true") for name in flags
     )
 
 
-class Calls:
+class DeadlineRunner:
     """Runs each call on a pooled thread, and abandons the thread if the call misses its deadline.
 
     While `max_hanging` abandoned calls are still running, new calls are rejected.
     """
 
-    def __init__(self, what: str, bound: int = COLD_HANGING_CALLS) -> None:
-        self._what, self._bound = what, bound
+    def __init__(self, what: str, max_hanging: int = COLD_HANGING_CALLS) -> None:
+        self._description, self._max_hanging = what, max_hanging
         self._lock = threading.Lock()
         self._hanging = 0
 
@@ -267,32 +267,33 @@ class Calls:
         Raise `Unreachable` if it takes longer than `seconds`.
         """
         with self._lock:
-            if self._hanging >= self._bound:
+            if self._hanging >= self._max_hanging:
                 raise Unreachable(
-                    self._what, f"{self._hanging} earlier requests timed out and have still not returned"
+                    self._description,
+                    f"{self._hanging} earlier requests timed out and have still not returned",
                 )
-        running = Running(call, self._ended, _REQUESTS.submit)
-        if not running.done.wait(seconds) and self._left(running):
-            raise Unreachable(self._what, f"no response within {seconds:g} s")
+        running = BackgroundCall(call, self._ended, _REQUESTS.submit)
+        if not running.done.wait(seconds) and self._abandon(running):
+            raise Unreachable(self._description, f"no response within {seconds:g} s")
         return running.result()
 
-    def _left(self, running: Running[T]) -> bool:
+    def _abandon(self, running: BackgroundCall[T]) -> bool:
         """Count a call that missed its deadline as hanging. Return False if it has just finished."""
         with self._lock:
             if running.done.is_set():
                 return False
-            running.late = True
+            running.is_abandoned = True
             self._hanging += 1
             return True
 
-    def _ended(self, running: Running[T]) -> None:
+    def _ended(self, running: BackgroundCall[T]) -> None:
         with self._lock:
             running.done.set()
-            if running.late:
+            if running.is_abandoned:
                 self._hanging -= 1
 
 
-def _done(running: Running[T]) -> None:
+def _done(running: BackgroundCall[T]) -> None:
     running.done.set()
 
 
@@ -302,19 +303,19 @@ def _start_thread(work: Callable[[], None]) -> None:
     )  # a daemon, so that a hanging store does not keep the process alive
 
 
-class Running(Generic[T]):
+class BackgroundCall(Generic[T]):
     """A call in another thread. `ended` sets `done` once the call has ended, and `start` supplies the thread."""
 
     def __init__(
         self,
         call: Callable[[], T],
-        ended: Callable[[Running[T]], None] = _done,
+        ended: Callable[[BackgroundCall[T]], None] = _done,
         start: Callable[[Callable[[], None]], object] = _start_thread,
     ) -> None:
         self.done = machine.here.event()
-        self.late = False
+        self.is_abandoned = False
         self._call, self._ended = call, ended
-        self._found: list[T] = []
+        self._results: list[T] = []
         self._error: BaseException | None = None
         start(self._run)
 
@@ -327,11 +328,11 @@ class Running(Generic[T]):
         """Return the call's result or raise its error. `done` must be set."""
         if self._error is not None:
             raise self._error
-        return self._found[0]
+        return self._results[0]
 
     def _run(self) -> None:
         try:
-            self._found.append(self._call())
+            self._results.append(self._call())
         except BaseException as error:  # noqa: BLE001 - raised again in the thread that waits
             self._error = error
         finally:

@@ -20,7 +20,7 @@ _RESTORES: Final = DaemonExecutor(8, "cold-restore")
 _READS: Final = DaemonExecutor(8, "cold-read")
 _QUERIES: Final = DaemonExecutor(16, "cold-query")
 _MAINTENANCE: Final = DaemonExecutor(4, "cold-maintenance")
-_DRILLS: Final = DaemonExecutor(2, "cold-drill")
+_RESTORE_CHECKS: Final = DaemonExecutor(2, "cold-drill")
 _TURN_SECONDS: Final = 3600.0
 """A restore check that takes longer than this continues, but no longer delays those of other databases."""
 
@@ -62,7 +62,7 @@ async def drill_turn() -> AsyncGenerator[None]:
         loop.call_soon_threadsafe(granted.set)
         over.wait(_TURN_SECONDS)
 
-    holding = loop.run_in_executor(_DRILLS, hold)
+    holding = loop.run_in_executor(_RESTORE_CHECKS, hold)
     try:
         await granted.wait()
         yield

@@ -19,7 +19,7 @@ from raylite.actors.cold import names
 from raylite.actors.cold.archive import Archive, Held
 from raylite.actors.cold.segment_reader import SegmentReader
 from raylite.actors.cold.snapshot import Run
-from raylite.actors.cold.store import Object, Store, fetch_small
+from raylite.actors.cold.store import Object, Store, fetch_object
 from raylite.actors.core.entry_writer import EntryWriter, NewChunk
 from raylite.actors.core.history import History
 from raylite.actors.core.log_index import LogBase
@@ -35,7 +35,7 @@ class Rescue:
 
     def __init__(self, store: Store, database_id: str) -> None:
         self._store = store
-        self._log, self._aside = f"{names.log_folder(database_id)}/", f"{names.rescue_folder(database_id)}/"
+        self._log, self._staging = f"{names.log_folder(database_id)}/", f"{names.rescue_folder(database_id)}/"
 
     @property
     def address(self) -> str:
@@ -44,7 +44,7 @@ class Rescue:
 
     def put(self, name: str, data: bytes) -> None:
         """See `Store.put`."""
-        self._store.put(self._put_aside(name), data)
+        self._store.put(self._staged_name(name), data)
 
     def sync(self, name: str) -> None:
         """See `Store.sync`."""
@@ -53,21 +53,21 @@ class Rescue:
     def read(self, name: str, first: int = 0, size: int | None = None) -> bytes | None:
         """See `Store.read`."""
         found = self._store.read(name, first, size)
-        return self._store.read(self._put_aside(name), first, size) if found is None else found
+        return self._store.read(self._staged_name(name), first, size) if found is None else found
 
     def list(self, prefix: str, after: str = "") -> list[Object]:
         """See `Store.list`."""
         found = {one.name: one for one in self._store.list(prefix, after)}
         if f"{prefix}/" == self._log:
-            for one in self._store.list(self._aside.rstrip("/"), self._put_aside(after)):
-                name = one.name.replace(self._aside, self._log)
+            for one in self._store.list(self._staging.rstrip("/"), self._staged_name(after)):
+                name = one.name.replace(self._staging, self._log)
                 found.setdefault(name, msgspec.structs.replace(one, name=name))
         return [found[name] for name in sorted(found)]
 
     def delete(self, name: str) -> None:
         """See `Store.delete`."""
         self._store.delete(name)
-        self._store.delete(self._put_aside(name))
+        self._store.delete(self._staged_name(name))
 
     def now(self) -> float:
         """See `Store.now`."""
@@ -75,14 +75,14 @@ class Rescue:
 
     def drop(self) -> None:
         """Delete all staged segments, newest first, so that an interruption leaves no gap."""
-        for one in reversed(self._store.list(self._aside.rstrip("/"))):
+        for one in reversed(self._store.list(self._staging.rstrip("/"))):
             self._store.delete(one.name)
 
     @property
     def reach(self) -> tuple[int, int]:
         """The epoch and sequence number of the last staged entry."""
         found = [
-            one.name.replace(self._aside, self._log) for one in self._store.list(self._aside.rstrip("/"))
+            one.name.replace(self._staging, self._log) for one in self._store.list(self._staging.rstrip("/"))
         ]
         ends = [names.SegmentName.parse(one).last for one in found]
         return max([(one.epoch, one.sequence) for one in ends], default=(0, 0))
@@ -92,26 +92,26 @@ class Rescue:
 
         After an interruption, call it again.
         """
-        aside = [one.name for one in self._store.list(self._aside.rstrip("/"))]
-        for name in aside:
+        staged = [one.name for one in self._store.list(self._staging.rstrip("/"))]
+        for name in staged:
             self._copy_to_log(name)
-        for name in aside:
+        for name in staged:
             self._store.delete(name)
 
     def _copy_to_log(self, name: str) -> None:
         """Copy a staged segment into the log and read it back. Replace a corrupt object of the same name."""
-        target, data = name.replace(self._aside, self._log), fetch_small(self._store, name)
+        target, data = name.replace(self._staging, self._log), fetch_object(self._store, name)
         segment = names.SegmentName.parse(target)
         self._store.put(target, data)
         try:
-            SegmentReader(self._store).verified(segment)
+            SegmentReader(self._store).verify(segment)
         except Corrupt:
             self._store.delete(target)
             self._store.put(target, data)
-            SegmentReader(self._store).verified(segment)
+            SegmentReader(self._store).verify(segment)
 
-    def _put_aside(self, name: str) -> str:
-        return name.replace(self._log, self._aside)
+    def _staged_name(self, name: str) -> str:
+        return name.replace(self._log, self._staging)
 
 
 def rebuilt_of(archive: Archive) -> Rebuilt:
@@ -128,7 +128,7 @@ def rebuilt_of(archive: Archive) -> Rebuilt:
     if held is not None:
         held.check_whole()
         newest = held.newest
-        return Rebuilt(str(newest.bookmark), newest.time_us, _epochs(archive, held), epoch)
+        return Rebuilt(str(newest.bookmark), newest.time_us, _epoch_table(archive, held), epoch)
     if listed:
         raise Corrupt(
             "cold storage",
@@ -138,22 +138,22 @@ def rebuilt_of(archive: Archive) -> Rebuilt:
     return Rebuilt(str(origin(archive.database_id)), 0, (), epoch)
 
 
-def begin_again(archive: Archive, rebuilt: Rebuilt, run: Run) -> None:
+def begin_again(archive: Archive, rebuilt: Rebuilt, snapshot_upload: Run) -> None:
     """Archive the empty entry with which a recovered log continues.
 
     Idempotent. Raises as `Archive.upload`.
     """
     after = Bookmark.parse(rebuilt.bookmark)
     if after == origin(archive.database_id):
-        archive.found(run)
-    made = _first(rebuilt)
-    assert isinstance(made.source, bytes), "an entry without pages is one piece"
-    archive.upload(after, [made.source])
+        archive.found(snapshot_upload)
+    entry = _recovery_entry(rebuilt)
+    assert isinstance(entry.source, bytes), "an entry without pages is one log chunk"
+    archive.upload(after, [entry.source])
 
 
 def rebuilt_base(rebuilt: Rebuilt, members: Members) -> LogBase:
     """Return the base of the followers' new logs, which start after the recovery entry."""
-    position = _first(rebuilt).position
+    position = _recovery_entry(rebuilt).position
     return LogBase(position, members, (*rebuilt.epochs, (position.epoch, position.sequence)), rebuilt.time_us)
 
 
@@ -161,25 +161,25 @@ def history_of(archive: Archive) -> History | None:
     """Return the history that the archive holds, or None if the archive is empty or corrupt."""
     try:
         held = archive.held()
-        return History(held.newest.bookmark, _epochs(archive, held)) if held else None
+        return History(held.newest.bookmark, _epoch_table(archive, held)) if held else None
     except Corrupt:
         return None
 
 
-def _first(rebuilt: Rebuilt) -> NewChunk:
+def _recovery_entry(rebuilt: Rebuilt) -> NewChunk:
     after, time_us = Bookmark.parse(rebuilt.bookmark), rebuilt.time_us
     return EntryWriter(rebuilt.epoch, after, time_us, lambda: time_us).empty(version=rebuilt.piece_version)
 
 
-def _epochs(archive: Archive, held: Held) -> tuple[tuple[int, int], ...]:
+def _epoch_table(archive: Archive, held: Held) -> tuple[tuple[int, int], ...]:
     """Return the epoch table up to the newest archived entry."""
     found = list(held.manifest.state.epochs)
     end = held.newest.bookmark.sequence
     for step in held.chain.steps:
         if found and found[-1][0] >= step.last.epoch:
             continue  # skip reading a segment without a new epoch, because there may be thousands
-        contents = archive.reader.contents(step.segment)
-        for entry in contents.entries[contents.index(step.after) : contents.index(step.last)]:
+        index = archive.reader.read_index(step.segment)
+        for entry in index.log_chunks[index.count_up_to(step.after) : index.count_up_to(step.last)]:
             if entry.position.sequence <= end and (not found or found[-1][0] < entry.position.epoch):
                 found.append((entry.position.epoch, entry.position.sequence))
     return tuple(found)

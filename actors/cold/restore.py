@@ -13,13 +13,13 @@ from functools import partial
 from pathlib import Path
 from typing import Final, TypeVar
 
-from raylite.actors.cold.archive import Archive, Plan
-from raylite.actors.cold.chain import Step
-from raylite.actors.cold.manifest import State, Tail
+from raylite.actors.cold.archive import Archive, RestorePlan
+from raylite.actors.cold.chain import SegmentRange
+from raylite.actors.cold.manifest import LogTail, State
 from raylite.actors.cold.names import SegmentName
-from raylite.actors.cold.object_store import Running
+from raylite.actors.cold.object_store import BackgroundCall
 from raylite.actors.cold.segment_reader import SegmentReader
-from raylite.actors.cold.snapshot import read_chunk
+from raylite.actors.cold.snapshot import read_snapshot_chunk
 from raylite.actors.core.chunk import Chunk, decode_header, decode_pages, describe, notes_of, page_runs
 from raylite.actors.core.idempotency import Keys
 from raylite.actors.core.log_index import record_epoch
@@ -43,24 +43,24 @@ def restore(archive: Archive, goal: Bookmark, files: Files, path: Path) -> State
     An existing file is overwritten, and is useless after an error. Raises `BookmarkError` if the archive does
     not lead to `goal`, `Corrupt` if every plan needs a corrupt object, `StorageFull`, and the store's errors.
     """
-    damaged: dict[str, str] = {}
+    corrupt: dict[str, str] = {}
     while True:
         try:
-            plan = archive.plan(goal, damaged)
+            plan = archive.plan(goal, corrupt)
         except (BookmarkError, Corrupt) as error:
-            if not damaged:
+            if not corrupt:
                 raise
-            reason = f"the restore needs objects that cannot be used ({'; '.join(damaged.values())})"
+            reason = f"the restore needs objects that cannot be used ({'; '.join(corrupt.values())})"
             raise Corrupt("cold storage", f"history up to bookmark {goal}", reason) from error
         try:
-            return write(archive, plan, files, path)
+            return restore_by_plan(archive, plan, files, path)
         except Corrupt as error:
-            if error.where in damaged:
+            if error.where in corrupt:
                 raise
-            damaged[error.where] = f"{error.where}: {error.reason}"
+            corrupt[error.where] = f"{error.where}: {error.reason}"
 
 
-def write(archive: Archive, plan: Plan, files: Files, path: Path) -> State:
+def restore_by_plan(archive: Archive, plan: RestorePlan, files: Files, path: Path) -> State:
     """Restore a file by one plan, as `restore` describes.
 
     Raise `Corrupt` with the name of the first bad object.
@@ -71,7 +71,7 @@ def write(archive: Archive, plan: Plan, files: Files, path: Path) -> State:
             files.truncate(descriptor, 0)
             # Allocate first, so that nothing is downloaded if the disk is too full.
             files.allocate(descriptor, plan.manifest.state.database_pages * PAGE_SIZE)
-            state = _Writing(archive, plan, files, descriptor).run()
+            state = _FileRestorer(archive, plan, files, descriptor).run()
             files.fdatasync(descriptor)
         except Exception:  # re-raised below
             # free the space, and leave nothing that looks like a corrupt database
@@ -82,13 +82,13 @@ def write(archive: Archive, plan: Plan, files: Files, path: Path) -> State:
     return state
 
 
-class _Writing:
+class _FileRestorer:
     """Writes one restore plan into a file.
 
     `_position` is that of the last log chunk applied, in that chunk's own log.
     """
 
-    def __init__(self, archive: Archive, plan: Plan, files: Files, descriptor: int) -> None:
+    def __init__(self, archive: Archive, plan: RestorePlan, files: Files, descriptor: int) -> None:
         self._archive, self._plan, self._files, self._descriptor = archive, plan, files, descriptor
         state = plan.manifest.state
         self._position = state.bookmark
@@ -99,9 +99,9 @@ class _Writing:
         self._keys = Keys.decode(state.keys, state.bookmark.sequence)
 
     def run(self) -> State:
-        self._write_chunks()
+        self._write_snapshot_chunks()
         for tail in self._plan.manifest.tails:
-            self._write_tail(tail)
+            self._apply_tail(tail)
         state = self._plan.manifest.state
         if self._pages != state.database_pages:
             raise Corrupt(
@@ -110,39 +110,41 @@ class _Writing:
                 f"snapshot has {self._pages} pages, expected {state.database_pages}",
             )
         self._position = state.bookmark
-        for where, chunks in self._read(self._plan.chain.steps):
+        for where, chunks in self._read_log(self._plan.chain.steps):
             for encoded in chunks:
-                self._note(self._write_chunk(encoded, where), notes_of(decode_header(encoded)[0]))
-        self._check()
+                self._record_metadata(
+                    self._apply_log_chunk(encoded, where), notes_of(decode_header(encoded)[0])
+                )
+        self._check_result()
         return State(
             state.database_id, self._position, self._time_us, self._pages, PAGE_SIZE, tuple(self._epochs),
             self._members, self._keys.encode(),
         )  # fmt: skip
 
-    def _write_chunks(self) -> None:
+    def _write_snapshot_chunks(self) -> None:
         store = self._archive.store
-        for pages in ahead(lambda one: read_chunk(store, one), self._plan.manifest.chunks):
+        for pages in ahead(lambda one: read_snapshot_chunk(store, one), self._plan.manifest.chunks):
             self._files.pwrite(self._descriptor, pages, self._pages * PAGE_SIZE)
             self._pages += len(pages) // PAGE_SIZE
 
-    def _write_tail(self, tail: Tail) -> None:
+    def _apply_tail(self, tail: LogTail) -> None:
         self._position = tail.after
-        for where, chunks in self._read(_steps(tail)):
+        for where, chunks in self._read_log(_steps(tail)):
             for encoded in chunks:
-                self._write_chunk(encoded, where)
+                self._apply_log_chunk(encoded, where)
         if self._position.digest != tail.last.digest:
             raise Corrupt("cold storage", tail.segments[-1], f"log segment does not end at {tail.last}")
 
-    def _read(self, steps: Iterable[Step]) -> Iterator[tuple[str, list[bytes]]]:
+    def _read_log(self, steps: Iterable[SegmentRange]) -> Iterator[tuple[str, list[bytes]]]:
         store = self._archive.store
 
-        def read(step: Step) -> tuple[str, list[bytes]]:
-            chunks = SegmentReader(store).chunks(step.segment, step.after, step.last)
+        def read(step: SegmentRange) -> tuple[str, list[bytes]]:
+            chunks = SegmentReader(store).log_chunks(step.segment, step.after, step.last)
             return str(step.segment), list(chunks)
 
         return ahead(read, steps)
 
-    def _write_chunk(self, encoded: bytes, where: str) -> Chunk:
+    def _apply_log_chunk(self, encoded: bytes, where: str) -> Chunk:
         chunk = describe(self._position, encoded)
         self._position = chunk.position
         try:
@@ -158,18 +160,18 @@ class _Writing:
             self._files.truncate(self._descriptor, self._pages * PAGE_SIZE)
         return chunk
 
-    def _note(self, chunk: Chunk, note: bytes) -> None:
+    def _record_metadata(self, chunk: Chunk, outcomes: bytes) -> None:
         """Record a log chunk's outcomes, timestamp, epoch and members.
 
         Tails from other databases' logs skip this.
         """
-        self._keys.add(chunk.position.sequence, note)
+        self._keys.add(chunk.position.sequence, outcomes)
         self._time_us = chunk.time_us
         if not self._epochs or self._epochs[-1][0] != chunk.position.epoch:
             record_epoch(self._epochs, chunk.position)
         self._members = chunk.members or self._members
 
-    def _check(self) -> None:
+    def _check_result(self) -> None:
         """Raise `Corrupt` unless the restore ended at its goal, and the file has a SQLite header and the right size."""
         goal = self._plan.goal
         if self._position.digest != goal.digest:
@@ -188,12 +190,12 @@ class _Writing:
             )
 
 
-def _steps(tail: Tail) -> Iterator[Step]:
+def _steps(tail: LogTail) -> Iterator[SegmentRange]:
     position = tail.after
     for text in tail.segments:
         name = SegmentName.parse(text)
         last = tail.last if text == tail.segments[-1] else name.last
-        yield Step(name, position, last)
+        yield SegmentRange(name, position, last)
         position = last
 
 
@@ -207,16 +209,16 @@ def ahead(job: Callable[[S], T], items: Iterable[S], width: int = COLD_READS_AHE
     A job that finds the store unreachable is retried for a while, because its failure would waste all earlier
     work.
     """
-    waiting: deque[Running[T]] = deque()
+    waiting: deque[BackgroundCall[T]] = deque()
     for item in items:
-        waiting.append(Running(partial(_patiently, job, item)))
+        waiting.append(BackgroundCall(partial(_with_retries, job, item)))
         if len(waiting) == width:
             yield waiting.popleft().wait()
     while waiting:
         yield waiting.popleft().wait()
 
 
-def _patiently(job: Callable[[S], T], item: S) -> T:
+def _with_retries(job: Callable[[S], T], item: S) -> T:
     for tries in range(_TRIES):
         try:
             return job(item)

@@ -19,10 +19,10 @@ import msgspec
 
 from raylite.actors.cold import names
 from raylite.actors.cold.archive import Archive, Held
-from raylite.actors.cold.chain import Segments
+from raylite.actors.cold.chain import ChainFinder
 from raylite.actors.cold.manifest import Manifest, read_manifest
-from raylite.actors.cold.names import Reach, SegmentName, SnapshotName
-from raylite.actors.cold.snapshot import read_chunk
+from raylite.actors.cold.names import PositionKey, SegmentName, SnapshotName
+from raylite.actors.cold.snapshot import read_snapshot_chunk
 from raylite.actors.cold.store import Object, Store
 from raylite.policies.errors import Corrupt, ParameterError
 from raylite.policies.limits import COLD_CLOCK_SECONDS, COLD_GRACE_SECONDS, COLD_RETENTION_SECONDS
@@ -30,7 +30,7 @@ from raylite.policies.limits import COLD_CLOCK_SECONDS, COLD_GRACE_SECONDS, COLD
 Clock = Callable[[], float]
 
 
-class Swept(msgspec.Struct, frozen=True):
+class RetentionResult(msgspec.Struct, frozen=True):
     """The result of one retention pass, with the numbers of deleted objects.
 
     Attributes:
@@ -42,7 +42,7 @@ class Swept(msgspec.Struct, frozen=True):
 
     snapshots: int = 0
     segments: int = 0
-    chunks: int = 0
+    snapshot_chunks: int = 0
     kept_from: str = ""
     problem: str = ""
     damaged: tuple[str, ...] = ()
@@ -71,72 +71,74 @@ class Retention:
         self._store = archive.store
         self.checked = checked
 
-    def sweep(self) -> Swept:
+    def sweep(self) -> RetentionResult:
         """Delete the expired objects. See `trusted_time` for how their age is measured.
 
         After an interruption, all retained history can be restored, and the next pass continues. Raises the
         store's errors.
         """
         now = self._store.now()
-        apart = now - self._clock()
-        if abs(apart) > COLD_CLOCK_SECONDS:
-            return Swept(
+        skew = now - self._clock()
+        if abs(skew) > COLD_CLOCK_SECONDS:
+            return RetentionResult(
                 problem=f"the clock of cold storage {self._store.address} differs from this node's clock by "
-                f"{apart:+.0f} s. Expired history is not deleted until the clocks agree"
+                f"{skew:+.0f} s. Expired history is not deleted until the clocks agree"
             )
-        settled_at = settled(self._store, now)
-        if settled_at is None:
-            return Swept()
-        now = settled_at
+        trusted = settled(self._store, now)
+        if trusted is None:
+            return RetentionResult()
+        now = trusted
         try:
             held = self._archive.held()
-            base = self._base(held, now - self._seconds) if held else None
-            if base is not None and base.state.name != self.checked and self._has_below(base):
+            base = self._base_snapshot(held, now - self._seconds) if held else None
+            if base is not None and base.state.name != self.checked and self._has_older_objects(base):
                 check_snapshot(self._archive, base)
                 self.checked = base.state.name
         except Corrupt as error:
-            return Swept(problem=error.summary, damaged=(error.where,))
+            return RetentionResult(problem=error.summary, damaged=(error.where,))
         if held is not None and held.problems:
-            return Swept(problem="; ".join(held.problems))
+            return RetentionResult(problem="; ".join(held.problems))
         return self._remove(base, now)
 
-    def _base(self, held: Held | None, horizon: float) -> Manifest | None:
+    def _base_snapshot(self, held: Held | None, horizon: float) -> Manifest | None:
         """Return the newest snapshot that was written by `horizon` and from which the log leads to its end."""
         for name, one in reversed(self._archive.snapshots()):
             if held is None or one.modified > horizon:
                 continue
             listed = [segment for segment, _ in self._archive.segments(name.bookmark)]
-            segments = Segments(listed, self._archive.reader.contents)
-            if segments.lead(name.bookmark, held.newest.bookmark) is not None:
+            segments = ChainFinder(listed, self._archive.reader.read_index)
+            if segments.chain_to(name.bookmark, held.newest.bookmark) is not None:
                 return read_manifest(self._store, name)
         return None
 
-    def _has_below(self, base: Manifest) -> bool:
+    def _has_older_objects(self, base: Manifest) -> bool:
         """Return whether any object precedes `base`, which must then be verified before that object is deleted."""
-        return any(_is_below(name, base.reach) for name, _ in self._archive.snapshots()) or any(
-            _is_below(name, base.reach) for name, _ in self._archive.segments()
+        return any(_precedes(name, base.end_key) for name, _ in self._archive.snapshots()) or any(
+            _precedes(name, base.end_key) for name, _ in self._archive.segments()
         )
 
-    def _remove(self, base: Manifest | None, now: float) -> Swept:
+    def _remove(self, base: Manifest | None, now: float) -> RetentionResult:
         horizon = now - self._seconds
-        below = 0
+        snapshots = 0
         if base is not None:
             for name, one in self._archive.snapshots():
-                if _is_below(name, base.reach) and one.modified <= horizon:
+                if _precedes(name, base.end_key) and one.modified <= horizon:
                     self._store.delete(one.name)
-                    below += 1
+                    snapshots += 1
         kept_from = str(base.state.name) if base else ""
         try:
             needed = needed_objects(self._store, self._archive.database_id, now)
         except Corrupt as error:
-            return Swept(below, kept_from=kept_from, problem=error.summary, damaged=(error.where,))
+            return RetentionResult(
+                snapshots, kept_from=kept_from, problem=error.summary, damaged=(error.where,)
+            )
         if needed is None:
-            return Swept(below, kept_from=kept_from)
-        segments = self._remove_all(self._old_segments(base, horizon), needed)
-        chunks = self._remove_all(self._old_chunks(now), needed)
-        return Swept(below, segments, chunks, kept_from)
+            return RetentionResult(snapshots, kept_from=kept_from)
+        segments = self._delete_unneeded(self._old_segments(base, horizon), needed)
+        snapshot_chunks = self._delete_unneeded(self._old_snapshot_chunks(now), needed)
+        return RetentionResult(snapshots, segments, snapshot_chunks, kept_from)
 
-    def _remove_all(self, objects: list[Object], needed: set[str]) -> int:
+    def _delete_unneeded(self, objects: list[Object], needed: set[str]) -> int:
         unneeded = [one for one in objects if one.name not in needed]
         for one in unneeded:
             self._store.delete(one.name)
@@ -146,12 +148,12 @@ class Retention:
         """Return the expired segments that precede all snapshots, including a recent snapshot of an old entry."""
         if base is None:
             return []
-        floor = min(base.reach, *(name.reach for name, _ in self._archive.snapshots()))
+        floor = min(base.end_key, *(name.end_key for name, _ in self._archive.snapshots()))
         listed = self._archive.segments()
-        return [one for name, one in listed if _is_below(name, floor) and one.modified <= horizon]
+        return [one for name, one in listed if _precedes(name, floor) and one.modified <= horizon]
 
-    def _old_chunks(self, now: float) -> list[Object]:
-        listed = self._store.list(names.chunk_folder(self._archive.database_id))
+    def _old_snapshot_chunks(self, now: float) -> list[Object]:
+        listed = self._store.list(names.snapshot_chunk_folder(self._archive.database_id))
         return [one for one in listed if one.modified <= now - COLD_GRACE_SECONDS]
 
 
@@ -162,16 +164,16 @@ def settled(store: Store, now: float) -> float | None:
     delete all history permanently, even if the clock was corrected later.
     """
     found: list[tuple[float, str]] = []
-    is_noted = False
+    has_recent_record = False
     for one in store.list(names.TIMES):
-        noted = names.noted(one.name)
-        if noted > now + 1:  # recorded by a clock that was ahead and has been corrected
+        recorded = names.parse_time_name(one.name)
+        if recorded > now + 1:  # recorded by a clock that was ahead and has been corrected
             store.delete(one.name)
         elif one.modified > now - COLD_GRACE_SECONDS:
-            is_noted = True
+            has_recent_record = True
         else:
-            found.append((noted, one.name))
-    if not is_noted:
+            found.append((recorded, one.name))
+    if not has_recent_record:
         store.put(names.time_name(now), b"")
     for _, name in sorted(found)[:-1]:
         store.delete(name)
@@ -184,15 +186,15 @@ def check_snapshot(archive: Archive, manifest: Manifest) -> None:
     Raise `Corrupt` with the name of the first missing or corrupt one.
     """
     for chunk in manifest.chunks:
-        read_chunk(archive.store, chunk)
+        read_snapshot_chunk(archive.store, chunk)
     for tail in manifest.tails:
         for name in tail.segments:
-            archive.reader.verified(SegmentName.parse(name))
+            archive.reader.verify(SegmentName.parse(name))
 
 
-def _is_below(name: SnapshotName | SegmentName, reach: Reach) -> bool:
+def _precedes(name: SnapshotName | SegmentName, end_key: PositionKey) -> bool:
     """Return whether a segment ends at or before `end_key`, or a snapshot is strictly before it."""
-    return name.reach < reach if isinstance(name, SnapshotName) else name.reach <= reach
+    return name.end_key < end_key if isinstance(name, SnapshotName) else name.end_key <= end_key
 
 
 def needed_objects(store: Store, database_id: str, now: float) -> set[str] | None:
@@ -201,11 +203,11 @@ def needed_objects(store: Store, database_id: str, now: float) -> set[str] | Non
     Returns None if that is unknown because a fork is being created. An old pin whose fork needs none of the
     database's objects is deleted. `now` is the store's time. Raises `Corrupt` if a manifest cannot be read.
     """
-    needed = named_objects(store, database_id)
+    needed = listed_objects(store, database_id)
     own = f"{names.folder(database_id)}/"
     found = pins(store, database_id)
     for pin in found:
-        named = named_objects(store, names.pinned(pin.name))
+        named = listed_objects(store, names.fork_id_of_pin(pin.name))
         if any(name.startswith(own) for name in named):
             needed |= named
         elif pin.modified > now - COLD_GRACE_SECONDS:
@@ -217,7 +219,7 @@ def needed_objects(store: Store, database_id: str, now: float) -> set[str] | Non
     return needed if all(one.name in known for one in pins(store, database_id)) else None
 
 
-def named_objects(store: Store, database_id: str) -> set[str]:
+def listed_objects(store: Store, database_id: str) -> set[str]:
     """Return the names of the objects that a database's manifests list.
 
     Raise `Corrupt` if one is unreadable.
@@ -266,7 +268,7 @@ def strays(store: Store, known: Collection[str], now: float) -> set[str]:
     """
     found: set[str] = set()
     for pin in (pin for one in known for pin in pins(store, one)):
-        fork_id = names.pinned(pin.name)
+        fork_id = names.fork_id_of_pin(pin.name)
         if pin.modified > now - COLD_GRACE_SECONDS:
             continue
         if not store.list(names.folder(fork_id)):

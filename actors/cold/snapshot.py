@@ -16,19 +16,19 @@ from typing import Final, Protocol, Self
 
 import msgspec
 
-from raylite.actors.cold.codec import CHECK_BYTES, check, pack, unpack
-from raylite.actors.cold.manifest import ChunkRef, Manifest, State, write_manifest
-from raylite.actors.cold.names import CHUNK_DIGEST_BYTES, ChunkName
-from raylite.actors.cold.store import Store, fetch
+from raylite.actors.cold.codec import CHECKSUM_BYTES, checksum, compress, decompress
+from raylite.actors.cold.manifest import Manifest, SnapshotChunkRef, State, write_manifest
+from raylite.actors.cold.names import SNAPSHOT_CHUNK_DIGEST_BYTES, SnapshotChunkName
+from raylite.actors.cold.store import Store, fetch_range
 from raylite.actors.storage.wal_format import EMPTY, PAGE_SIZE
 from raylite.policies.bookmark import origin
 from raylite.policies.errors import Corrupt, Unreachable
 from raylite.policies.limits import COLD_CHUNK_BYTES, COLD_OBJECT_BYTES, COLD_RUN_SECONDS
 
-_HEAD: Final = struct.Struct(f">4sBxxxI{CHECK_BYTES}s")
+_HEADER: Final = struct.Struct(f">4sBxxxI{CHECKSUM_BYTES}s")
 _MAGIC: Final = b"RLCC"
 _VERSION: Final = 1
-CHUNK_PAGES: Final = COLD_CHUNK_BYTES // PAGE_SIZE
+SNAPSHOT_CHUNK_PAGES: Final = COLD_CHUNK_BYTES // PAGE_SIZE
 
 
 class PageSource(Protocol):
@@ -47,7 +47,7 @@ class PageSource(Protocol):
         ...
 
 
-class EmptySource(msgspec.Struct, frozen=True):
+class EmptyDatabasePages(msgspec.Struct, frozen=True):
     """A `PageSource` for the empty database from which every log starts."""
 
     database_id: str
@@ -68,12 +68,12 @@ class Run(msgspec.Struct, frozen=True):
     `upload_id` is 16 fresh random hexadecimal digits, and `clock` is monotonic.
     """
 
-    nonce: str
+    upload_id: str
     clock: Callable[[], float]
 
 
 def write_snapshot(
-    store: Store, source: PageSource, basis: Manifest | None, run: Run, damaged: Collection[str] = ()
+    store: Store, source: PageSource, basis: Manifest | None, upload: Run, corrupt: Collection[str] = ()
 ) -> Manifest:
     """Upload a snapshot of `source`, read back each new object, and return the manifest.
 
@@ -84,50 +84,52 @@ def write_snapshot(
     """
     state = source.state
     old = basis.chunks if basis else ()
-    known = {one.digest: one for one in old if str(one.name) not in damaged}
-    end = run.clock() + COLD_RUN_SECONDS
-    chunks: list[ChunkRef] = []
-    for first in range(1, state.database_pages + 1, CHUNK_PAGES):
-        if run.clock() > end:
+    known = {one.digest: one for one in old if str(one.name) not in corrupt}
+    end = upload.clock() + COLD_RUN_SECONDS
+    chunks: list[SnapshotChunkRef] = []
+    for first in range(1, state.database_pages + 1, SNAPSHOT_CHUNK_PAGES):
+        if upload.clock() > end:
             raise Unreachable(
                 f"cold storage {store.address}",
                 f"uploading a snapshot timed out after {COLD_RUN_SECONDS:g} s",
             )
-        pages = _read(source, first, min(CHUNK_PAGES, state.database_pages + 1 - first))
-        digest = blake2b(pages, digest_size=CHUNK_DIGEST_BYTES).digest()
+        pages = _read_pages(source, first, min(SNAPSHOT_CHUNK_PAGES, state.database_pages + 1 - first))
+        digest = blake2b(pages, digest_size=SNAPSHOT_CHUNK_DIGEST_BYTES).digest()
         if digest not in known:
-            known[digest] = _write_chunk(store, ChunkName(state.database_id, run.nonce, digest), pages)
+            known[digest] = _write_snapshot_chunk(
+                store, SnapshotChunkName(state.database_id, upload.upload_id, digest), pages
+            )
         chunks.append(known[digest])
-    if run.clock() > end:
+    if upload.clock() > end:
         raise Unreachable(
             f"cold storage {store.address}", f"uploading a snapshot timed out after {COLD_RUN_SECONDS:g} s"
         )
     return write_manifest(store, Manifest(state, tuple(chunks)))
 
 
-def read_chunk(store: Store, ref: ChunkRef) -> bytes:
+def read_snapshot_chunk(store: Store, ref: SnapshotChunkRef) -> bytes:
     """Return the verified pages of a snapshot chunk. Raise `Corrupt` if it is missing or corrupt."""
     where = str(ref.name)
-    if not _HEAD.size < ref.size <= COLD_OBJECT_BYTES or ref.pages * PAGE_SIZE > COLD_OBJECT_BYTES:
+    if not _HEADER.size < ref.size <= COLD_OBJECT_BYTES or ref.pages * PAGE_SIZE > COLD_OBJECT_BYTES:
         raise Corrupt(
             "cold storage",
             where,
             f"the snapshot records an invalid size for this chunk ({ref.size} bytes, {ref.pages} pages)",
         )
-    data = fetch(store, where, 0, ref.size)
-    magic, version, raw, found = _HEAD.unpack_from(data)
-    frame = data[_HEAD.size :]
-    if magic != _MAGIC or version != _VERSION or raw != ref.pages * PAGE_SIZE or found != check(frame):
+    data = fetch_range(store, where, 0, ref.size)
+    magic, version, raw, found = _HEADER.unpack_from(data)
+    frame = data[_HEADER.size :]
+    if magic != _MAGIC or version != _VERSION or raw != ref.pages * PAGE_SIZE or found != checksum(frame):
         raise Corrupt(
             "cold storage", where, "this chunk of a snapshot has an invalid header or a checksum mismatch"
         )
-    pages = unpack(frame, raw, where)
-    if blake2b(pages, digest_size=CHUNK_DIGEST_BYTES).digest() != ref.digest:
+    pages = decompress(frame, raw, where)
+    if blake2b(pages, digest_size=SNAPSHOT_CHUNK_DIGEST_BYTES).digest() != ref.digest:
         raise Corrupt("cold storage", where, "checksum mismatch in the pages of this snapshot chunk")
     return pages
 
 
-def _read(source: PageSource, first: int, count: int) -> bytes:
+def _read_pages(source: PageSource, first: int, count: int) -> bytes:
     pages = source.read(first, count)
     if len(pages) != count * PAGE_SIZE:
         raise Corrupt(
@@ -138,12 +140,12 @@ def _read(source: PageSource, first: int, count: int) -> bytes:
     return pages
 
 
-def _write_chunk(store: Store, name: ChunkName, pages: bytes) -> ChunkRef:
-    frame = pack(pages)
-    data = _HEAD.pack(_MAGIC, _VERSION, len(pages), check(frame)) + frame
-    ref = ChunkRef(name.database_id, name.run, name.digest, len(pages) // PAGE_SIZE, len(data))
+def _write_snapshot_chunk(store: Store, name: SnapshotChunkName, pages: bytes) -> SnapshotChunkRef:
+    frame = compress(pages)
+    data = _HEADER.pack(_MAGIC, _VERSION, len(pages), checksum(frame)) + frame
+    ref = SnapshotChunkRef(name.database_id, name.upload_id, name.digest, len(pages) // PAGE_SIZE, len(data))
     store.put(str(name), data)
-    read_chunk(store, ref)
+    read_snapshot_chunk(store, ref)
     return ref
 
 

@@ -68,7 +68,7 @@ class Store(Protocol):
         ...
 
 
-def fetch(store: Store, name: str, first: int, size: int) -> bytes:
+def fetch_range(store: Store, name: str, first: int, size: int) -> bytes:
     """Read exactly `size` bytes of an object. Raise `Corrupt` if the object is missing or too short."""
     data = store.read(name, first, size)
     if data is None:
@@ -82,7 +82,7 @@ def fetch(store: Store, name: str, first: int, size: int) -> bytes:
     return data
 
 
-def fetch_small(store: Store, name: str) -> bytes:
+def fetch_object(store: Store, name: str) -> bytes:
     """Read a whole object. Raise `Corrupt` if it is missing or larger than `COLD_OBJECT_BYTES`."""
     data = store.read(name, 0, COLD_OBJECT_BYTES + 1)
     if data is None:

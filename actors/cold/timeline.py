@@ -6,72 +6,73 @@ from datetime import UTC, datetime
 
 import msgspec
 
-from raylite.actors.cold.archive import Archive, Held, Moment
-from raylite.actors.cold.chain import Chain, Segments
+from raylite.actors.cold.archive import Archive, Held, RestorePoint
+from raylite.actors.cold.chain import ChainFinder, SegmentChain
 from raylite.actors.cold.names import SnapshotName
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Corrupt, ParameterError
 from raylite.policies.limits import CLOCK_SECONDS
 
 
-class Span(msgspec.Struct, frozen=True):
+class RestorableRange(msgspec.Struct, frozen=True):
     """The oldest and the newest entry that an archive can restore.
 
     It can restore every entry between them too.
     """
 
-    oldest: Moment
-    newest: Moment
+    oldest: RestorePoint
+    newest: RestorePoint
 
 
-def find(archive: Archive, time_us: int, now_us: int) -> Moment:
+def find(archive: Archive, time_us: int, now_us: int) -> RestorePoint:
     """Return the newest archived entry at or before `time_us`. For the present, return the newest of all.
 
     Times are microseconds since 1970. Entries that are not yet uploaded are ignored. Raises `ParameterError`
     if all retained entries are later, or if a wrong clock gave future timestamps to entries that may have
     existed by then. Raises `Corrupt` if the archive is empty, or has a gap before that time.
     """
-    held = _held(archive)
+    held = _inspect(archive)
     newest = held.newest
     is_now = time_us >= now_us - CLOCK_SECONDS * 1e6  # the caller meant the present, a moment ago
     if time_us >= newest.time_us or (newest.time_us > now_us and is_now):
         held.check_whole()
         return newest
-    found = _find(archive, time_us)
-    if newest.time_us > now_us and found == _find(archive, now_us):
+    found = _search_by_time(archive, time_us)
+    if newest.time_us > now_us and found == _search_by_time(archive, now_us):
         raise ParameterError(
-            f"the state at {_text(time_us)} cannot be determined, because a wrong clock gave the log "
+            f"the state at {_format_time(time_us)} cannot be determined, because a wrong clock gave the log "
             f"entries after {found.bookmark} timestamps in the future",
             "Use a bookmark instead of a timestamp.",
         )
     return found
 
 
-def _find(archive: Archive, time_us: int) -> Moment:
-    held = _held(archive)
+def _search_by_time(archive: Archive, time_us: int) -> RestorePoint:
+    held = _inspect(archive)
     for name, _ in reversed(archive.snapshots()):
-        chain = _lead(archive, name, held.newest.bookmark) if name.time_us <= time_us else None
-        if chain and (found := _within(archive, name, chain, time_us)):
+        chain = _chain_to(archive, name, held.newest.bookmark) if name.time_us <= time_us else None
+        if chain and (found := _search_chain(archive, name, chain, time_us)):
             return found
     oldest = span(archive).oldest
     raise ParameterError(
-        f"the requested time {_text(time_us)} is before the earliest restore point ({_text(oldest.time_us)})",
+        f"the requested time {_format_time(time_us)} is before the earliest restore point "
+        f"({_format_time(oldest.time_us)})",
         "Choose a later time.",
     )
 
 
-def span(archive: Archive) -> Span:
+def span(archive: Archive) -> RestorableRange:
     """Return the range of entries that the archive can restore. Raise `Corrupt` if the archive is empty."""
-    held = _held(archive)
+    held = _inspect(archive)
     for name, _ in archive.snapshots():
-        chain = _lead(archive, name, held.newest.bookmark)
+        chain = _chain_to(archive, name, held.newest.bookmark)
         if chain is not None:
-            return Span(_oldest(archive, name, chain), held.newest)
+            return RestorableRange(_oldest_entry(archive, name, chain), held.newest)
     state = held.manifest.state
-    return Span(Moment(state.bookmark, state.time_us), held.newest)
+    return RestorableRange(RestorePoint(state.bookmark, state.time_us), held.newest)
 
 
-def _held(archive: Archive) -> Held:
+def _inspect(archive: Archive) -> Held:
     held = archive.held()
     if held is None:
         raise Corrupt(
@@ -80,12 +81,14 @@ def _held(archive: Archive) -> Held:
     return held
 
 
-def _lead(archive: Archive, name: SnapshotName, end: Bookmark) -> Chain | None:
+def _chain_to(archive: Archive, name: SnapshotName, end: Bookmark) -> SegmentChain | None:
     listed = [one for one, _ in archive.segments(name.bookmark)]
-    return Segments(listed, archive.reader.contents).lead(name.bookmark, end)
+    return ChainFinder(listed, archive.reader.read_index).chain_to(name.bookmark, end)
 
 
-def _within(archive: Archive, name: SnapshotName, chain: Chain, time_us: int) -> Moment | None:
+def _search_chain(
+    archive: Archive, name: SnapshotName, chain: SegmentChain, time_us: int
+) -> RestorePoint | None:
     """Return the newest entry at or before `time_us`, from a snapshot and the chain that follows it.
 
     Returns None for a time before the database's first entry, when the database did not exist. Timestamps
@@ -93,21 +96,21 @@ def _within(archive: Archive, name: SnapshotName, chain: Chain, time_us: int) ->
     the decrease. See `until_clock_set_back`.
     """
     ended = [n for n, step in enumerate(chain.steps, 1) if step.segment.last_us <= time_us]
-    found = archive.last_whole(chain.steps[: ended[-1] + 1 if ended else 1], time_us)
+    found = archive.last_complete_chunk(chain.steps[: ended[-1] + 1 if ended else 1], time_us)
     if found:
-        return Moment(found.position, found.time_us)
-    return Moment(name.bookmark, name.time_us) if name.bookmark.sequence else None
+        return RestorePoint(found.position, found.time_us)
+    return RestorePoint(name.bookmark, name.time_us) if name.bookmark.sequence else None
 
 
-def _oldest(archive: Archive, name: SnapshotName, chain: Chain) -> Moment:
+def _oldest_entry(archive: Archive, name: SnapshotName, chain: SegmentChain) -> RestorePoint:
     """Return the snapshot's entry, or the database's first entry if the snapshot is of the empty database."""
     if not name.bookmark.sequence:
         for step in chain.steps:
-            for entry in archive.reader.contents(step.segment).entries:
-                if entry.last:
-                    return Moment(entry.position, entry.time_us)
-    return Moment(name.bookmark, name.time_us)
+            for indexed in archive.reader.read_index(step.segment).log_chunks:
+                if indexed.last:
+                    return RestorePoint(indexed.position, indexed.time_us)
+    return RestorePoint(name.bookmark, name.time_us)
 
 
-def _text(time_us: int) -> str:
+def _format_time(time_us: int) -> str:
     return datetime.fromtimestamp(time_us / 1_000_000, UTC).isoformat(timespec="seconds")

@@ -41,18 +41,18 @@ class UploadState(msgspec.Struct, frozen=True):
     problem: str
 
 
-class Look(msgspec.Struct, frozen=True):
+class InspectArchive(msgspec.Struct, frozen=True):
     """Tells the uploader to find out where the archived log ends."""
 
 
-class Cut(msgspec.Struct, frozen=True):
+class UploadSegment(msgspec.Struct, frozen=True):
     """Tells the uploader to upload the log chunks that follow `after`, up to about `limit` bytes."""
 
     after: Bookmark
     limit: int
 
 
-class Uploading:
+class UploadSchedule:
     """The state machine that schedules one database's uploads, one attempt at a time. `now` is monotonic seconds.
 
     `archived` is the newest complete entry that is known to be in cold storage, or None before the first
@@ -62,13 +62,13 @@ class Uploading:
     def __init__(self, waiting_limit: int = COLD_WAITING_BYTES) -> None:
         self.held: Bookmark | None = None
         self.waiting_bytes = 0
-        self._end: Bookmark | None = None
+        self._log_end: Bookmark | None = None
         self._waiting_limit = waiting_limit
-        self._oldest: float | None = None
-        self._under_way = False
-        self._since_bytes = 0
-        self._since: float | None = None
-        self._hurry: Bookmark | None = None
+        self._waiting_since: float | None = None
+        self._is_attempting = False
+        self._new_bytes = 0
+        self._new_since: float | None = None
+        self._urgent_position: Bookmark | None = None
         self._failures = 0
         self._retry_at = 0.0
         self._problem = ""
@@ -77,14 +77,14 @@ class Uploading:
     def committed(self, size: int, now: float) -> None:
         """Record that another `size` bytes of log chunks are committed."""
         self.waiting_bytes += size
-        self._since_bytes += size
-        self._since = now if self._since is None else self._since
-        self._oldest = now if self._oldest is None else self._oldest
+        self._new_bytes += size
+        self._new_since = now if self._new_since is None else self._new_since
+        self._waiting_since = now if self._waiting_since is None else self._waiting_since
 
-    def hurry(self, position: Bookmark) -> None:
+    def expedite(self, position: Bookmark) -> None:
         """Make the upload of the log up to the committed entry `position` due at once, as a fork or a stop needs."""
         if not self.covers(position):
-            self._hurry = position
+            self._urgent_position = position
 
     def defer(self, until: float) -> None:
         """Do not inspect the archive before `until`, unless an upload becomes urgent."""
@@ -92,17 +92,17 @@ class Uploading:
 
     def next_at(self) -> float | None:
         """Return the time at which the next attempt is due, or None if none is scheduled."""
-        if self._under_way:
+        if self._is_attempting:
             return None
-        if self._hurry or self.waiting_bytes >= COLD_SEGMENT_BYTES:
+        if self._urgent_position or self.waiting_bytes >= COLD_SEGMENT_BYTES:
             return self._retry_at
         if self.held is None:
             return max(self._retry_at, self._start_at)
-        if self._oldest is None:
+        if self._waiting_since is None:
             return None
-        return max(self._retry_at, self._oldest + COLD_SEGMENT_SECONDS)
+        return max(self._retry_at, self._waiting_since + COLD_SEGMENT_SECONDS)
 
-    def begin(self, now: float) -> Look | Cut | None:
+    def begin(self, now: float) -> InspectArchive | UploadSegment | None:
         """Start the attempt that is due, if any.
 
         Report its result with `inspected`, `uploaded` or `failed`.
@@ -110,55 +110,55 @@ class Uploading:
         due = self.next_at()
         if due is None or due > now:
             return None
-        self._under_way = True
-        self._since_bytes, self._since = 0, None
-        if self._end is None:
-            return Look()
+        self._is_attempting = True
+        self._new_bytes, self._new_since = 0, None
+        if self._log_end is None:
+            return InspectArchive()
         # after a failure, a smaller segment may upload in time
-        return Cut(self._end, COLD_SEGMENT_BYTES >> min(self._failures, 2))
+        return UploadSegment(self._log_end, COLD_SEGMENT_BYTES >> min(self._failures, 2))
 
-    def found(self, held: Bookmark, end: Bookmark, waiting_bytes: int, now: float) -> None:
+    def inspected(self, held: Bookmark, end: Bookmark, waiting_bytes: int, now: float) -> None:
         """Record that the log is archived up to the complete entry `archived`, and up to `end` within the next entry.
 
         `waiting_bytes` is the size of the committed log after that, or 0 if it is unknown. While bytes are
         waiting, the count of failures is kept, because a store that can be listed may still reject every
         upload.
         """
-        self._under_way, self._retry_at = False, 0.0
-        self.held, self._end = held, end
+        self._is_attempting, self._retry_at = False, 0.0
+        self.held, self._log_end = held, end
         self.waiting_bytes = max(self.waiting_bytes, waiting_bytes)
         if not self.waiting_bytes:
             self._succeed()
-        elif self._oldest is None:
-            self._oldest = now
+        elif self._waiting_since is None:
+            self._waiting_since = now
 
-    def uploaded(self, end: Bookmark, whole: Bookmark | None, size: int, *, drained: bool) -> None:
+    def uploaded(self, end: Bookmark, complete: Bookmark | None, size: int, *, drained: bool) -> None:
         """Record that `size` more bytes are archived, up to the position `end`.
 
         `complete` is the last complete entry among them. `drained` says that the upload included everything
         that was committed when the attempt began.
         """
         self._succeed()
-        self._end, self.held = end, whole or self.held
+        self._log_end, self.held = end, complete or self.held
         if drained:
-            self.waiting_bytes, self._oldest = self._since_bytes, self._since
+            self.waiting_bytes, self._waiting_since = self._new_bytes, self._new_since
         else:
             self.waiting_bytes = max(0, self.waiting_bytes - size)
-        if self._hurry and (self.covers(self._hurry) or not size):
-            self._hurry = None
+        if self._urgent_position and (self.covers(self._urgent_position) or not size):
+            self._urgent_position = None
 
     def failed(self, reason: str, now: float, jitter: float) -> None:
         """Record a failed attempt, and delay the next one. `jitter` is a random number from 0 to 1."""
-        self._under_way = False
+        self._is_attempting = False
         self._retry_at = now + _BACKOFF.delay(self._failures, jitter)
         self._failures += 1
         self._problem = reason
         # A failed attempt may have uploaded something, so the next attempt inspects the archive first.
-        self._end = None
+        self._log_end = None
 
     def restart(self) -> None:
         """Inspect the archive again, without waiting for the next retry."""
-        self._end, self._retry_at = None, 0.0
+        self._log_end, self._retry_at = None, 0.0
 
     @property
     def refusal(self) -> Overloaded | None:
@@ -175,7 +175,7 @@ class Uploading:
 
     def state(self, now: float) -> UploadState:
         """Return the status of the uploads."""
-        waited = 0.0 if self._oldest is None else now - self._oldest
+        waited = 0.0 if self._waiting_since is None else now - self._waiting_since
         return UploadState(str(self.held or ""), self.waiting_bytes, waited, self._problem)
 
     def covers(self, position: Bookmark) -> bool:
@@ -184,7 +184,7 @@ class Uploading:
         return held is not None and (held.epoch, held.sequence) >= (position.epoch, position.sequence)
 
     def _succeed(self) -> None:
-        self._under_way = False
+        self._is_attempting = False
         self._failures = 0
         self._retry_at = 0.0
         self._problem = ""

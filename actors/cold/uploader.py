@@ -13,9 +13,9 @@ import msgspec
 
 from raylite.actors.cold.access import as_problem
 from raylite.actors.cold.archive import Archive, Held
-from raylite.actors.cold.segment import Contents
+from raylite.actors.cold.segment import SegmentIndex
 from raylite.actors.cold.snapshot import Run
-from raylite.actors.cold.upload_schedule import Cut, Look, Uploading, UploadState
+from raylite.actors.cold.upload_schedule import InspectArchive, UploadSchedule, UploadSegment, UploadState
 from raylite.actors.core.chunk import decode_header, describe_all
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Corrupt, Error, Unreachable
@@ -27,7 +27,7 @@ _FRESH_SECONDS = 1.0
 """An upload this soon after an inspection of the archive does not list the archive again."""
 
 
-class Source(Protocol):
+class CommittedLogSource(Protocol):
     """The committed log of a database, from which the uploader reads entries until they are archived."""
 
     async def read(self, after: Bookmark, limit: int) -> list[bytes]:
@@ -50,7 +50,7 @@ class Source(Protocol):
         ...
 
 
-class Ground(Protocol):
+class UploadEnvironment(Protocol):
     """The clock, randomness and threads that an uploader uses."""
 
     def now(self) -> float:
@@ -70,7 +70,7 @@ class Ground(Protocol):
         ...
 
 
-class Watcher(Protocol):
+class ArchiveWatcher(Protocol):
     """Learns from an uploader when the archive may need maintenance."""
 
     def inspected(self, held: Held | None) -> None:
@@ -92,16 +92,25 @@ class Uploader:
     """
 
     def __init__(
-        self, archive: Archive, source: Source, ground: Ground, on_held: Callable[[Bookmark], None]
+        self,
+        archive: Archive,
+        source: CommittedLogSource,
+        environment: UploadEnvironment,
+        on_archived: Callable[[Bookmark], None],
     ) -> None:
-        self.core, self.gap = Uploading(), asyncio.Event()
-        self._archive, self._source, self._ground, self._on_held = archive, source, ground, on_held
+        self.core, self.gap = UploadSchedule(), asyncio.Event()
+        self._archive, self._source, self._environment, self._on_archived = (
+            archive,
+            source,
+            environment,
+            on_archived,
+        )
         self.foreign: Bookmark | None = None
-        self.watcher: Watcher | None = None
+        self.watcher: ArchiveWatcher | None = None
         self._inspected_at = -math.inf
         self._wake = asyncio.Event()
-        self._moved = asyncio.Event()
-        self._last_us = self._lacked = 0
+        self._attempt_ended = asyncio.Event()
+        self._last_us = self._missing_count = 0
 
     def committed(self, size: int) -> None:
         """Record that another `size` bytes of log chunks are committed.
@@ -109,13 +118,13 @@ class Uploader:
         This is cheap enough for every commit.
         """
         before = self.core.next_at()
-        self.core.committed(size, self._ground.now())
+        self.core.committed(size, self._environment.now())
         if self.core.next_at() != before:
             self._wake.set()
 
     def state(self) -> UploadState:
         """Return the status of the uploads, including any conflict with the archive's history."""
-        state = self.core.state(self._ground.now())
+        state = self.core.state(self._environment.now())
         if self.foreign is None:
             return state
         problem = (
@@ -131,8 +140,8 @@ class Uploader:
         """Return whether the archive ends in this log's history. Ask before adding to it or deleting from it."""
         ends = [held.newest.bookmark] if held else []
         if held is None or held.gap:
-            segments = await self._ground.work(self._archive.segments)
-            ends += [name.last for name, _ in segments if name.whole]
+            segments = await self._environment.work(self._archive.segments)
+            ends += [name.last for name, _ in segments if name.ends_entry]
         newest = max(ends, default=None)
         self.foreign = None if newest is None or await self._source.has(newest) else newest
         return self.foreign is None
@@ -152,8 +161,8 @@ class Uploader:
             self._wake.clear()
             await self.step()
             at = self.core.next_at()
-            seconds = None if at is None else max(0.0, at - self._ground.now())
-            await _set_within(self._wake, seconds)
+            seconds = None if at is None else max(0.0, at - self._environment.now())
+            await _wait_for_event(self._wake, seconds)
 
     async def flush(self, position: Bookmark, seconds: float) -> None:
         """Wait until `run` has archived the log up to the committed entry `position`.
@@ -161,73 +170,73 @@ class Uploader:
         Raises `Unreachable` with the current problem after `seconds`, or at once if the archive has another
         history.
         """
-        end = self._ground.now() + seconds
+        end = self._environment.now() + seconds
         while not self.core.covers(position):
-            left = end - self._ground.now()
+            left = end - self._environment.now()
             if left <= 0 or self.foreign is not None:
                 what = f"cold storage {self._archive.store.address}"
                 cause = self.state().problem.removeprefix(_FAILING).removeprefix(f"{what}: ")
                 problem = "the latest writes have not been uploaded yet" + (f" ({cause})" if cause else "")
                 advice = "" if self.foreign is None else "A retry fails until the conflict is resolved."
                 raise Unreachable(what, problem, advice)
-            self.core.hurry(position)
+            self.core.expedite(position)
             self._wake.set()
-            self._moved.clear()
-            await _set_within(self._moved, left)
+            self._attempt_ended.clear()
+            await _wait_for_event(self._attempt_ended, left)
 
     async def step(self) -> None:
         """Make at most one attempt, if one is due."""
-        todo = self.core.begin(self._ground.now())
-        if todo is None:
+        action = self.core.begin(self._environment.now())
+        if action is None:
             return
         problem = "an upload to cold storage was interrupted"
         try:
-            problem = await self._attempt(todo)
+            problem = await self._attempt(action)
         finally:
             if problem:
-                self.core.failed(problem, self._ground.now(), self._ground.jitter())
-            self._archive.reader.forget()  # an idle database must not keep segments in memory
-            self._moved.set()
+                self.core.failed(problem, self._environment.now(), self._environment.jitter())
+            self._archive.reader.clear_cache()  # an idle database must not keep segments in memory
+            self._attempt_ended.set()
 
-    async def _attempt(self, todo: Look | Cut) -> str:
+    async def _attempt(self, action: InspectArchive | UploadSegment) -> str:
         """Inspect the archive or upload a segment. Return a description of the failure, or "" on success."""
-        is_fresh = self._ground.now() - self._inspected_at < _FRESH_SECONDS
+        is_fresh = self._environment.now() - self._inspected_at < _FRESH_SECONDS
         self._inspected_at = -math.inf
         try:
-            if isinstance(todo, Cut) and not self._source.waiting_bytes(todo.after):
+            if isinstance(action, UploadSegment) and not self._source.waiting_bytes(action.after):
                 # a flush uploaded these bytes before they were counted
-                self.core.uploaded(todo.after, None, 0, drained=True)
+                self.core.uploaded(action.after, None, 0, drained=True)
                 return ""
-            if isinstance(todo, Look) or (
-                not is_fresh and await self._ground.work(partial(self._has_others, todo.after))
+            if isinstance(action, InspectArchive) or (
+                not is_fresh and await self._environment.work(partial(self._has_other_uploader, action.after))
             ):
-                held = await self._ground.work(self._archive.held)
+                held = await self._environment.work(self._archive.held)
                 if not await self.may_change(held):
                     return self.state().problem
-                if isinstance(todo, Look):
-                    await self._look(held)
+                if isinstance(action, InspectArchive):
+                    await self._record_inspection(held)
                     return ""
-            await self._cut(todo)
+            await self._upload_segment(action)
             if self.watcher is not None and not is_fresh:
                 self.watcher.extended()
         except Error as error:
             return f"{_FAILING}{as_problem(error) if self.core.held is None else error.summary}"
         return ""
 
-    def _has_others(self, end: Bookmark) -> bool:
+    def _has_other_uploader(self, end: Bookmark) -> bool:
         """Return whether another uploader has added a segment that reaches as far as this one's last."""
-        reach = (end.epoch, end.sequence, True)
-        return any(name.reach >= reach and name.last != end for name, _ in self._archive.segments(end))
+        end_key = (end.epoch, end.sequence, True)
+        return any(name.end_key >= end_key and name.last != end for name, _ in self._archive.segments(end))
 
-    async def _look(self, found: Held | None) -> None:
-        held, end = await self._ground.work(partial(self._find, found))
-        self.core.found(held, end, self._source.waiting_bytes(held), self._ground.now())
-        self._inspected_at = self._ground.now()
-        self._on_held(held)
+    async def _record_inspection(self, found: Held | None) -> None:
+        held, end = await self._environment.work(partial(self._find_log_end, found))
+        self.core.inspected(held, end, self._source.waiting_bytes(held), self._environment.now())
+        self._inspected_at = self._environment.now()
+        self._on_archived(held)
         if self.watcher is not None:
             self.watcher.inspected(found)
 
-    def _find(self, held: Held | None) -> tuple[Bookmark, Bookmark]:
+    def _find_log_end(self, held: Held | None) -> tuple[Bookmark, Bookmark]:
         """Return the last complete archived entry and the archived log's end, which may be inside a large entry.
 
         An empty archive is bootstrapped first.
@@ -238,52 +247,52 @@ class Uploader:
                 self._archive.store.sync(str(held.chain.steps[-1].segment))
             return held.newest.bookmark, held.chain.end
         # A fork has a snapshot before it has a log, so a database with an empty archive is not a fork.
-        run = Run(self._ground.nonce(), self._ground.now)
-        begun = self._archive.found(run).state.bookmark
-        return begun, begun
+        snapshot_upload = Run(self._environment.nonce(), self._environment.now)
+        start = self._archive.found(snapshot_upload).state.bookmark
+        return start, start
 
-    async def _cut(self, todo: Cut) -> None:
+    async def _upload_segment(self, action: UploadSegment) -> None:
         try:
             try:
-                found, drained = await self._chunks(todo)
+                found, drained = await self._read_log_chunks(action)
             except Corrupt:
-                if self.core.held in (None, todo.after):
+                if self.core.held in (None, action.after):
                     raise
                 # The partly uploaded entry is not in the log, so continue from the last complete entry.
-                todo = msgspec.structs.replace(todo, after=self.core.held)
-                found, drained = await self._chunks(todo)
+                action = msgspec.structs.replace(action, after=self.core.held)
+                found, drained = await self._read_log_chunks(action)
         except Corrupt:
-            self._lacked += 1
-            if self._lacked >= COLD_LACKED:
+            self._missing_count += 1
+            if self._missing_count >= COLD_LACKED:
                 self.gap.set()
             raise
-        self._lacked = 0
+        self._missing_count = 0
         if not found:
-            self.core.uploaded(todo.after, None, 0, drained=drained)
+            self.core.uploaded(action.after, None, 0, drained=drained)
             return
-        chunks, contents = await self._ground.work(partial(self._upload, todo.after, found))
+        chunks, index = await self._environment.work(partial(self._upload, action.after, found))
         drained = drained and len(chunks) == len(found)
-        self._last_us = contents.entries[-1].time_us
-        whole = next((one.position for one in reversed(contents.entries) if one.last), None)
+        self._last_us = index.log_chunks[-1].time_us
+        complete = next((one.position for one in reversed(index.log_chunks) if one.last), None)
         size = sum(map(len, chunks))
-        self.core.uploaded(contents.entries[-1].position, whole, size, drained=drained)
-        if whole is not None:
-            self._on_held(whole)
+        self.core.uploaded(index.log_chunks[-1].position, complete, size, drained=drained)
+        if complete is not None:
+            self._on_archived(complete)
 
-    def _upload(self, after: Bookmark, found: list[bytes]) -> tuple[list[bytes], Contents]:
+    def _upload(self, after: Bookmark, found: list[bytes]) -> tuple[list[bytes], SegmentIndex]:
         chunks = until_set_back(found, self._last_us)
         return chunks, self._archive.append(after, chunks)
 
-    async def _chunks(self, todo: Cut) -> tuple[list[bytes], bool]:
+    async def _read_log_chunks(self, action: UploadSegment) -> tuple[list[bytes], bool]:
         """Return the log chunks for one segment, and whether they include all that was committed at the start.
 
         Reading stops there, because writes may never pause, and the chunks already read would wait meanwhile.
         """
         chunks: list[bytes] = []
-        position, size, end = todo.after, 0, self._source.newest()
-        while size < todo.limit:
+        position, size, end = action.after, 0, self._source.newest()
+        while size < action.limit:
             try:
-                more = await self._source.read(position, todo.limit - size)
+                more = await self._source.read(position, action.limit - size)
             except Unreachable:
                 if not chunks:
                     raise
@@ -292,7 +301,7 @@ class Uploader:
                 return chunks, True
             chunks += more
             size += sum(map(len, more))
-            position = await self._ground.work(partial(_end, position, more))
+            position = await self._environment.work(partial(_last_position, position, more))
             if position == end or position.sequence > end.sequence:
                 return chunks, True
         return chunks, False
@@ -312,11 +321,11 @@ def until_set_back(chunks: list[bytes], last_us: int) -> list[bytes]:
     return chunks
 
 
-def _end(after: Bookmark, chunks: list[bytes]) -> Bookmark:
+def _last_position(after: Bookmark, chunks: list[bytes]) -> Bookmark:
     return describe_all(after, chunks)[-1].position
 
 
-async def _set_within(event: asyncio.Event, seconds: float | None) -> None:
+async def _wait_for_event(event: asyncio.Event, seconds: float | None) -> None:
     try:
         async with asyncio.timeout(seconds):
             await event.wait()

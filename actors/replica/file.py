@@ -28,7 +28,7 @@ from raylite.actors.core.chunk import Chunk, ChunkHeader, ChunkPages, decode_pag
 from raylite.actors.platform import machine
 from raylite.actors.platform.machine import boottime
 from raylite.actors.replica.in_process import Marks
-from raylite.actors.replica.wal_appender import Mark, WalAppender, Written
+from raylite.actors.replica.wal_appender import AppendedFrames, WalAppender, WalPosition
 from raylite.actors.replica.wal_index import WalIndex
 from raylite.actors.sqlite.apsw_types import Connection
 from raylite.actors.sqlite.connection import connect
@@ -49,8 +49,8 @@ class Held(msgspec.Struct, frozen=True):
     position: Bookmark
     last: bool
     database_pages: int
-    end: Mark
-    written: Written | None
+    end: WalPosition
+    written: AppendedFrames | None
 
 
 class ReplicaFile:
@@ -91,7 +91,7 @@ class ReplicaFile:
         self._needed: Bookmark | None = None
         medium = medium or RealWalMedium()
         self._marks = Marks(generation.path, medium)
-        self._guard = Guard(self.database)
+        self._guard = WriteLockGuard(self.database)
         try:
             self._index = WalIndex(_beside(self.database, "shm"), medium)
             self._wal = WalAppender(_beside(self.database, "wal"), self._index, medium)
@@ -115,7 +115,7 @@ class ReplicaFile:
         return self._generation.record
 
     @property
-    def ready(self) -> bool:
+    def is_consistent(self) -> bool:
         """Whether every entry that an earlier process partly wrote into the file has been completed."""
         return self.goal is None
 
@@ -186,7 +186,7 @@ class ReplicaFile:
 
     def take_back(self) -> Bookmark:
         """Discard every entry that no reader sees, and return the visible position. The primary resends the rest."""
-        if not self.ready:
+        if not self.is_consistent:
             self._hidden, self.mark = 0, self.published
         self.cut(self.published)
         return self.published
@@ -198,7 +198,7 @@ class ReplicaFile:
         `StorageFull`.
         """
         self._check()
-        if not self.ready:
+        if not self.is_consistent:
             return False
         if not self._wal.published.frames:
             self._generation.set_certain(self.published)
@@ -207,14 +207,16 @@ class ReplicaFile:
         path = self._generation.path
         with full_as_error(path), tempfile.TemporaryFile(dir=path) as spare:
             try:
-                with self._guard.lowered():
+                with self._guard.unlocked():
                     if not self._guard.copy_wal():
                         return False
                     self._generation.set_certain(self.published)
                     self._set_aside(spare)
                     self._guard.restart_wal()
             finally:
-                self._broken = "" if self._guard.is_up else "another SQLite connection took the write lock"
+                self._broken = (
+                    "" if self._guard.holds_lock else "another SQLite connection took the write lock"
+                )
             return self._take_up(spare)
 
     def checkpoint_if_due(self) -> None:
@@ -224,7 +226,7 @@ class ReplicaFile:
         if self.wal_bytes >= self._due_bytes:
             done = self.checkpoint()
             if done or self._held_from is None:
-                self._held_from = None if done or not self.ready else self.wal_bytes
+                self._held_from = None if done or not self.is_consistent else self.wal_bytes
             self._due_bytes = limits.WAL_CHECKPOINT_BYTES if done else self.wal_bytes + _RETRY_BYTES
 
     @property
@@ -260,7 +262,7 @@ class ReplicaFile:
             raise self._break(f"log entry {position} cannot follow {self.tail}")
         if pages.numbers:
             frames = self._frames(position, header, pages)
-            written = self._wal.append(frames, leads=not inside)
+            written = self._wal.append(frames, starts_entry=not inside)
         elif inside:
             raise self._break(f"log entry {position} continues with a part that has no pages")
         else:
@@ -308,7 +310,7 @@ class ReplicaFile:
         # the first header goes last, so WAL recovery finds all of the entries or none
         for held in reversed(shown):
             if held.written:
-                self._wal.complete(held.written)
+                self._wal.write_withheld_header(held.written)
         commits = [held for held in shown if held.written and held.last]
         if commits:
             self._wal.publish(commits[-1].end, commits[-1].database_pages)
@@ -327,7 +329,7 @@ class ReplicaFile:
         """Append the saved pending chunks to the restarted WAL. Return False if SQLite did not restart the WAL."""
         waiting = self._held
         try:
-            if not self._wal.reload():
+            if not self._wal.check_restart():
                 return False
             self._held = []
             for held in waiting:
@@ -344,7 +346,9 @@ class ReplicaFile:
         written = held.written
         if written:
             size = (written.end.frames - written.start.frames) * FRAME_BYTES
-            written = self._wal.append(bytearray(spare.read(size)), leads=bool(written.head))
+            written = self._wal.append(
+                bytearray(spare.read(size)), starts_entry=bool(written.withheld_header)
+            )
         return msgspec.structs.replace(held, end=self._wal.end, written=written)
 
     # Errors
@@ -362,7 +366,7 @@ def _beside(database: Path, suffix: str) -> Path:
     return database.with_name(f"{database.name}-{suffix}")
 
 
-class Guard:
+class WriteLockGuard:
     """The connection that runs a replica's checkpoints, and holds SQLite's write lock at all other times.
 
     It takes the lock with BEGIN IMMEDIATE and releases it only with COMMIT, because ROLLBACK would erase the
@@ -380,7 +384,7 @@ class Guard:
             self._connection.execute("BEGIN IMMEDIATE")
 
     @contextlib.contextmanager
-    def lowered(self) -> Generator[None]:
+    def unlocked(self) -> Generator[None]:
         """Release the write lock and its snapshot for a block. Raise `Corrupt` if another connection takes the lock."""
         with sqlite_errors(self._database, self._connection):
             self._connection.execute("COMMIT")
@@ -390,7 +394,7 @@ class Guard:
                 self._connection.execute("BEGIN IMMEDIATE")
 
     @property
-    def is_up(self) -> bool:
+    def holds_lock(self) -> bool:
         """Whether the guard holds SQLite's write lock."""
         return self._connection.in_transaction
 
@@ -418,7 +422,7 @@ class Guard:
 
     def close(self) -> None:
         """Close the connection without a checkpoint."""
-        if self.is_up:
+        if self.holds_lock:
             self._connection.execute("COMMIT")
         self._connection.close()
 

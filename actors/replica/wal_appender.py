@@ -28,19 +28,19 @@ from raylite.actors.storage.wal_format import (
 from raylite.policies.errors import Corrupt
 
 
-class Mark(msgspec.Struct, frozen=True):
+class WalPosition(msgspec.Struct, frozen=True):
     """A position in the WAL: the number of frames up to it, and the running checksum of the last one."""
 
     frames: int
     checksum: Checksum
 
 
-class Written(msgspec.Struct, frozen=True):
+class AppendedFrames(msgspec.Struct, frozen=True):
     """Frames that were appended together. `withheld_header` is the first one's header if it was zeroed, or empty."""
 
-    start: Mark
-    end: Mark
-    head: bytes
+    start: WalPosition
+    end: WalPosition
+    withheld_header: bytes
 
 
 class WalAppender:
@@ -56,22 +56,22 @@ class WalAppender:
         self._fd = os.open(wal, os.O_RDWR | os.O_CLOEXEC)
         self._order: ByteOrder = native_order()
         self._checkpoints = 0
-        self._begin(index.header())
+        self._start_empty_wal(index.header())
 
     @property
     def size(self) -> int:
         """The size of the WAL in bytes, up to the last appended frame."""
         return frame_offset(self.end.frames + 1)
 
-    def reload(self) -> bool:
+    def check_restart(self) -> bool:
         """Return whether SQLite has restarted the WAL. If so, continue from its empty state, with its new salts."""
         header = self._index.header()
-        if header == self._shown:
+        if header == self._published_header:
             return False
-        self._begin(header)
+        self._start_empty_wal(header)
         return True
 
-    def _begin(self, header: IndexHeader) -> None:
+    def _start_empty_wal(self, header: IndexHeader) -> None:
         if header.frames:
             raise Corrupt(
                 "a SQLite WAL file",
@@ -82,46 +82,48 @@ class WalAppender:
         encoded, start = WalHeader(self._order, self._checkpoints, self._salts).encode()
         self._medium.write(self._fd, encoded, 0)
         self._checkpoints += 1
-        self._shown = header
-        self.published = self.end = Mark(0, start)
+        self._published_header = header
+        self.published = self.end = WalPosition(0, start)
 
-    def append(self, frames: bytearray, *, leads: bool) -> Written:
+    def append(self, frames: bytearray, *, starts_entry: bool) -> AppendedFrames:
         """Append frames whose page number and commit fields are set. `starts_entry` withholds the first header."""
         start, count = self.end, len(frames) // FRAME_BYTES
         pages = [int.from_bytes(frames[at : at + 4]) for at in range(0, len(frames), FRAME_BYTES)]
         total = seal_frames(frames, self._salts, start.checksum, self._order)
-        head = bytes(frames[:FRAME_HEADER_BYTES]) if leads else b""
-        frames[: len(head)] = bytes(len(head))
+        withheld_header = bytes(frames[:FRAME_HEADER_BYTES]) if starts_entry else b""
+        frames[: len(withheld_header)] = bytes(len(withheld_header))
         self._medium.write(self._fd, frames, frame_offset(start.frames + 1))
         self._index.reserve(start.frames + count)
         for frame, page in enumerate(pages, start.frames + 1):
             self._index.add(frame, page)
-        self.end = Mark(start.frames + count, total)
-        return Written(start, self.end, head)
+        self.end = WalPosition(start.frames + count, total)
+        return AppendedFrames(start, self.end, withheld_header)
 
-    def complete(self, written: Written) -> None:
+    def write_withheld_header(self, written: AppendedFrames) -> None:
         """Write an entry's withheld frame header, after which WAL recovery may accept the entry."""
-        if written.head:
-            self._medium.write(self._fd, written.head, frame_offset(written.start.frames + 1))
+        if written.withheld_header:
+            self._medium.write(self._fd, written.withheld_header, frame_offset(written.start.frames + 1))
 
-    def publish(self, mark: Mark, database_pages: int) -> None:
+    def publish(self, end: WalPosition, database_pages: int) -> None:
         """Make the frames up to `end` visible. It must end an entry, and all withheld headers must be written."""
-        header = IndexHeader(self._shown.change + 1, mark.frames, database_pages, mark.checksum, self._salts)
+        header = IndexHeader(
+            self._published_header.change + 1, end.frames, database_pages, end.checksum, self._salts
+        )
         self._index.publish(header)
-        self._shown = header
-        self.published = mark
+        self._published_header = header
+        self.published = end
 
-    def cut(self, mark: Mark) -> None:
+    def cut(self, end: WalPosition) -> None:
         """Discard the frames after `end`. None of them may be published."""
-        assert mark.frames >= self.published.frames, "readers may use what is published"
-        self._index.cut(mark.frames)
-        self.end = mark
+        assert end.frames >= self.published.frames, "readers may use what is published"
+        self._index.cut(end.frames)
+        self.end = end
 
-    def read(self, written: Written) -> bytearray:
+    def read(self, written: AppendedFrames) -> bytearray:
         """Read back frames as they were given to `append`, except for their salts and checksums."""
         size = (written.end.frames - written.start.frames) * FRAME_BYTES
         frames = bytearray(os.pread(self._fd, size, frame_offset(written.start.frames + 1)))
-        frames[: len(written.head)] = written.head
+        frames[: len(written.withheld_header)] = written.withheld_header
         return frames
 
     def close(self) -> None:

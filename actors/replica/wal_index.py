@@ -30,18 +30,18 @@ from raylite.policies.errors import Corrupt
 BLOCK_BYTES: Final = 32 << 10
 HEADER_BYTES: Final = 136
 SLOTS: Final = 8192
-FIRST_FRAMES: Final = 4062
+FIRST_BLOCK_FRAMES: Final = 4062
 """The number of frames that the first block indexes."""
 BLOCK_FRAMES: Final = 4096
 """The number of frames that each later block indexes."""
 
-_COPY_BYTES: Final = 48
+_HEADER_COPY_BYTES: Final = 48
 _SLOTS_OFFSET: Final = BLOCK_BYTES - 2 * SLOTS
 _MAP_BLOCKS: Final = 2
 """The number of blocks per memory map. Every machine allows a map to start at a multiple of 64 KiB."""
 _VERSION: Final = 3_007_000
 _HEADER = struct.Struct("=III?BHIIII8s")
-_SUM = struct.Struct("=II")
+_CHECKSUM = struct.Struct("=II")
 
 
 class IndexHeader(msgspec.Struct, frozen=True):
@@ -67,20 +67,20 @@ class IndexHeader(msgspec.Struct, frozen=True):
             _VERSION, 0, self.change & 0xFFFFFFFF, True, sys.byteorder == "big", PAGE_SIZE,
             self.frames, self.database_pages, *self.checksum, self.salts,
         )  # fmt: skip
-        return head + _SUM.pack(*checksum(head, (0, 0), native_order()))
+        return head + _CHECKSUM.pack(*checksum(head, (0, 0), native_order()))
 
     @classmethod
     def decode(cls, encoded: bytes) -> IndexHeader:
         """Decode one copy of the header. Raise `Corrupt` if SQLite would reject it."""
-        if len(encoded) != _COPY_BYTES:
+        if len(encoded) != _HEADER_COPY_BYTES:
             raise Corrupt(
                 "a replica's SQLite WAL-index",
                 "header",
-                f"header has {len(encoded)} bytes, expected {_COPY_BYTES}",
+                f"header has {len(encoded)} bytes, expected {_HEADER_COPY_BYTES}",
             )
         head = encoded[: _HEADER.size]
         version, _, change, is_init, _, _, frames, pages, s1, s2, salts = _HEADER.unpack(head)
-        found = _SUM.unpack(encoded[_HEADER.size : _COPY_BYTES])
+        found = _CHECKSUM.unpack(encoded[_HEADER.size : _HEADER_COPY_BYTES])
         if not is_init or version != _VERSION or checksum(head, (0, 0), native_order()) != found:
             raise Corrupt(
                 "a replica's SQLite WAL-index",
@@ -90,21 +90,21 @@ class IndexHeader(msgspec.Struct, frozen=True):
         return cls(change, frames, pages, (s1, s2), salts)
 
 
-class Block(msgspec.Struct, frozen=True):
+class WalIndexBlock(msgspec.Struct, frozen=True):
     """Views of the page numbers and hash slots in one WAL-index block. Earlier blocks index `frames_before` frames."""
 
-    before: int
+    frames_before: int
     memory: memoryview
     pages: memoryview
     slots: memoryview
 
     @classmethod
-    def at(cls, number: int, memory: memoryview) -> Block:
+    def at(cls, number: int, memory: memoryview) -> WalIndexBlock:
         """Create the views of the block with this number, counted from 0, over its 32 KiB of memory."""
         start = HEADER_BYTES if number == 0 else 0
-        before = 0 if number == 0 else FIRST_FRAMES + (number - 1) * BLOCK_FRAMES
+        frames_before = 0 if number == 0 else FIRST_BLOCK_FRAMES + (number - 1) * BLOCK_FRAMES
         pages = memory[start:_SLOTS_OFFSET].cast("I")
-        return cls(before, memory[start:], pages, memory[_SLOTS_OFFSET:].cast("H"))
+        return cls(frames_before, memory[start:], pages, memory[_SLOTS_OFFSET:].cast("H"))
 
     def release(self) -> None:
         """Release the memory views, so that the file can be unmapped."""
@@ -125,8 +125,8 @@ class WalIndex:
         self._medium = medium
         self._fd = os.open(path, os.O_RDWR | os.O_CLOEXEC)
         self._maps: list[mmap.mmap] = []
-        self._memories: list[memoryview] = []
-        self._blocks: list[Block] = []
+        self._views: list[memoryview] = []
+        self._blocks: list[WalIndexBlock] = []
         self._grow()
 
     def header(self) -> IndexHeader:
@@ -134,7 +134,9 @@ class WalIndex:
 
         Raise `Corrupt` if its two copies differ, which is impossible without a concurrent writer.
         """
-        first, second = (self._memories[0][at : at + _COPY_BYTES].tobytes() for at in (0, _COPY_BYTES))
+        first, second = (
+            self._views[0][at : at + _HEADER_COPY_BYTES].tobytes() for at in (0, _HEADER_COPY_BYTES)
+        )
         if first != second:
             raise Corrupt("a replica's SQLite WAL-index", "header", "the two copies of the header differ")
         return IndexHeader.decode(first)
@@ -142,9 +144,9 @@ class WalIndex:
     def publish(self, header: IndexHeader) -> None:
         """Store a new header, so that every later read snapshot includes the frames that it counts."""
         encoded = header.encode()
-        self._medium.copy(self._memories[0], _COPY_BYTES, encoded)
+        self._medium.copy(self._views[0], _HEADER_COPY_BYTES, encoded)
         self._medium.barrier()
-        self._medium.copy(self._memories[0], 0, encoded)
+        self._medium.copy(self._views[0], 0, encoded)
 
     def reserve(self, frames: int) -> None:
         """Grow the file to index `frames` frames, so that `add` cannot run out of space. Raises `StorageFull`."""
@@ -154,11 +156,11 @@ class WalIndex:
     def add(self, frame: int, page: int) -> None:
         """Index the next frame as holding `page`. Readers do not see it before `publish`."""
         block = self._blocks[_block_of(frame)]
-        position = frame - block.before
-        if position == 1:
+        index_in_block = frame - block.frames_before
+        if index_in_block == 1:
             self._medium.copy(block.memory, 0, bytes(len(block.memory)))
         slots, slot = block.slots, (page * 383) & (SLOTS - 1)
-        for _ in range(position):
+        for _ in range(index_in_block):
             if not slots[slot]:
                 break
             slot = (slot + 1) & (SLOTS - 1)
@@ -166,8 +168,8 @@ class WalIndex:
             raise Corrupt(
                 "a replica's SQLite WAL-index", f"frame {frame}", "hash table has more entries than frames"
             )
-        self._medium.put(block.pages, position - 1, page)
-        self._medium.put(slots, slot, position)
+        self._medium.put(block.pages, index_in_block - 1, page)
+        self._medium.put(slots, slot, index_in_block)
 
     def cut(self, frames: int) -> None:
         """Remove the frames after the first `frames` from the index, like `walCleanupHash`. None may be published.
@@ -178,7 +180,7 @@ class WalIndex:
         if not frames:
             return
         block = self._blocks[_block_of(frames)]
-        kept = frames - block.before
+        kept = frames - block.frames_before
         slots = np.frombuffer(block.slots, np.uint16)
         for slot in np.flatnonzero(slots > kept).tolist():
             self._medium.put(block.slots, slot, 0)
@@ -189,10 +191,10 @@ class WalIndex:
         """Unmap and close the file. No connection in this process may still have the database open."""
         for block in self._blocks:
             block.release()
-        for memory, mapped in zip(self._memories, self._maps, strict=True):
+        for memory, mapped in zip(self._views, self._maps, strict=True):
             memory.release()
             mapped.close()
-        self._blocks, self._memories, self._maps = [], [], []
+        self._blocks, self._views, self._maps = [], [], []
         fd, self._fd = self._fd, -1
         if fd >= 0:
             os.close(fd)
@@ -207,12 +209,12 @@ class WalIndex:
         mapped = mmap.mmap(self._fd, size, offset=offset)
         memory = memoryview(mapped)
         self._maps.append(mapped)
-        self._memories.append(memory)
+        self._views.append(memory)
         for number in range(_MAP_BLOCKS):
             part = memory[number * BLOCK_BYTES : (number + 1) * BLOCK_BYTES]
-            self._blocks.append(Block.at(len(self._blocks), part))
+            self._blocks.append(WalIndexBlock.at(len(self._blocks), part))
 
 
 def _block_of(frame: int) -> int:
     """Return the number of the block that indexes a frame."""
-    return (frame - 1 - FIRST_FRAMES) // BLOCK_FRAMES + 1
+    return (frame - 1 - FIRST_BLOCK_FRAMES) // BLOCK_FRAMES + 1

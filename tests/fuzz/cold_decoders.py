@@ -18,8 +18,8 @@ from raylite.actors.cold.manifest import MAGIC as MANIFEST_MAGIC
 from raylite.actors.cold.manifest import State, read_manifest
 from raylite.actors.cold.names import SegmentName, SnapshotName
 from raylite.actors.cold.segment import MAGIC as SEGMENT_MAGIC
-from raylite.actors.cold.segment import cut, decode, decode_contents
-from raylite.actors.cold.snapshot import read_chunk, write_snapshot
+from raylite.actors.cold.segment import decode_index, decode_segment, encode_segment
+from raylite.actors.cold.snapshot import read_snapshot_chunk, write_snapshot
 from raylite.actors.core.chunk import ChunkHeader, ChunkPages, Kind, encode
 from raylite.actors.follower.ownership import JournalOwner
 from raylite.actors.registry.catalogue.catalogue import Catalogue
@@ -46,7 +46,7 @@ _CHUNKS = [
     )
     for sequence, number, last in ((1, 0, True), (2, 0, False), (2, 1, True))
 ]
-_SEGMENT = cut(DATABASE, _START, _CHUNKS)
+_SEGMENT = encode_segment(DATABASE, _START, _CHUNKS)
 
 
 def _stored(name: str, data: bytes) -> MemoryStore:
@@ -57,24 +57,24 @@ def _stored(name: str, data: bytes) -> MemoryStore:
 
 def _envelope(magic: bytes, body: bytes) -> bytes:
     fixed = magic + bytes([codec.VERSION, 0, 0, 0]) + len(body).to_bytes(4, "big")
-    return fixed + codec.check(fixed + body) + body
+    return fixed + codec.checksum(fixed + body) + body
 
 
 def _segment(data: bytes) -> bytes:
-    contents, chunks = decode(data, "a segment")
-    return cut(contents.database_id, contents.after, chunks).data
+    contents, chunks = decode_segment(data, "a segment")
+    return encode_segment(contents.database_id, contents.after, chunks).data
 
 
 def _forged_segment(data: bytes) -> bytes:
     """Contents that somebody made up before frames that are sound."""
     size = int.from_bytes(_SEGMENT.data[8:12], "big")
     head = _envelope(SEGMENT_MAGIC, data[_BODY : len(data) - (len(_SEGMENT.data) - _BODY - size)])
-    whole = head + _SEGMENT.data[_BODY + size : -codec.CHECK_BYTES]
-    return whole + codec.check(whole)
+    whole = head + _SEGMENT.data[_BODY + size : -codec.CHECKSUM_BYTES]
+    return whole + codec.checksum(whole)
 
 
 def _contents(data: bytes) -> bytes:
-    return codec.seal(SEGMENT_MAGIC, decode_contents(data, "a segment")[0])
+    return codec.seal(SEGMENT_MAGIC, decode_index(data, "a segment")[0])
 
 
 def _manifest(data: bytes) -> bytes:
@@ -95,12 +95,12 @@ def _claimed() -> bytes:
 
 def _chunk(data: bytes) -> bytes:
     store = _stored(str(_CHUNK.name), data)
-    read_chunk(store, msgspec.structs.replace(_CHUNK, size=len(data)))
+    read_snapshot_chunk(store, msgspec.structs.replace(_CHUNK, size=len(data)))
     return _STORE.objects[str(_CHUNK.name)][0]
 
 
 def _forged_chunk(data: bytes) -> bytes:
-    return data[:12].ljust(12, b"\0") + codec.check(data[28:]) + data[28:]
+    return data[:12].ljust(12, b"\0") + codec.checksum(data[28:]) + data[28:]
 
 
 def _snapshot_name(data: bytes) -> bytes:
@@ -181,7 +181,7 @@ DECODERS = (
     Decoder("a cold segment", (_SEGMENT.data,), _segment, covered=True, forge=_forged_segment),
     Decoder(
         "the contents of a cold segment",
-        (codec.seal(SEGMENT_MAGIC, _SEGMENT.contents),),
+        (codec.seal(SEGMENT_MAGIC, _SEGMENT.index),),
         _contents,
         covered=True,
         forge=lambda data: _envelope(SEGMENT_MAGIC, data[_BODY:]),

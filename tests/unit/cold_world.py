@@ -262,13 +262,13 @@ class ImagePages(msgspec.Struct, frozen=True):
 
 
 def snapshot_at(
-    archive: Archive, log: Log, count: int, run: Run | None = None, damaged: Collection[str] = ()
+    archive: Archive, log: Log, count: int, run: Run | None = None, corrupt: Collection[str] = ()
 ) -> Manifest:
     """A snapshot of the log's database after `count` entries."""
     entry = log.entries[count - 1]
     pages = len(entry.image) // PAGE_SIZE
     state = State(log.database_id, entry.position, entry.time_us, pages, epochs=((1, 1),))
-    return archive.snapshot(ImagePages(state, entry.image), run or new_run(), damaged)
+    return archive.snapshot(ImagePages(state, entry.image), run or new_run(), corrupt)
 
 
 def restored(archive: Archive, goal: Bookmark, path: Path) -> bytes:

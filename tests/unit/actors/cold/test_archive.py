@@ -111,7 +111,7 @@ def test_a_large_entry_may_lie_in_many_segments(archive: Archive, log: Log, tmp_
         held = archive.held()
         assert held is not None
         last = number == len(log.entries[large].chunks) - 1
-        assert name.whole == last
+        assert name.ends_entry == last
         assert held.newest.bookmark == log.position(large + last)
         after = name.last
     upload(archive, log, [COUNT], large + 1)
@@ -220,7 +220,7 @@ def test_a_chunk_that_is_known_to_be_damaged_is_written_anew(
     again = snapshot_at(archive, log, 11)
     assert again.chunks == first.chunks, "nobody told"
     archive.store.delete(str(again.state.name))
-    again = snapshot_at(archive, log, 11, damaged={str(first.chunks[0].name)})
+    again = snapshot_at(archive, log, 11, corrupt={str(first.chunks[0].name)})
     assert again.chunks[0].name != first.chunks[0].name
     assert restored(archive, log.position(11), tmp_path / "r") == entry.image
 
@@ -243,7 +243,7 @@ def test_a_snapshot_is_wanted_once_the_log_is_longer_than_the_database(tmp_path:
         upload(archive, big, [len(big.entries)], archived(archive, big))
         held = archive.held()
         assert held is not None
-        bound = max(held.manifest.chunk_bytes, least)
+        bound = max(held.manifest.snapshot_chunk_bytes, least)
         assert held.wants_snapshot(least) == (held.log_bytes > bound)
         assert held.log_bytes < bound + 150_000
         assert not held.wants_snapshot(), "no such short log is a reason"

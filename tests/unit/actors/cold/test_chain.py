@@ -7,9 +7,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.unit.cold_world import DATABASE
 
-from raylite.actors.cold.chain import Chain, Segments
+from raylite.actors.cold.chain import ChainFinder, SegmentChain
 from raylite.actors.cold.names import SegmentName
-from raylite.actors.cold.segment import Contents, Entry
+from raylite.actors.cold.segment import IndexedChunk, SegmentIndex
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.errors import Corrupt
 
@@ -20,11 +20,11 @@ class Place(msgspec.Struct, frozen=True):
     """A place of a log and whether its entry is whole there."""
 
     bookmark: Bookmark
-    whole: bool
+    ends_entry: bool
 
 
 Line = list[Place]
-Pool = dict[SegmentName, Contents]
+Pool = dict[SegmentName, SegmentIndex]
 
 
 def line(start: Bookmark, shape: list[tuple[int, bool]], salt: int) -> Line:
@@ -40,12 +40,12 @@ def line(start: Bookmark, shape: list[tuple[int, bool]], salt: int) -> Line:
     return found
 
 
-def segment(log: Line, first: int, end: int) -> tuple[SegmentName, Contents]:
+def segment(log: Line, first: int, end: int) -> tuple[SegmentName, SegmentIndex]:
     entries = tuple(
-        Entry(one.bookmark, 0, one.whole, number, 0, 0, 0, 0, 1)
+        IndexedChunk(one.bookmark, 0, one.ends_entry, number, 0, 0, 0, 0, 1)
         for number, one in enumerate(log[first + 1 : end + 1], first + 1)
     )
-    contents = Contents(DATABASE, log[first].bookmark, entries, ())
+    contents = SegmentIndex(DATABASE, log[first].bookmark, entries, ())
     return contents.name, contents
 
 
@@ -58,7 +58,7 @@ def worlds(draw: st.DrawFn) -> tuple[Pool, list[Line]]:
     trunk = line(ORIGIN, draw(shapes), 1)
     lines = [trunk]
     if draw(st.booleans()):
-        at = draw(st.sampled_from([n for n, one in enumerate(trunk) if one.whole]))
+        at = draw(st.sampled_from([n for n, one in enumerate(trunk) if one.ends_entry]))
         branch = line(trunk[at].bookmark, [(draw(st.integers(1, 3)), True), *draw(shapes)], 2)
         lines.append([*trunk[:at], *branch])
     pool: Pool = {}
@@ -78,7 +78,7 @@ def reachable(pool: Pool, start: Bookmark) -> dict[bytes, Place]:
         before = len(found)
         for contents in pool.values():
             known = contents.after.digest in found
-            for entry in contents.entries:
+            for entry in contents.log_chunks:
                 known = known or entry.position.digest in found
                 if known:
                     found[entry.position.digest] = Place(entry.position, entry.last)
@@ -86,12 +86,12 @@ def reachable(pool: Pool, start: Bookmark) -> dict[bytes, Place]:
             return found
 
 
-def check(chain: Chain, pool: Pool) -> None:
+def check(chain: SegmentChain, pool: Pool) -> None:
     """Each step goes on where the one before it ended, inside its own segment."""
     position = chain.start
     for step in chain.steps:
         assert step.after == position
-        first, end = pool[step.segment].index(step.after), pool[step.segment].index(step.last)
+        first, end = pool[step.segment].count_up_to(step.after), pool[step.segment].count_up_to(step.last)
         assert first is not None
         assert end is not None
         assert first < end
@@ -102,24 +102,25 @@ def check(chain: Chain, pool: Pool) -> None:
 @given(worlds())
 def test_a_chain_reaches_as_far_as_any_way_does(world: tuple[Pool, list[Line]]) -> None:
     pool, lines = world
-    for start in (one.bookmark for log in lines for one in log if one.whole):
-        chain = Segments(pool, pool.__getitem__).follow(start)
+    for start in (one.bookmark for log in lines for one in log if one.ends_entry):
+        chain = ChainFinder(pool, pool.__getitem__).longest_chain(start)
         check(chain, pool)
         ends = [
-            (one.bookmark.epoch, one.bookmark.sequence, one.whole) for one in reachable(pool, start).values()
+            (one.bookmark.epoch, one.bookmark.sequence, one.ends_entry)
+            for one in reachable(pool, start).values()
         ]
-        assert chain.reach == max(ends)
-        assert (chain.end.epoch, chain.end.sequence) == chain.reach[:2]
+        assert chain.end_key == max(ends)
+        assert (chain.end.epoch, chain.end.sequence) == chain.end_key[:2]
 
 
 @given(worlds())
 def test_a_chain_leads_to_an_entry_exactly_if_there_is_a_way(world: tuple[Pool, list[Line]]) -> None:
     pool, lines = world
-    wholes = {one.bookmark.digest: one.bookmark for log in lines for one in log if one.whole}
+    wholes = {one.bookmark.digest: one.bookmark for log in lines for one in log if one.ends_entry}
     for start in wholes.values():
         ways = reachable(pool, start)
         for goal in wholes.values():
-            chain = Segments(pool, pool.__getitem__).lead(start, goal)
+            chain = ChainFinder(pool, pool.__getitem__).chain_to(start, goal)
             assert (chain is not None) == (goal.digest in ways)
             if chain is not None:
                 check(chain, pool)
@@ -130,12 +131,12 @@ def test_segments_that_are_cut_without_overlap_are_not_looked_into() -> None:
     log = line(ORIGIN, [(0, True)] * 3000, 1)
     pool = dict(segment(log, at, at + 3) for at in range(0, 3000, 3))
 
-    def look(_name: SegmentName) -> Contents:
+    def look(_name: SegmentName) -> SegmentIndex:
         raise AssertionError
 
-    segments = Segments(pool, look)
-    assert len(segments.follow(log[0].bookmark).steps) == 1000
-    chain = segments.lead(log[0].bookmark, log[1500].bookmark)
+    segments = ChainFinder(pool, look)
+    assert len(segments.longest_chain(log[0].bookmark).steps) == 1000
+    chain = segments.chain_to(log[0].bookmark, log[1500].bookmark)
     assert chain is not None
     assert len(chain.steps) == 500
 
@@ -146,12 +147,12 @@ def test_segments_of_one_large_entry_are_looked_into_a_few_times_each() -> None:
     pool = dict(segment(log, at, min(at + 16, 802)) for at in range(0, 802, 16))
     looks = 0
 
-    def look(name: SegmentName) -> Contents:
+    def look(name: SegmentName) -> SegmentIndex:
         nonlocal looks
         looks += 1
         return pool[name]
 
-    assert Segments(pool, look).follow(ORIGIN).end == log[802].bookmark
+    assert ChainFinder(pool, look).longest_chain(ORIGIN).end == log[802].bookmark
     assert looks <= 3 * len(pool)
 
 
@@ -159,16 +160,16 @@ def test_a_segment_that_cannot_be_read_is_left_by_its_end_alone_and_is_named() -
     log = line(ORIGIN, [(0, True)] * 6, 1)
     pool = dict([segment(log, 0, 3), segment(log, 2, 6)])
 
-    def look(name: SegmentName) -> Contents:
+    def look(name: SegmentName) -> SegmentIndex:
         raise Corrupt("cold storage", str(name), "flipped")
 
-    segments = Segments(pool, look)
-    assert segments.follow(ORIGIN).end == log[3].bookmark
-    assert segments.damaged.keys() == pool.keys()
+    segments = ChainFinder(pool, look)
+    assert segments.longest_chain(ORIGIN).end == log[3].bookmark
+    assert segments.corrupt.keys() == pool.keys()
 
 
 def test_entries_that_were_given_up_lose_against_a_later_epoch_of_lower_sequence() -> None:
     lost = line(ORIGIN, [(1, True)] + [(0, True)] * 9, 1)
     kept = [*lost[:3], *line(lost[2].bookmark, [(65_536, True), (0, True)], 2)[1:]]
     pool = dict([segment(lost, 0, 10), segment(kept, 2, 4)])
-    assert Segments(pool, pool.__getitem__).follow(ORIGIN).end == kept[4].bookmark
+    assert ChainFinder(pool, pool.__getitem__).longest_chain(ORIGIN).end == kept[4].bookmark

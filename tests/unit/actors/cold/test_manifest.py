@@ -13,10 +13,18 @@ from tests.unit.cold_world import DATABASE, MemoryStore, new_run
 
 from raylite.actors.cold import codec
 from raylite.actors.cold.archive import Archive
-from raylite.actors.cold.manifest import MAGIC, ChunkRef, Manifest, State, Tail, read_manifest, write_manifest
+from raylite.actors.cold.manifest import (
+    MAGIC,
+    LogTail,
+    Manifest,
+    SnapshotChunkRef,
+    State,
+    read_manifest,
+    write_manifest,
+)
 from raylite.actors.cold.names import SegmentName
 from raylite.actors.cold.segment import MAGIC as SEGMENT_MAGIC
-from raylite.actors.cold.segment import Contents, cut, decode_contents
+from raylite.actors.cold.segment import SegmentIndex, decode_index, encode_segment
 from raylite.actors.core.chunk import ChunkHeader, ChunkPages, Kind, encode
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.errors import Corrupt
@@ -32,8 +40,11 @@ FORKED = Manifest(
         DATABASE, Bookmark(3, 9, START.history, b"d" * 12), 77, 2000, epochs=((1, 1), (3, 8)),
         members=Members((Member("follower:0", "a"),)), keys=b"keys",
     ),
-    (ChunkRef(PARENT, "0" * 16, b"1" * 32, 1024, 5000), ChunkRef(DATABASE, "1" * 16, b"2" * 32, 500, 900)),
-    (Tail(SEGMENT.after, SEGMENT.last, (str(SEGMENT),), 4000),),
+    (
+        SnapshotChunkRef(PARENT, "0" * 16, b"1" * 32, 1024, 5000),
+        SnapshotChunkRef(DATABASE, "1" * 16, b"2" * 32, 500, 900),
+    ),
+    (LogTail(SEGMENT.after, SEGMENT.last, (str(SEGMENT),), 4000),),
     "a bookmark",
 )  # fmt: skip
 CHUNK = encode(ChunkHeader(Kind.EMPTY, True, 1, 1, 0, 5, 0, 0), ChunkPages((), ()))
@@ -47,7 +58,7 @@ leaves = st.one_of(
 def sealed(magic: bytes, body: bytes) -> bytes:
     """As an envelope is made, of any body: whoever can write objects can do that."""
     fixed = struct.pack(">4sBxxxI", magic, codec.VERSION, len(body))
-    return fixed + codec.check(fixed + body) + body
+    return fixed + codec.checksum(fixed + body) + body
 
 
 def changed(value: object, data: st.DataObject) -> object:
@@ -72,12 +83,12 @@ def test_a_manifest_is_read_as_it_was_written() -> None:
     assert write_manifest(store, FORKED) == FORKED
     assert FORKED.owners == {PARENT}
     assert FORKED.objects == {str(one.name) for one in FORKED.chunks} | {str(SEGMENT)}
-    assert (FORKED.chunk_bytes, FORKED.tail_bytes) == (5900, 4000)
+    assert (FORKED.snapshot_chunk_bytes, FORKED.tail_bytes) == (5900, 4000)
 
 
 def test_of_two_manifests_of_one_place_the_first_stays() -> None:
     store = MemoryStore()
-    other = msgspec.structs.replace(FORKED, made_from="another run")
+    other = msgspec.structs.replace(FORKED, parent_bookmark="another run")
     write_manifest(store, other)
     assert write_manifest(store, FORKED) == other
 
@@ -112,14 +123,14 @@ def test_a_forged_manifest_is_damage_or_one_that_can_be(data: st.DataObject) -> 
 
 @given(st.data())
 def test_forged_contents_of_a_segment_are_damage_or_ones_that_can_be(data: st.DataObject) -> None:
-    real = cut(
+    real = encode_segment(
         DATABASE, START, [CHUNK, encode(ChunkHeader(Kind.EMPTY, True, 1, 2, 0, 6, 0, 0), ChunkPages((), ()))]
     )
     try:
-        found, _ = decode_contents(forged(real.contents, SEGMENT_MAGIC, data), "here")
+        found, _ = decode_index(forged(real.index, SEGMENT_MAGIC, data), "here")
     except Corrupt:
         return
-    assert isinstance(found, Contents)
+    assert isinstance(found, SegmentIndex)
     assert SegmentName.parse(str(found.name)) == found.name
 
 
@@ -137,19 +148,19 @@ def test_an_id_that_is_none_is_damage_wherever_it_stands(database_id: str) -> No
         with pytest.raises(Corrupt):
             read_manifest(store, FORKED.state.name)
     with pytest.raises(Corrupt):
-        cut(database_id, position, [CHUNK])
+        encode_segment(database_id, position, [CHUNK])
 
 
 @given(st.binary(max_size=300))
 def test_any_body_is_damage_and_nothing_worse(body: bytes) -> None:
-    for magic, kind in ((MAGIC, Manifest), (SEGMENT_MAGIC, Contents)):
+    for magic, kind in ((MAGIC, Manifest), (SEGMENT_MAGIC, SegmentIndex)):
         for data in (body, magic + body, sealed(magic, body)):
             with pytest.raises(Corrupt):
                 unsealed(magic, data, kind)
 
 
 def unsealed(magic: bytes, data: bytes, kind: type[T]) -> T:
-    return codec.unseal_all(magic, data, kind, "here")
+    return codec.decode_object(magic, data, kind, "here")
 
 
 def test_a_manifest_under_another_s_name_is_damage() -> None:

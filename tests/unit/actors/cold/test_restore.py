@@ -27,14 +27,14 @@ from tests.unit.cold_world import (
 from tests.unit.log_disk import Disk, PowerLoss
 from tests.unit.s3_server import Server
 
-from raylite.actors.cold.archive import Archive, Plan
+from raylite.actors.cold.archive import Archive, RestorePlan
 from raylite.actors.cold.boot import advance, advance_to
-from raylite.actors.cold.chain import Chain
+from raylite.actors.cold.chain import SegmentChain
 from raylite.actors.cold.folder import open_store
 from raylite.actors.cold.fork import fork
 from raylite.actors.cold.manifest import State
 from raylite.actors.cold.past import Past, forget
-from raylite.actors.cold.restore import ahead, restore, write
+from raylite.actors.cold.restore import ahead, restore, restore_by_plan
 from raylite.actors.cold.retention import Retention
 from raylite.actors.cold.snapshot import FilePages
 from raylite.actors.cold.timeline import find
@@ -197,9 +197,9 @@ def test_a_plan_that_does_not_lead_to_its_goal_gives_no_state(
     archive: Archive, log: Log, tmp_path: Path
 ) -> None:
     plan = archive.plan(log.end)
-    short = Chain(plan.chain.start, plan.chain.steps[:-1], plan.chain.reach)
+    short = SegmentChain(plan.chain.start, plan.chain.steps[:-1], plan.chain.end_key)
     with pytest.raises(Corrupt, match="ended at a different bookmark"):
-        write(archive, Plan(plan.goal, plan.manifest, short), RealFiles(), tmp_path / "r")
+        restore_by_plan(archive, RestorePlan(plan.goal, plan.manifest, short), RealFiles(), tmp_path / "r")
 
 
 def test_reads_ahead_come_in_order_and_an_error_comes_in_its_place() -> None:
@@ -358,7 +358,7 @@ def test_a_whole_life_on_a_real_store(
     image = restored(Archive(store, "f02c"), made.state.bookmark, tmp_path / "r")
     assert image == log.entries[8].image
     swept = Retention(again, store.now).sweep()
-    assert (swept.snapshots, swept.segments, swept.chunks, swept.problem) == (0, 0, 0, "")
+    assert (swept.snapshots, swept.segments, swept.snapshot_chunks, swept.problem) == (0, 0, 0, "")
 
 
 def test_a_bucket_that_is_not_there_and_a_server_that_is_gone_are_no_empty_archives(

@@ -27,7 +27,7 @@ from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.fork import fork
 from raylite.actors.cold.manifest import State, read_manifest
 from raylite.actors.cold.names import pin_name
-from raylite.actors.cold.retention import Retention, Swept
+from raylite.actors.cold.retention import Retention, RetentionResult
 from raylite.actors.cold.snapshot import write_snapshot
 from raylite.actors.cold.timeline import find, span
 from raylite.actors.storage.wal_format import EMPTY, PAGE_SIZE
@@ -118,7 +118,7 @@ def test_a_second_sweep_finds_nothing_and_reads_no_chunk_again(store: MemoryStor
 
     store.fail = note
     again = Retention(Archive(store, DATABASE), lambda: store.time, checked=keeper.checked).sweep()
-    assert (again.snapshots, again.segments, again.chunks, again.problem) == (0, 0, 0, "")
+    assert (again.snapshots, again.segments, again.snapshot_chunks, again.problem) == (0, 0, 0, "")
     assert reads == []
 
 
@@ -128,7 +128,7 @@ def test_chunks_that_only_old_manifests_named_go_and_shared_ones_stay(
     before = {one.name for one in store.list(f"databases/{DATABASE}/chunks")}
     swept = retention(store).sweep()
     after = {one.name for one in store.list(f"databases/{DATABASE}/chunks")}
-    assert swept.chunks == len(before) - len(after) > 0
+    assert swept.snapshot_chunks == len(before) - len(after) > 0
     assert after == named_chunks(store)
     check_kept(store, log, tmp_path / "r")
 
@@ -146,12 +146,12 @@ def test_a_young_database_loses_nothing(log: Log) -> None:
     store.time += COLD_RETENTION_SECONDS - 1
     store.settle()
     before = dict(store.objects)
-    assert retention(store).sweep() == Swept()
+    assert retention(store).sweep() == RetentionResult()
     assert store.objects == before
 
 
 def test_an_archive_without_anything_is_swept_too() -> None:
-    assert retention(MemoryStore()).sweep() == Swept()
+    assert retention(MemoryStore()).sweep() == RetentionResult()
 
 
 @pytest.mark.parametrize("off", [COLD_CLOCK_SECONDS + 1, -COLD_CLOCK_SECONDS - 1])
@@ -169,7 +169,7 @@ def test_a_clock_that_jumps_ahead_removes_nothing_that_is_young(
 ) -> None:
     """Of a folder on this machine both clocks are one. Everything but the newest state was gone for good."""
     keeper = Retention(Archive(store, DATABASE), lambda: store.time)
-    assert keeper.sweep() == Swept(), "nobody knows yet for how long the clock has been right"
+    assert keeper.sweep() == RetentionResult(), "nobody knows yet for how long the clock has been right"
     store.time += DAY
     assert keeper.sweep().snapshots == 3
     store.time += 60 * DAY
@@ -193,7 +193,7 @@ def test_a_run_that_is_under_way_keeps_its_chunks(store: MemoryStore) -> None:
     retention(store).sweep()
     assert name in store.objects
     store.time += COLD_GRACE_SECONDS
-    assert retention(store).sweep().chunks >= 1
+    assert retention(store).sweep().snapshot_chunks >= 1
     assert name not in store.objects
 
 
@@ -273,7 +273,7 @@ def test_what_a_fork_needs_no_more_goes_with_its_pin(store: MemoryStore, log: Lo
     assert pin_name(DATABASE, FORK) in store.objects
     swept = retention(store).sweep()
     assert pin_name(DATABASE, FORK) not in store.objects
-    assert swept.chunks > 0
+    assert swept.snapshot_chunks > 0
     assert {one.name for one in store.list(f"databases/{DATABASE}/chunks")} == named_chunks(store)
     assert restored(archive, own.end, tmp_path / "r") == image
     own.close()

@@ -13,15 +13,15 @@ from tests.unit.cold_world import DATABASE, Log, MemoryStore
 
 from raylite.actors.cold import codec
 from raylite.actors.cold.names import (
-    CHUNK_DIGEST_BYTES,
-    ChunkName,
+    SNAPSHOT_CHUNK_DIGEST_BYTES,
     SegmentName,
+    SnapshotChunkName,
     SnapshotName,
+    entry_prefix,
     folder,
-    from_sequence,
     pin_name,
 )
-from raylite.actors.cold.segment import MAGIC, Contents, Segment, cut, decode
+from raylite.actors.cold.segment import MAGIC, EncodedSegment, SegmentIndex, decode_segment, encode_segment
 from raylite.actors.cold.segment_reader import SegmentReader
 from raylite.actors.core.chunk import ChunkHeader, ChunkPages, Kind, describe_all, encode
 from raylite.policies.bookmark import Bookmark, origin
@@ -61,24 +61,26 @@ def stretches(draw: st.DrawFn) -> tuple[Bookmark, list[bytes]]:
 
 
 @pytest.fixture(scope="module")
-def small(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Segment, list[bytes]]]:
+def small(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[EncodedSegment, list[bytes]]]:
     """A small segment of a real database."""
     log = Log(tmp_path_factory.mktemp("small"))
     log.run("CREATE TABLE t (k INTEGER PRIMARY KEY, x)")
     log.fill(10)
     log.fill(20)
-    yield cut(DATABASE, log.start, log.chunks()), log.chunks()
+    yield encode_segment(DATABASE, log.start, log.chunks()), log.chunks()
     log.close()
 
 
 @given(stretches())
 def test_what_is_cut_is_read_back_and_verified(stretch: tuple[Bookmark, list[bytes]]) -> None:
     after, chunks = stretch
-    segment = cut(DATABASE, after, chunks)
-    contents, found = decode(segment.data, "here")
+    segment = encode_segment(DATABASE, after, chunks)
+    contents, found = decode_segment(segment.data, "here")
     assert found == chunks
-    assert contents == segment.contents
-    assert [one.position for one in contents.entries] == [one.position for one in describe_all(after, chunks)]
+    assert contents == segment.index
+    assert [one.position for one in contents.log_chunks] == [
+        one.position for one in describe_all(after, chunks)
+    ]
     assert SegmentName.parse(str(segment.name)) == segment.name
 
 
@@ -87,19 +89,19 @@ def test_a_reader_begins_and_ends_anywhere_and_reads_no_more_than_that(
     stretch: tuple[Bookmark, list[bytes]], data: st.DataObject
 ) -> None:
     after, chunks = stretch
-    segment = cut(DATABASE, after, chunks)
+    segment = encode_segment(DATABASE, after, chunks)
     store = MemoryStore()
     store.put(str(segment.name), segment.data)
     first = data.draw(st.integers(0, len(chunks)))
     end = data.draw(st.integers(first, len(chunks)))
-    positions = [after, *(one.position for one in segment.contents.entries)]
+    positions = [after, *(one.position for one in segment.index.log_chunks)]
     reader = SegmentReader(store)
-    assert list(reader.chunks(segment.name, positions[first], positions[end])) == chunks[first:end]
-    assert reader.contents(segment.name) == segment.contents
+    assert list(reader.log_chunks(segment.name, positions[first], positions[end])) == chunks[first:end]
+    assert reader.read_index(segment.name) == segment.index
     assert store.read_bytes <= len(segment.data) + (64 << 10)
     if first < end:
         with pytest.raises(Corrupt):
-            list(reader.chunks(segment.name, positions[end], positions[first]))
+            list(reader.log_chunks(segment.name, positions[end], positions[first]))
 
 
 def test_a_reader_of_the_end_leaves_the_beginning_where_it_is(tmp_path: Path) -> None:
@@ -107,11 +109,11 @@ def test_a_reader_of_the_end_leaves_the_beginning_where_it_is(tmp_path: Path) ->
     log.run("CREATE TABLE t (k INTEGER PRIMARY KEY, x)")
     for _ in range(12):
         log.fill(500_000)
-    segment = cut(DATABASE, log.start, log.chunks())
+    segment = encode_segment(DATABASE, log.start, log.chunks())
     log.close()
     store = MemoryStore()
     store.put(str(segment.name), segment.data)
-    found = list(SegmentReader(store).chunks(segment.name, log.entries[-2].position, log.end))
+    found = list(SegmentReader(store).log_chunks(segment.name, log.entries[-2].position, log.end))
     assert found == list(log.entries[-1].chunks)
     assert store.read_bytes < 1_000_000 < len(segment.data) / 5
 
@@ -123,30 +125,30 @@ def test_chunks_that_do_not_follow_each_other_are_no_segment(
     after, chunks = stretch
     far = chunk(1, 50, 0, last=True, time_us=99)
     with pytest.raises(Corrupt):
-        cut(DATABASE, after, [*chunks[:gap], far, *chunks[gap:]])
+        encode_segment(DATABASE, after, [*chunks[:gap], far, *chunks[gap:]])
     with pytest.raises(Corrupt):
-        cut(DATABASE, after, [])
+        encode_segment(DATABASE, after, [])
 
 
-def test_no_flipped_bit_passes(small: tuple[Segment, list[bytes]]) -> None:
+def test_no_flipped_bit_passes(small: tuple[EncodedSegment, list[bytes]]) -> None:
     segment, chunks = small
     for at in range(len(segment.data)):
         damaged = bytearray(segment.data)
         damaged[at] ^= 1 << at % 8
         with pytest.raises(Corrupt):
-            decode(bytes(damaged), "here")
+            decode_segment(bytes(damaged), "here")
         assert read_all(segment.name, bytes(damaged)) in (None, chunks)
 
 
-def test_no_shortened_and_no_longer_segment_passes(small: tuple[Segment, list[bytes]]) -> None:
+def test_no_shortened_and_no_longer_segment_passes(small: tuple[EncodedSegment, list[bytes]]) -> None:
     segment, chunks = small
     for size in range(len(segment.data)):
         with pytest.raises(Corrupt):
-            decode(segment.data[:size], "here")
+            decode_segment(segment.data[:size], "here")
         assert read_all(segment.name, segment.data[:size]) in (None, chunks)
     for more in (b"\0", segment.data):
         with pytest.raises(Corrupt):
-            decode(segment.data + more, "here")
+            decode_segment(segment.data + more, "here")
 
 
 def read_all(name: SegmentName, data: bytes) -> list[bytes] | None:
@@ -154,73 +156,75 @@ def read_all(name: SegmentName, data: bytes) -> list[bytes] | None:
     store = MemoryStore()
     store.put(str(name), data)
     try:
-        return list(SegmentReader(store).chunks(name, name.after, name.last))
+        return list(SegmentReader(store).log_chunks(name, name.after, name.last))
     except Corrupt:
         return None
 
 
-def test_a_segment_under_another_name_is_damage(small: tuple[Segment, list[bytes]]) -> None:
+def test_a_segment_under_another_name_is_damage(small: tuple[EncodedSegment, list[bytes]]) -> None:
     segment, _ = small
     other = SegmentName(DATABASE, segment.name.after, segment.name.last, segment.name.last_us + 1, True)
     store = MemoryStore()
     store.put(str(other), segment.data)
-    for read in (SegmentReader(store).contents, SegmentReader(store).verified):
+    for read in (SegmentReader(store).read_index, SegmentReader(store).verify):
         with pytest.raises(Corrupt, match="contents of another log segment"):
             read(other)
 
 
 @given(st.data())
 def test_contents_that_lie_are_found_out_although_their_checksums_fit(
-    small: tuple[Segment, list[bytes]], data: st.DataObject
+    small: tuple[EncodedSegment, list[bytes]], data: st.DataObject
 ) -> None:
     """Whoever can write an object can give it checksums; what is read must still be the log, or damage."""
     segment, chunks = small
-    contents = segment.contents
-    index = data.draw(st.integers(0, len(contents.entries) - 1))
+    contents = segment.index
+    index = data.draw(st.integers(0, len(contents.log_chunks) - 1))
     field = data.draw(st.sampled_from(["number", "time_us", "database_pages", "block", "offset", "size"]))
     change = {field: data.draw(st.integers(-2, 2**40))}
-    entry = msgspec.structs.replace(contents.entries[index], **change)
-    entries = (*contents.entries[:index], entry, *contents.entries[index + 1 :])
-    lie = msgspec.structs.replace(contents, entries=entries)
-    frames = segment.data[len(codec.seal(MAGIC, contents)) : -codec.CHECK_BYTES]
+    entry = msgspec.structs.replace(contents.log_chunks[index], **change)
+    entries = (*contents.log_chunks[:index], entry, *contents.log_chunks[index + 1 :])
+    lie = msgspec.structs.replace(contents, log_chunks=entries)
+    frames = segment.data[len(codec.seal(MAGIC, contents)) : -codec.CHECKSUM_BYTES]
     forged = codec.seal(MAGIC, lie) + frames
     try:
-        _, found = decode(forged + codec.check(forged), "here")
+        _, found = decode_segment(forged + codec.checksum(forged), "here")
     except Corrupt:
         return
-    assert (entry, found) == (contents.entries[index], chunks)
+    assert (entry, found) == (contents.log_chunks[index], chunks)
 
 
 @given(st.binary(max_size=200))
 def test_any_bytes_are_damage_and_nothing_worse(data: bytes) -> None:
-    for attempt in (data, data + codec.check(data)):
+    for attempt in (data, data + codec.checksum(data)):
         with pytest.raises(Corrupt):
-            decode(attempt, "here")
+            decode_segment(attempt, "here")
 
 
 def test_a_frame_that_claims_a_huge_size_takes_no_memory() -> None:
-    frame = bytearray(codec.pack(b"x" * 300))
+    frame = bytearray(codec.compress(b"x" * 300))
     for claimed in (0, 299, 301, 1 << 60):
         with pytest.raises(Corrupt):
-            codec.unpack(bytes(frame), claimed, "here")
-    assert codec.unpack(bytes(frame), 300, "here") == b"x" * 300
+            codec.decompress(bytes(frame), claimed, "here")
+    assert codec.decompress(bytes(frame), 300, "here") == b"x" * 300
 
 
-def test_an_envelope_of_a_later_version_is_refused(small: tuple[Segment, list[bytes]]) -> None:
+def test_an_envelope_of_a_later_version_is_refused(small: tuple[EncodedSegment, list[bytes]]) -> None:
     with pytest.raises(UnsupportedVersion, match="version 2"):
-        codec.unseal(MAGIC, codec.seal(MAGIC, small[0].contents, 2), Contents, "here")
+        codec.decode_envelope(MAGIC, codec.seal(MAGIC, small[0].index, 2), SegmentIndex, "here")
     flipped = bytearray(small[0].data)
     flipped[4] += 1
     with pytest.raises(Corrupt, match="checksum"):
-        codec.unseal(MAGIC, bytes(flipped), Contents, "here")
+        codec.decode_envelope(MAGIC, bytes(flipped), SegmentIndex, "here")
 
 
 def test_chunk_of_a_later_version_is_not_taken_for_damage():
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("raylite.actors.core.chunk.VERSION", 9)
-        later = cut(DATABASE, origin(DATABASE), [b"\x09" + chunk(1, 1, 0, last=True, time_us=1)[1:]])
+        later = encode_segment(
+            DATABASE, origin(DATABASE), [b"\x09" + chunk(1, 1, 0, last=True, time_us=1)[1:]]
+        )
     with pytest.raises(UnsupportedVersion, match="version 9"):
-        decode(later.data, "here")
+        decode_segment(later.data, "here")
 
 
 # Names
@@ -245,7 +249,7 @@ def test_names_of_segments_are_read_as_they_were_written(
 def test_names_sort_as_history_does(one: Bookmark, other: Bookmark) -> None:
     first, second = (str(SnapshotName(DATABASE, position, 7)) for position in (one, other))
     assert (first < second) == (one < other) or one == other
-    prefix = f"{folder(DATABASE)}/snapshots/{from_sequence(one)}"
+    prefix = f"{folder(DATABASE)}/snapshots/{entry_prefix(one)}"
     assert prefix < first
     if (other.epoch, other.sequence) < (one.epoch, one.sequence):
         assert second < prefix
@@ -268,8 +272,8 @@ def test_an_id_that_would_leave_its_folder_is_refused(database_id: str) -> None:
 
 
 def test_a_chunk_has_a_run_and_a_digest() -> None:
-    digest = bytes(CHUNK_DIGEST_BYTES)
-    assert str(ChunkName(DATABASE, "0" * 16, digest)).endswith(f"chunks/{'0' * 16}/{digest.hex()}")
+    digest = bytes(SNAPSHOT_CHUNK_DIGEST_BYTES)
+    assert str(SnapshotChunkName(DATABASE, "0" * 16, digest)).endswith(f"chunks/{'0' * 16}/{digest.hex()}")
     for run, wrong in (("0" * 15, digest), ("0" * 15 + "/", digest), ("0" * 16, digest[1:])):
         with pytest.raises(ParameterError):
-            ChunkName(DATABASE, run, wrong)
+            SnapshotChunkName(DATABASE, run, wrong)

@@ -15,8 +15,8 @@ from tests.unit.s3_server import Server
 
 from raylite.actors.cold.folder import FolderStore, FolderSyncs, open_store
 from raylite.actors.cold.marker import Marker, check, claim, read, succeed
-from raylite.actors.cold.object_store import Calls, translated
-from raylite.actors.cold.store import Store, fetch
+from raylite.actors.cold.object_store import DeadlineRunner, translate_error
+from raylite.actors.cold.store import Store, fetch_range
 from raylite.policies.errors import (
     Corrupt,
     Error,
@@ -95,11 +95,11 @@ def test_the_store_has_a_clock_which_is_that_of_its_objects(store: Store) -> Non
 
 def test_what_must_be_there_and_is_not_is_damage(store: Store) -> None:
     store.put("a/one", b"12345")
-    assert fetch(store, "a/one", 1, 3) == b"234"
+    assert fetch_range(store, "a/one", 1, 3) == b"234"
     with pytest.raises(Corrupt, match="read 3 bytes at offset 2, expected 9"):
-        fetch(store, "a/one", 2, 9)
+        fetch_range(store, "a/one", 2, 9)
     with pytest.raises(Corrupt, match="object is missing"):
-        fetch(store, "a/two", 2, 9)
+        fetch_range(store, "a/two", 2, 9)
 
 
 @pytest.mark.parametrize("store", ["memory", "folder"], indirect=True)  # moto looks first, and then writes
@@ -284,14 +284,14 @@ def test_an_address_is_a_folder_or_a_url_that_is_known(
 def test_an_error_says_whether_the_store_is_full_refuses_or_is_not_there(
     error: Exception, kind: type[Error]
 ) -> None:
-    found = translated("/cold", error)
+    found = translate_error("/cold", error)
     assert type(found) is kind
     assert "/cold" in str(found)
     assert "Debug source" not in str(found)
 
 
 def test_a_call_that_hangs_ends_by_its_deadline_and_many_such_end_at_once() -> None:
-    calls = Calls("cold storage", bound=2)
+    calls = DeadlineRunner("cold storage", max_hanging=2)
     released = threading.Event()
     for _ in range(2):
         with pytest.raises(Unreachable, match=r"no response within 0\.01 s"):
@@ -302,7 +302,7 @@ def test_a_call_that_hangs_ends_by_its_deadline_and_many_such_end_at_once() -> N
     assert within(10, lambda: answers(calls)), "calls that came back count no more"
 
 
-def answers(calls: Calls) -> bool:
+def answers(calls: DeadlineRunner) -> bool:
     try:
         return calls.run(lambda: True, 30)
     except Unreachable:
@@ -320,14 +320,14 @@ def within(seconds: float, holds: object) -> bool:
 
 
 def test_a_call_gives_back_what_came_of_it() -> None:
-    calls = Calls("cold storage")
+    calls = DeadlineRunner("cold storage")
     assert calls.run(lambda: 7, 30) == 7
     with pytest.raises(ValueError, match="nothing"):
         calls.run(lambda: int("nothing"), 30)
 
 
 def test_calls_reuse_their_threads() -> None:
-    calls, seen = Calls("cold storage"), set[threading.Thread]()
+    calls, seen = DeadlineRunner("cold storage"), set[threading.Thread]()
 
     def is_reused() -> bool:
         thread = calls.run(threading.current_thread, 30)

@@ -15,7 +15,7 @@ from tests.unit.cold_world import DATABASE, Log, MemoryStore, begun, restored
 
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.names import SegmentName
-from raylite.actors.cold.upload_schedule import Cut, Look, Uploading
+from raylite.actors.cold.upload_schedule import InspectArchive, UploadSchedule, UploadSegment
 from raylite.actors.cold.uploader import Uploader, until_set_back
 from raylite.actors.core.chunk import describe_all
 from raylite.actors.core.entry_writer import EntryWriter
@@ -37,11 +37,11 @@ def position(sequence: int) -> Bookmark:
     return Bookmark(1, sequence, START.history, sequence.to_bytes(12, "big"))
 
 
-def looked() -> Uploading:
+def looked() -> UploadSchedule:
     """Uploads of a database of which nothing waits."""
-    core = Uploading()
-    assert core.begin(0.0) == Look()
-    core.found(position(5), position(5), 0, 0.0)
+    core = UploadSchedule()
+    assert core.begin(0.0) == InspectArchive()
+    core.inspected(position(5), position(5), 0, 0.0)
     return core
 
 
@@ -49,11 +49,11 @@ def looked() -> Uploading:
 
 
 def test_first_it_finds_out_what_is_held() -> None:
-    core = Uploading()
+    core = UploadSchedule()
     core.committed(10, 0.0)
-    assert core.begin(0.0) == Look()
+    assert core.begin(0.0) == InspectArchive()
     assert core.begin(100.0) is None, "one attempt at a time"
-    core.found(position(5), position(5), 10, 0.0)
+    core.inspected(position(5), position(5), 10, 0.0)
     assert core.held == position(5)
 
 
@@ -63,10 +63,10 @@ def test_little_waits_for_its_time_and_much_for_nothing() -> None:
     core.committed(10, 3.0)
     core.committed(10, 9.0)
     assert core.begin(2.9 + COLD_SEGMENT_SECONDS) is None
-    assert core.begin(3.0 + COLD_SEGMENT_SECONDS) == Cut(position(5), COLD_SEGMENT_BYTES)
+    assert core.begin(3.0 + COLD_SEGMENT_SECONDS) == UploadSegment(position(5), COLD_SEGMENT_BYTES)
     core.uploaded(position(7), position(7), 20, drained=True)
     core.committed(COLD_SEGMENT_BYTES, 20.0)
-    assert core.begin(20.0) == Cut(position(7), COLD_SEGMENT_BYTES)
+    assert core.begin(20.0) == UploadSegment(position(7), COLD_SEGMENT_BYTES)
 
 
 def test_what_comes_during_an_upload_waits_from_then_on() -> None:
@@ -86,7 +86,7 @@ def test_what_an_upload_did_not_take_is_due_at_once() -> None:
     core.begin(20.0)
     core.uploaded(position(6), None, COLD_SEGMENT_BYTES, drained=False)
     assert core.held == position(5), "no entry is whole yet"
-    assert core.begin(20.0) == Cut(position(6), COLD_SEGMENT_BYTES)
+    assert core.begin(20.0) == UploadSegment(position(6), COLD_SEGMENT_BYTES)
     assert core.state(20.0).waiting_bytes == 10
 
 
@@ -112,11 +112,11 @@ def test_a_failure_is_tried_again_after_waits_that_grow_to_a_bound_and_said() ->
         waits.append(at - now)
         now = at
         if number % 2:
-            assert core.begin(now) == Look(), "the failed attempt may have left something"
-            core.found(position(5), position(5), 10, now)
+            assert core.begin(now) == InspectArchive(), "the failed attempt may have left something"
+            core.inspected(position(5), position(5), 10, now)
     assert waits[:4] == [COLD_RETRY_SECONDS * 2**n for n in range(4)]
     assert waits[-1] == COLD_LONGEST_RETRY_SECONDS
-    assert core.begin(now) == Cut(position(5), COLD_SEGMENT_BYTES // 4), "less may arrive in time"
+    assert core.begin(now) == UploadSegment(position(5), COLD_SEGMENT_BYTES // 4), "less may arrive in time"
     assert core.state(now).problem == "the disk is on fire", "it answers, but it has taken nothing yet"
     core.uploaded(position(6), position(6), 10, drained=True)
     assert core.state(now).problem == ""
@@ -131,7 +131,7 @@ def test_a_store_that_fails_stops_writes_only_above_the_bound() -> None:
     core.committed(1, 1.0)
     assert "no route" in str(core.refusal)
     core.begin(100.0)
-    core.found(position(9), position(9), 0, 100.0)
+    core.inspected(position(9), position(9), 0, 100.0)
     core.begin(100.0)
     core.uploaded(position(10), position(10), 2, drained=True)
     assert core.refusal is None
@@ -140,19 +140,19 @@ def test_a_store_that_fails_stops_writes_only_above_the_bound() -> None:
 def test_in_a_hurry_little_is_uploaded_at_once_and_then_no_more() -> None:
     core = looked()
     core.committed(1, 0.0)
-    core.hurry(position(6))
+    core.expedite(position(6))
     assert core.begin(0.0) is not None
     core.committed(1, 0.0)
     core.uploaded(position(6), position(6), 1, drained=True)
     assert core.next_at() == COLD_SEGMENT_SECONDS
-    core.hurry(position(6))
+    core.expedite(position(6))
     assert core.next_at() == COLD_SEGMENT_SECONDS, "that is held already"
 
 
 @given(st.lists(st.tuples(st.sampled_from(["write", "time", "end", "fail"]), st.integers(1, 40 << 20))))
 def test_nothing_waits_much_longer_than_it_may_while_the_store_works(steps: list[tuple[str, int]]) -> None:
     """Against a log of (time, size) of what is not uploaded; each attempt takes all there is, up to the limit."""
-    core = Uploading()
+    core = UploadSchedule()
     log: list[tuple[float, int]] = []
     now, sequence, took = 0.0, 0, 0
     for what, number in steps:
@@ -175,8 +175,8 @@ def test_nothing_waits_much_longer_than_it_may_while_the_store_works(steps: list
             case _:
                 pass
         if not took and (todo := core.begin(now)):
-            if isinstance(todo, Look):
-                core.found(position(sequence), position(sequence), sum(n for _, n in log), now)
+            if isinstance(todo, InspectArchive):
+                core.inspected(position(sequence), position(sequence), sum(n for _, n in log), now)
             else:
                 took = len(log)
                 if not log:

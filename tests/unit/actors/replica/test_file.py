@@ -36,7 +36,7 @@ def copy(tmp_path: Path, primary: Primary, process: Process) -> Iterator[Copy]:
 
 def test_an_empty_copy_can_be_read_at_once(copy: Copy) -> None:
     assert copy.file.published == copy.file.tail == copy.file.mark == origin(DATABASE)
-    assert copy.file.ready
+    assert copy.file.is_consistent
     copy.check(whole=True)
 
 

@@ -168,7 +168,7 @@ class Fallen:
         assert file.published.sequence <= self.committed[0].sequence
         entries = [e for e in self.primary.entries if e.position.sequence > file.published.sequence]
         for entry in entries:
-            if file.ready:
+            if file.is_consistent:
                 assert state_of(copy.near()) == self.primary.state(file.published)
             copy.apply(entry)
         copy.check(whole=True)

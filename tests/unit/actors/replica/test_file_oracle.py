@@ -21,7 +21,7 @@ from raylite.actors.core.chunk import decode_pages
 from raylite.actors.replica.wal_index import (
     BLOCK_BYTES,
     BLOCK_FRAMES,
-    FIRST_FRAMES,
+    FIRST_BLOCK_FRAMES,
     HEADER_BYTES,
     IndexHeader,
 )
@@ -227,7 +227,7 @@ def fill(primary: Primary, copy: Copy, frames: int) -> int:
 def test_cuts_and_entries_of_all_sizes_meet_the_boundary_of_a_hash_block(
     primary: Primary, copy: Copy, boundaries: int
 ) -> None:
-    boundary = FIRST_FRAMES + (boundaries - 1) * BLOCK_FRAMES
+    boundary = FIRST_BLOCK_FRAMES + (boundaries - 1) * BLOCK_FRAMES
     frames = fill(primary, copy, boundary)
     assert boundary - 20 < frames < boundary
     while frames < boundary + 12:
@@ -261,7 +261,7 @@ def same_index(copy: Copy) -> bool:
     assert (found.frames, found.database_pages, found.checksum, found.salts) == (
         header.frames, header.database_pages, header.checksum, header.salts,
     )  # fmt: skip
-    blocks = 1 + (header.frames - 1 - FIRST_FRAMES) // BLOCK_FRAMES + 1
+    blocks = 1 + (header.frames - 1 - FIRST_BLOCK_FRAMES) // BLOCK_FRAMES + 1
     return theirs[HEADER_BYTES : blocks * BLOCK_BYTES] == mine[HEADER_BYTES : blocks * BLOCK_BYTES]
 
 
@@ -293,7 +293,7 @@ def test_a_transaction_of_many_blocks_arrives_chunk_by_chunk_through_a_checkpoin
     copy.apply(primary.run("INSERT INTO t (x) VALUES (1)"))
     primary.run("INSERT INTO t (x) VALUES (randomblob(40000000))")
     large = primary.entries[-1]
-    assert frames_of(large) > FIRST_FRAMES + BLOCK_FRAMES
+    assert frames_of(large) > FIRST_BLOCK_FRAMES + BLOCK_FRAMES
     for number, (chunk, encoded) in enumerate(zip(large.chunks, large.encoded, strict=True)):
         copy.file.append([chunk], [encoded])
         if number in (3, 30):

@@ -213,17 +213,17 @@ def half_copied(copy: Copy, primary: Primary) -> None:
 
 def test_what_a_checkpoint_left_half_done_is_whole_before_it_is_shown(copy: Copy, primary: Primary) -> None:
     half_copied(copy, primary)
-    assert not copy.file.ready
+    assert not copy.file.is_consistent
     Engine.reader(str(copy.file.database)).close()
     assert copy.file.goal == primary.entries[4].position
     copy.append(*primary.entries[2:4])
     copy.file.publish(primary.entries[3].position)
-    assert not copy.file.ready
+    assert not copy.file.is_consistent
     assert copy.file.published == primary.entries[1].position
     assert not copy.file.checkpoint()
     copy.append(primary.entries[4], primary.entries[5])
     copy.file.publish(primary.entries[5].position)
-    assert copy.file.ready
+    assert copy.file.is_consistent
     copy.check(whole=True)
     assert copy.file.checkpoint()
     assert copy.file.record.goal is None
@@ -264,7 +264,7 @@ def test_what_is_taken_back_of_a_copy_that_is_not_whole_comes_again(copy: Copy, 
     assert copy.file.take_back() == primary.entries[1].position
     copy.append(*primary.entries[2:6])
     copy.file.publish(primary.entries[5].position)
-    assert copy.file.ready
+    assert copy.file.is_consistent
     copy.check(whole=True)
 
 

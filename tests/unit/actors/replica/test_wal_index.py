@@ -14,7 +14,7 @@ from tests.unit.replica_world import EXAMPLES
 from raylite.actors.replica.wal_index import (
     BLOCK_BYTES,
     BLOCK_FRAMES,
-    FIRST_FRAMES,
+    FIRST_BLOCK_FRAMES,
     HEADER_BYTES,
     SLOTS,
     IndexHeader,
@@ -28,9 +28,9 @@ HEADER = IndexHeader(7, 5, 3, (1, 2), b"saltsalt")
 
 def find(shm: bytes, page: int, last: int) -> int:
     """SQLite's walFindFrame, over the file's bytes; 0 if the page is in no frame up to `last`."""
-    for number in range((last - 1 - FIRST_FRAMES) // BLOCK_FRAMES + 1, -1, -1):
+    for number in range((last - 1 - FIRST_BLOCK_FRAMES) // BLOCK_FRAMES + 1, -1, -1):
         block = shm[number * BLOCK_BYTES : (number + 1) * BLOCK_BYTES]
-        before = FIRST_FRAMES + (number - 1) * BLOCK_FRAMES if number else 0
+        before = FIRST_BLOCK_FRAMES + (number - 1) * BLOCK_FRAMES if number else 0
         start = 0 if number else HEADER_BYTES
         slot, found = page * 383 % SLOTS, 0
         for _ in range(SLOTS):
@@ -76,7 +76,9 @@ class Indexed:
 
 @settings(max_examples=20 * EXAMPLES, deadline=None)
 @given(
-    before=st.sampled_from((0, 1, FIRST_FRAMES - 3, FIRST_FRAMES, FIRST_FRAMES + BLOCK_FRAMES - 2)),
+    before=st.sampled_from(
+        (0, 1, FIRST_BLOCK_FRAMES - 3, FIRST_BLOCK_FRAMES, FIRST_BLOCK_FRAMES + BLOCK_FRAMES - 2)
+    ),
     steps=st.lists(
         st.one_of(st.lists(st.integers(1, 12), min_size=1, max_size=6), st.integers(1, 9)), max_size=8
     ),
@@ -101,7 +103,7 @@ def test_a_hash_table_survives_being_filled_and_cut_for_ever(tmp_path: Path) -> 
     indexed = Indexed(tmp_path / "shm")
     indexed.add([1, 2, 3])
     for _ in range(5):
-        indexed.add(list(range(100, 100 + FIRST_FRAMES - 3)))
+        indexed.add(list(range(100, 100 + FIRST_BLOCK_FRAMES - 3)))
         indexed.cut(3)
     indexed.check(range(1, 120), 3)
     indexed.index.close()
