@@ -77,11 +77,6 @@ class LogState(Protocol):
         ...
 
 
-def first_needed(states: Iterable[LogState], newest: int) -> int:
-    """Return the oldest segment with a chunk of one of these logs, or `newest_segment` if there is none."""
-    return min([newest, *(one for state in states if (one := state.stored.oldest_segment) is not None)])
-
-
 def entry_of(state: LogState, first: int) -> CheckpointEntry:
     """Return a log's entry for a checkpoint whose oldest segment is `first`. No chunk of the log may be older."""
     stored, awaited = state.stored, AwaitedRecord.NOTHING
@@ -108,13 +103,6 @@ class Checkpoint(msgspec.Struct, frozen=True, array_like=True):
 
     first: int
     databases: tuple[CheckpointEntry, ...]
-
-    @classmethod
-    def of(
-        cls, states: Iterable[LogState], first: int, deleted: Iterable[CheckpointEntry] = ()
-    ) -> Checkpoint:
-        """Return a checkpoint that replaces the segments before `first`. They must hold no chunk of these logs."""
-        return cls(first, (*(entry_of(state, first) for state in states), *deleted))
 
 
 class EncodedCheckpoint(msgspec.Struct, frozen=True, array_like=True):

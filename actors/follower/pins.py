@@ -25,7 +25,7 @@ class SegmentPins:
             self._databases.setdefault(segment, {})[database] = None
 
     def first_needed(self, newest: int) -> int:
-        """Return the oldest segment that a log needs, or `newest_segment` if no log needs one."""
+        """Return the oldest segment that a log needs, or the given newest one if no log needs any."""
         return min(self._databases, default=newest)
 
     def before(self, segment: int) -> Iterator[str]:

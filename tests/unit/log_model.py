@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from random import Random
@@ -22,6 +22,7 @@ from raylite.actors.core.log_effects import (
     StoreTruncate,
 )
 from raylite.actors.core.log_index import LogBase
+from raylite.actors.follower.checkpoint import Checkpoint, CheckpointEntry, LogState, entry_of
 from raylite.actors.follower.journal import Journal
 from raylite.actors.follower.ownership import JournalOwner
 from raylite.actors.follower.records import Change, JournalRecord, StoreJoined
@@ -292,3 +293,15 @@ class Writer:
 def opened(disk: Disk, *, segment_bytes: int = 24 << 10) -> Journal:
     """The journal on this disk."""
     return Journal.open(DIRECTORY, OWNER, disk, segment_bytes=segment_bytes, lock_seconds=0, salt=disk.salt)
+
+
+def first_needed(states: Iterable[LogState], newest: int) -> int:
+    """Return the oldest segment with a chunk of one of these logs, or `newest` if there is none."""
+    return min([newest, *(one for state in states if (one := state.stored.oldest_segment) is not None)])
+
+
+def checkpoint_of(
+    states: Iterable[LogState], first: int, deleted: Iterable[CheckpointEntry] = ()
+) -> Checkpoint:
+    """Return a checkpoint that replaces the segments before `first`. They must hold no chunk of these logs."""
+    return Checkpoint(first, (*(entry_of(state, first) for state in states), *deleted))

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.unit.actors.follower.test_records import members, positions
 from tests.unit.log_disk import Disk
-from tests.unit.log_model import entries
+from tests.unit.log_model import entries, first_needed
 
 from raylite.actors.core.log_index import RecordLocation
 from raylite.actors.follower import checkpoint as log_checkpoint
@@ -19,7 +19,6 @@ from raylite.actors.follower.checkpoint import (
     Checkpoint,
     CheckpointEntry,
     decode,
-    first_needed,
 )
 from raylite.actors.follower.records import StoreJoined
 from raylite.actors.follower.recovered_log import RecoveredLog

@@ -12,10 +12,20 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from tests.unit.log_disk import Disk, PowerLoss
-from tests.unit.log_model import State, Writer, apply, copied, observe, opened, trimmed
+from tests.unit.log_model import (
+    State,
+    Writer,
+    apply,
+    checkpoint_of,
+    copied,
+    first_needed,
+    observe,
+    opened,
+    trimmed,
+)
 
 from raylite.actors.core.log_index import RecordLocation
-from raylite.actors.follower.checkpoint import Checkpoint, first_needed
+from raylite.actors.follower.checkpoint import Checkpoint
 from raylite.actors.follower.journal import Journal
 from raylite.actors.follower.records import JournalRecord
 from raylite.actors.follower.recovered_log import RecoveredLog
@@ -102,7 +112,7 @@ class Life:
     def _discard(self, journal: Journal) -> None:
         """Segments that nobody needs go, whatever is written and not yet synced."""
         states = self._stored.values()
-        journal.delete_segments(Checkpoint.of(states, first_needed(states, self._reached)))
+        journal.delete_segments(checkpoint_of(states, first_needed(states, self._reached)))
 
 
 def live(life: Life, batches: int) -> None:

@@ -12,13 +12,22 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 import pytest
 from tests.unit.actors.follower.test_journal_damage import stored
 from tests.unit.log_disk import Disk
-from tests.unit.log_model import DIRECTORY, begin, chunk_of, entries, entry, opened, position_of
+from tests.unit.log_model import (
+    DIRECTORY,
+    begin,
+    checkpoint_of,
+    chunk_of,
+    entries,
+    entry,
+    opened,
+    position_of,
+)
 
 from raylite.actors.core import messages as m
 from raylite.actors.core.log_effects import StoreBase
 from raylite.actors.core.log_index import LogBase, RecordLocation
 from raylite.actors.follower import checkpoint
-from raylite.actors.follower.checkpoint import Checkpoint, tombstone_of
+from raylite.actors.follower.checkpoint import tombstone_of
 from raylite.actors.follower.log_store import LogStore
 from raylite.actors.follower.records import JournalRecord, StoreJoined
 from raylite.actors.follower.segment import path_of
@@ -225,7 +234,7 @@ def test_a_full_disk_takes_no_append_and_changes_no_log_and_goes_on_once_there_i
         assert await life.ask(append(1, 2)) == m.DiskFull("a", 2, 1)
         beat = await life.ask(append(1, 1, number=3, committed=1))
         assert isinstance(beat, m.Appended)
-        assert not beat.room
+        assert not beat.has_space
         promised = await life.ask(m.Promise("a", INCARNATION, 4, 2, "directory"))
         assert isinstance(promised, m.Promised), "small records have room for longer"
         assert promised.tail == position_of(ENTRIES[0])
@@ -394,7 +403,7 @@ def test_assembled_checkpoint_equals_one_made_from_all_logs() -> None:
         await _fill(life)
         life.logs.tick(now)
         assert life.journal.oldest_segment == life.journal.newest_segment
-        whole = Checkpoint.of(
+        whole = checkpoint_of(
             life.logs._logs.values(), life.journal.oldest_segment, map(tombstone_of, life.logs._deleted)
         )
         found = checkpoint.read(disk, DIRECTORY)
