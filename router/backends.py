@@ -39,7 +39,7 @@ def local(path: Path, run: Callable[[Coroutine[Any, Any, Any], float], Any]) -> 
 
 def node_region() -> str:
     """Return the region label of this process's Ray node, or "" if there is none. Makes no request."""
-    if "ray" not in sys.modules:
+    if sys.modules.get("ray") is None:
         return ""
     from raylite.actors.cluster import nodes
 

@@ -105,12 +105,6 @@ class Past:
         return is_less
 
 
-def forget(directory: Path, database_id: str) -> None:
-    """Remove a deleted database's files from the cache in `directory`. Blocks."""
-    for path in directory.glob(f"{database_id}.*"):
-        path.unlink(missing_ok=True)
-
-
 def check_integrity(path: Path, extensions: Extensions) -> list[str]:
     """Return the problems that SQLite finds in a database file. The process keeps its configured heap limit.
 

@@ -11,7 +11,6 @@ from collections.abc import Awaitable
 from contextlib import suppress
 
 from raylite.actors.cold.boot import open_archive
-from raylite.actors.cold.past import forget
 from raylite.actors.cold.prefetch import prefetch
 from raylite.actors.cold.rebuild import history_of
 from raylite.actors.core import messages as m
@@ -23,7 +22,11 @@ from raylite.actors.platform import log, progress, threads
 from raylite.actors.platform.machine import boottime
 from raylite.actors.ports.cluster import Surroundings
 from raylite.actors.service.service import Service
-from raylite.actors.storage.directory import UnusedDirectories, remove_database_directories
+from raylite.actors.storage.directory import (
+    UnusedDirectories,
+    remove_database_directories,
+    remove_restored_files,
+)
 from raylite.actors.storage.files import Files
 from raylite.actors.storage.mounts import network_file_system, network_warning
 from raylite.actors.stream.codec import Payload
@@ -145,7 +148,7 @@ class Follower(Service):
                 await threads.run(remove_database_directories, self.path(os.path.join("databases", database)))
             except Unreachable:
                 return m.Unknown(database, 0, dropped=True)
-            await threads.run(forget, self.path("past"), database)
+            await threads.run(remove_restored_files, self.path("past"), database)
         return answer
 
     # The journal

@@ -17,6 +17,7 @@ from raylite.policies.quorum import Members
 from raylite.policies.rebuilt import RebuiltDatabase
 from raylite.policies.routes import RouteChanges
 from raylite.policies.status import ActorStatus, Overview, Restored, TimeSpan, Verified
+from raylite.policies.tokens import Token
 
 
 class ServiceMethods(Protocol):
@@ -130,6 +131,9 @@ class RegistryMethods(Protocol):
     async def wake(self, name: str, /) -> DatabaseEntry:
         """Return a database, and start its primary if it hibernates."""
 
+    async def replicate(self, name: str, replication: str, database_id: str = "", /) -> DatabaseEntry:
+        """Set where a database has replicas."""
+
     async def set_placement(self, name: str, placement: str, database_id: str = "", /) -> DatabaseEntry:
         """Set a database's `PlacementMode`."""
 
@@ -141,6 +145,15 @@ class RegistryMethods(Protocol):
 
     async def recover(self, name: str, gone: Sequence[str] = (), /) -> RebuiltDatabase:
         """Rebuild a database that has lost its quorum."""
+
+    async def add_token(self, token: Token, /) -> None:
+        """Store a token of the HTTP API."""
+
+    async def tokens(self) -> list[Token]:
+        """Return all tokens of the HTTP API."""
+
+    async def revoke_token(self, name: str, /) -> None:
+        """Delete a token of the HTTP API."""
 
     async def drain(self, node: str, /) -> DrainStatus:
         """Start to take raylite off a node, and return the progress."""

@@ -345,6 +345,12 @@ def remove_database_directories(folder: Path) -> None:
         _remove_empty(folder)
 
 
+def remove_restored_files(cache: Path, database_id: str) -> None:
+    """Remove a deleted database's files from a node's cache of past states. Blocks."""
+    for path in cache.glob(f"{database_id}.*"):
+        path.unlink(missing_ok=True)
+
+
 def _remove_directory(path: Path) -> None:
     """Delete the directory of one primary or replica. Raise `Unreachable` while a process uses it."""
     directory = Directory.claim(path, 0)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from raylite.actors.platform.machine import boottime
 from raylite.actors.ports.actors import PrimaryMethods, RegistryMethods, ServiceMethods
@@ -16,7 +16,6 @@ from raylite.policies.errors import DatabaseExists, DatabaseNotFound, NotPrimary
 from raylite.policies.hosting import PlacementMode
 from raylite.policies.names import database_name
 from raylite.policies.status import ActorStatus, Restored, TimeSpan, Verified, with_current_lag
-from raylite.policies.system import REGISTRY
 from raylite.router.client.database import AsyncDatabase, DatabaseInfo, info_of
 from raylite.router.client.handle_router import HandleRouter, SystemReference
 from raylite.router.client.regions import default_region
@@ -49,7 +48,7 @@ class DatabaseAdmin:
     async def describe(self) -> DatabaseInfo:
         """Return the database's placement and the status of its actors."""
         peers = (await self._router.runtime()).peers
-        entry = await self._registry().lookup(self._name)
+        entry = await peers.registry(limits.START_SECONDS).lookup(self._name)
         if entry.database_id != self._database_id:
             raise DatabaseNotFound(self._name)
         placements = () if entry.asleep else (entry.route.primary, *entry.route.replicas)
@@ -60,7 +59,8 @@ class DatabaseAdmin:
     async def set_placement(self, mode: PlacementMode) -> None:
         """Record where the database is to run."""
         with changing(self._name):
-            await self._registry().set_placement(self._name, mode.value, self._database_id)
+            registry = await self._registry()
+            await registry.set_placement(self._name, mode.value, self._database_id)
 
     async def moment(self, time_us: int) -> str:
         """Return the bookmark for a point in time."""
@@ -88,13 +88,14 @@ class DatabaseAdmin:
     async def fork(self, name: str, bookmark: str, mode: PlacementMode) -> AsyncDatabase:
         """Fork the database. The name is registered last, and a fork that never gets one is removed later."""
         database_name(name)
+        registry = await self._registry()
         with contextlib.suppress(DatabaseNotFound):
-            await self._registry().lookup(name)
+            await registry.lookup(name)
             raise DatabaseExists(name)
         fork_id, fork = await self._ask_primary(lambda primary: primary.fork(self._database_id, bookmark))
         where = (await self._primary()).region
         with changing(name):
-            entry = await self._registry().create(name, where, where, "auto", fork_id, fork, "", mode.value)
+            entry = await registry.create(name, where, where, "auto", fork_id, fork, "", mode.value)
         return open_handle(await self._router.runtime(), entry, where)
 
     async def verify(self) -> Verified:
@@ -105,11 +106,6 @@ class DatabaseAdmin:
     async def span(self) -> TimeSpan:
         """Return the period that time travel can reach."""
         return await self._ask_primary(lambda primary: primary.span(self._database_id))
-
-    async def _call(
-        self, actor: str, method: str, /, *arguments: object, seconds: float = limits.CALL_SECONDS
-    ) -> Any:
-        return await (await self._router.runtime()).peers.call(actor, method, *arguments, seconds=seconds)
 
     async def _primary(self) -> Placement:
         """Return where the primary runs, and wait while the database wakes."""
@@ -122,8 +118,8 @@ class DatabaseAdmin:
                     raise
             await asyncio.sleep(limits.RETRY_SECONDS)
 
-    def _registry(self, seconds: float = limits.START_SECONDS) -> RegistryMethods:
-        return remote(RegistryMethods, self._call, REGISTRY, seconds)
+    async def _registry(self) -> RegistryMethods:
+        return (await self._router.runtime()).peers.registry(limits.START_SECONDS)
 
     async def _ask_primary(
         self,
@@ -133,9 +129,9 @@ class DatabaseAdmin:
         """Call the primary, and retry while it moves or restarts. `request` must be safe to repeat then."""
         until = boottime() + limits.START_SECONDS
         while True:
-            actor = (await self._primary()).actor
+            actor, peers = (await self._primary()).actor, (await self._router.runtime()).peers
             try:
-                return await request(remote(PrimaryMethods, self._call, actor, seconds))
+                return await request(remote(PrimaryMethods, peers.call, actor, seconds))
             except (Unreachable, NotPrimary) as error:
                 is_away = isinstance(error, NotPrimary) or error.what == actor
                 if not is_away or boottime() >= until:

@@ -6,11 +6,9 @@ from collections import OrderedDict
 
 from raylite.actors.cluster import handles
 from raylite.actors.ports.listing import fetch_page
-from raylite.actors.ports.rpc import changing, remote
-from raylite.actors.registry.registry import Registry
+from raylite.actors.ports.rpc import changing
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, DatabasePage
-from raylite.policies.system import REGISTRY
 from raylite.router.client.admin import open_handle
 from raylite.router.client.database import AsyncDatabase
 from raylite.router.client.runtime import Runtime
@@ -65,7 +63,7 @@ class GatewayDatabases:
     async def create(self, name: str, location_hint: str, replication: str) -> DatabaseEntry:
         """Create a database. See `Management.create`."""
         with changing(name):
-            return await _registry(limits.START_SECONDS).create(
+            return await handles.peers.registry(limits.START_SECONDS).create(
                 name, location_hint, self._region, replication
             )
 
@@ -75,7 +73,7 @@ class GatewayDatabases:
 
     async def lookup(self, name: str) -> DatabaseEntry:
         """Return a database's catalogue entry. See `Management.lookup`."""
-        return await _registry().lookup(name)
+        return await handles.peers.registry().lookup(name)
 
     async def open(self, name: str) -> AsyncDatabase:
         """Return a handle for a database. See `Management.open`."""
@@ -85,20 +83,18 @@ class GatewayDatabases:
         """Change a database's read replication. See `Management.replicate`."""
         known = await self.lookup(name)
         with changing(known.name):
-            return await _registry(limits.START_SECONDS).replicate(known.name, replication, known.database_id)
+            return await handles.peers.registry(limits.START_SECONDS).replicate(
+                known.name, replication, known.database_id
+            )
 
     async def delete(self, name: str) -> None:
         """Delete a database. See `Management.delete`."""
         known = await self.lookup(name)
         with changing(known.name):
-            await _registry(limits.START_SECONDS).delete(known.name, known.database_id)
+            await handles.peers.registry(limits.START_SECONDS).delete(known.name, known.database_id)
 
     async def undelete(self, name: str, new_name: str) -> DatabaseEntry:
         """Recover a deleted database. See `Management.undelete`."""
         seconds = limits.COLD_FLUSH_SECONDS + 2 * limits.START_SECONDS
         with changing(new_name or name):
-            return await _registry(seconds).undelete(name, new_name)
-
-
-def _registry(seconds: float = limits.CALL_SECONDS) -> Registry:
-    return remote(Registry, handles.call, REGISTRY, seconds)
+            return await handles.peers.registry(seconds).undelete(name, new_name)

@@ -17,11 +17,10 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from raylite.actors.cluster import handles
 from raylite.actors.ports.rpc import remote
-from raylite.actors.registry.registry import Registry
 from raylite.actors.service.metrics import Metric
 from raylite.actors.service.service import Service
 from raylite.policies import limits
-from raylite.policies.system import REGISTRY, Settings
+from raylite.policies.system import Settings
 from raylite.policies.tokens import Scope as TokenScope
 from raylite.policies.tokens import Token
 from raylite.router.client import api
@@ -125,12 +124,12 @@ def own_application(
 
 
 async def _fetch_tokens() -> list[Token]:
-    return await remote(Registry, handles.call, REGISTRY).tokens()
+    return await handles.peers.registry().tokens()
 
 
 async def _collect_metrics() -> list[Metric]:
     """Collect the metrics of all actors that respond."""
-    overview = await remote(Registry, handles.call, REGISTRY, limits.START_SECONDS).overview()
+    overview = await handles.peers.registry(limits.START_SECONDS).overview()
     requests = [
         remote(Service, handles.call, one, limits.STATUS_SECONDS).metrics() for one in overview.actors
     ]

@@ -9,10 +9,8 @@ from contextlib import suppress
 
 from raylite.actors.cluster import handles
 from raylite.actors.ports.listing import list_databases
-from raylite.actors.ports.rpc import changing, remote
-from raylite.actors.registry.registry import Registry
+from raylite.actors.ports.rpc import changing
 from raylite.policies.errors import DatabaseNotFound, ParameterError
-from raylite.policies.system import REGISTRY
 from raylite.policies.tokens import (
     ID_BYTES,
     SECRET_BYTES,
@@ -50,7 +48,7 @@ async def create(name: str, scope: Scope, database: str = "", days: float = 0.0)
         )
     database_id = ""
     if database:
-        entry = await _registry().lookup(database)
+        entry = await handles.peers.registry().lookup(database)
         database_id = entry.database_id
     secret, now_us = secrets.token_hex(SECRET_BYTES), time.time_ns() // 1000
     expires_us = now_us + round(days * _DAY_US) if days else 0
@@ -64,13 +62,13 @@ async def create(name: str, scope: Scope, database: str = "", days: float = 0.0)
         expires_us,
     )
     with changing(f"token {name!r}"):
-        await _registry().add_token(token)
+        await handles.peers.registry().add_token(token)
     return token, text_of(token.token_id, secret)
 
 
 async def all_tokens() -> list[Token]:
     """Return all tokens, sorted by name."""
-    return await _registry().tokens()
+    return await handles.peers.registry().tokens()
 
 
 async def revoke(name: str) -> None:
@@ -79,7 +77,7 @@ async def revoke(name: str) -> None:
     Every gateway rejects it after its next refresh. Raises `NotAllowed` for an unknown name.
     """
     with changing(f"token {name!r}"):
-        await _registry().revoke_token(name)
+        await handles.peers.registry().revoke_token(name)
 
 
 async def database_names(tokens: Iterable[Token]) -> dict[str, str]:
@@ -90,10 +88,6 @@ async def database_names(tokens: Iterable[Token]) -> dict[str, str]:
     names: dict[str, str] = {}
     for database_id in ids:
         with suppress(DatabaseNotFound):
-            entry = await _registry().lookup(database_id)
+            entry = await handles.peers.registry().lookup(database_id)
             names[entry.database_id] = entry.name
     return names
-
-
-def _registry() -> Registry:
-    return remote(Registry, handles.call, REGISTRY)

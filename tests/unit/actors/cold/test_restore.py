@@ -33,7 +33,7 @@ from raylite.actors.cold.chain import SegmentChain
 from raylite.actors.cold.folder import open_store
 from raylite.actors.cold.fork import fork
 from raylite.actors.cold.manifest import State
-from raylite.actors.cold.past import Past, forget
+from raylite.actors.cold.past import Past
 from raylite.actors.cold.restore import ahead, restore, restore_by_plan
 from raylite.actors.cold.retention import Retention
 from raylite.actors.cold.snapshot import FilePages
@@ -41,7 +41,7 @@ from raylite.actors.cold.timeline import find
 from raylite.actors.core.chunk import ChunkHeader, ChunkPages, Kind, encode
 from raylite.actors.platform import machine
 from raylite.actors.sqlite.connection import connect
-from raylite.actors.storage.directory import Directory
+from raylite.actors.storage.directory import Directory, remove_restored_files
 from raylite.actors.storage.files import RealFiles
 from raylite.actors.storage.generation import Generation
 from raylite.actors.storage.wal_format import PAGE_SIZE
@@ -265,9 +265,9 @@ def test_a_cache_of_pasts_removes_what_was_not_used_for_longest(
     tiny = Past(tmp_path / "past", RealFiles(), lambda: now[0], 1)
     assert tiny.file(archive, log.position(5)).exists(), "what was asked for stays"
     assert len(os.listdir(tmp_path / "past")) == 1
-    forget(tmp_path / "past", "another")
+    remove_restored_files(tmp_path / "past", "another")
     assert len(os.listdir(tmp_path / "past")) == 1
-    forget(tmp_path / "past", archive.database_id)
+    remove_restored_files(tmp_path / "past", archive.database_id)
     assert os.listdir(tmp_path / "past") == []
 
 
