@@ -11,10 +11,10 @@ from typing import Final
 import apsw
 
 from raylite.actors.platform import machine
+from raylite.actors.platform.transfer_files import translated
 from raylite.actors.sqlite.apsw_types import Connection, viewed
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.errors import translate
-from raylite.actors.storage.spool import translated
 from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark

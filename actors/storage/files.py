@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import errno
 import os
 from collections.abc import Generator
 from contextlib import ExitStack, contextmanager
@@ -11,15 +10,15 @@ from typing import Protocol
 
 from raylite.actors.platform import machine
 from raylite.actors.platform.machine import describe_cause
+from raylite.actors.platform.transfer_files import NO_SPACE_ERRNOS
 from raylite.policies.errors import StorageFull
 
 _LOCK_RETRY_SECONDS = 0.02
-_FULL = frozenset((errno.ENOSPC, errno.EDQUOT, errno.EFBIG))
 
 
 def is_full(error: OSError) -> bool:
     """Return whether an error means lack of space: a full disk, an exceeded quota or the file size limit."""
-    return error.errno in _FULL
+    return error.errno in NO_SPACE_ERRNOS
 
 
 @contextmanager

@@ -5,17 +5,13 @@ from __future__ import annotations
 import contextlib
 import os
 import shutil
-from collections.abc import Callable, Generator
-from hashlib import blake2b
+from collections.abc import Callable
 from pathlib import Path
-from typing import Final
 
-from raylite.actors.platform.machine import describe_cause, token_hex
-from raylite.actors.storage.files import full_or, write_all
-from raylite.policies.errors import Error, StorageFull, Unreachable
-
-_BLOCK: Final = 1 << 20
-DIGEST_BYTES: Final = 16
+from raylite.actors.platform.machine import token_hex
+from raylite.actors.platform.transfer_files import digest_of, translated
+from raylite.actors.storage.files import write_all
+from raylite.policies.errors import StorageFull
 
 
 class Spool:
@@ -71,29 +67,3 @@ class SpoolFile:
         for suffix in ("", "-journal", "-wal", "-shm"):
             with contextlib.suppress(OSError):
                 self.path.with_name(self.path.name + suffix).unlink(missing_ok=True)
-
-
-@contextlib.contextmanager
-def translated(path: Path) -> Generator[None]:
-    """Convert an OSError on a temporary file into `StorageFull` or `Unreachable`."""
-    try:
-        yield
-    except OSError as error:
-        problem = full_or(error, str(path))
-        if isinstance(problem, Error):
-            raise problem from error
-        reason = f"temporary storage for an import or export failed: {describe_cause(error, str(path))}"
-        raise Unreachable(str(path), reason) from error
-
-
-def digest_of(path: Path, check: Callable[[], None]) -> str:
-    """Return a file's 16-byte BLAKE2b digest in hexadecimal. `check` is called between blocks and may raise.
-
-    This blocks while it reads the file.
-    """
-    digest = blake2b(digest_size=DIGEST_BYTES)
-    with path.open("rb", buffering=0) as file:
-        while block := file.read(_BLOCK):
-            digest.update(block)
-            check()
-    return digest.hexdigest()

@@ -11,9 +11,9 @@ from typing import Final
 import apsw
 import msgspec
 
-from raylite.actors.sqlite.sql_text import statements as split
 from raylite.policies import limits
 from raylite.policies.errors import DatabaseNotFound, Invalid, NotAllowed
+from raylite.policies.sql.splitting import statements as split
 from raylite.policies.sql.tokens import first_word, main_keyword
 from raylite.router.cli.progress import moving, steps
 from raylite.router.cli.result_printer import ResultPrinter

@@ -21,8 +21,7 @@ from typing import Final, NamedTuple
 
 import click
 
-from raylite.actors.sqlite.sql_text import file_statements
-from raylite.actors.storage.spool import translated
+from raylite.actors.platform.transfer_files import translated
 from raylite.policies import limits
 from raylite.policies.errors import (
     Cancelled,
@@ -34,6 +33,7 @@ from raylite.policies.errors import (
     StatementError,
 )
 from raylite.policies.query import OwnSql
+from raylite.policies.sql.splitting import file_statements
 from raylite.policies.sql.tokens import first_word, is_empty
 from raylite.router.client.database import AsyncDatabase
 from raylite.router.features.files.transfer.input_files import read_utf8

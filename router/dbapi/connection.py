@@ -15,11 +15,11 @@ from typing import Any, Final, NoReturn, Self
 import msgspec
 
 from raylite.actors.sqlite.pragmas import milliseconds
-from raylite.actors.sqlite.sql_text import statements
 from raylite.policies.config import DEFAULT_CONFIG
 from raylite.policies.query import Answer, Mode, Rows
 from raylite.policies.query import Statement as Text
 from raylite.policies.session import FIRST_PRIMARY
+from raylite.policies.sql.splitting import statements
 from raylite.policies.sql.tokens import first_word, is_empty
 from raylite.router.client.sync import Session, Transaction
 from raylite.router.dbapi import errors

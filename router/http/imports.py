@@ -18,7 +18,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from raylite.actors.platform import threads
-from raylite.actors.storage.spool import translated
+from raylite.actors.platform.transfer_files import translated
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.features.transfer import UNNAMED

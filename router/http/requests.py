@@ -13,9 +13,9 @@ from typing import Final, TypeGuard
 import msgspec
 
 from raylite.actors.sqlite.authorizer import is_vacuum
-from raylite.actors.sqlite.sql_text import statements
 from raylite.policies import limits
 from raylite.policies.query import Statement, Value
+from raylite.policies.sql.splitting import statements
 from raylite.policies.sql.tokens import trimmed
 from raylite.router.http.error_text import (
     NO_STATEMENT,

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Final, Generic, Protocol, TypeVar
 
 from raylite.actors.platform import threads
-from raylite.actors.storage.spool import translated
+from raylite.actors.platform.transfer_files import translated
 from raylite.policies import limits
 from raylite.policies.errors import Error, OutcomeUnknown, Overloaded
 from raylite.router.features.files.transfer.moving import Step, Watch

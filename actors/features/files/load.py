@@ -13,17 +13,17 @@ from raylite.actors.features.files.load_state import Load
 from raylite.actors.features.files.sqlite_file import adopt
 from raylite.actors.features.files.table_load import TableLoader
 from raylite.actors.features.files.transaction import FileTransaction
+from raylite.actors.platform.transfer_files import translated
 from raylite.actors.sqlite.authorizer import USE_SAVEPOINT, USE_TRANSACTION
 from raylite.actors.sqlite.connection import immutable
 from raylite.actors.sqlite.engine import Engine, Job
 from raylite.actors.sqlite.errors import CAUGHT, translate
 from raylite.actors.sqlite.execution import Execution
-from raylite.actors.sqlite.sql_text import FileStatement, file_statements
-from raylite.actors.storage.spool import translated
 from raylite.policies import limits
 from raylite.policies.errors import Error, NotAllowed, ParameterError, StatementError
 from raylite.policies.features.transfer import Kind
 from raylite.policies.features.vectors import NOT_INTERNAL
+from raylite.policies.sql.splitting import FileStatement, file_statements
 
 _MESSAGE_CHARACTERS: Final = 400
 _USER_OBJECTS: Final = f"SELECT count(*) FROM sqlite_schema WHERE name NOT GLOB 'sqlite_*' AND {NOT_INTERNAL}"

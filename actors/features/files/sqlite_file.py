@@ -10,9 +10,9 @@ from raylite.actors.features.feed.store import remove_feed
 from raylite.actors.features.files.functions import add_file_functions
 from raylite.actors.features.files.load_state import Load
 from raylite.actors.features.vectors.files import check_definitions, reduce_indexes
+from raylite.actors.platform.transfer_files import translated
 from raylite.actors.sqlite.apsw_types import Connection, viewed
 from raylite.actors.sqlite.engine import Engine
-from raylite.actors.storage.spool import translated
 from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.policies.errors import Error, ParameterError
 

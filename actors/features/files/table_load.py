@@ -12,10 +12,10 @@ import msgspec
 
 from raylite.actors.features.files.load_state import Load
 from raylite.actors.platform.machine import boottime
+from raylite.actors.platform.transfer_files import translated
 from raylite.actors.sqlite.connection import enforce_foreign_keys, enforces_foreign_keys
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.errors import code_of
-from raylite.actors.storage.spool import translated
 from raylite.policies import limits
 from raylite.policies.errors import ConstraintError, ParameterError, StatementError
 from raylite.policies.features.table_load import COMMITTED, LENGTH_BYTES, Chunk, Staged, TableLoad

@@ -11,9 +11,9 @@ from typing import Final
 
 from nicegui import ui
 
-from raylite.actors.sqlite.sql_text import statements
 from raylite.policies.errors import Error, ParameterError
 from raylite.policies.session import FIRST_PRIMARY
+from raylite.policies.sql.splitting import statements
 from raylite.router.cli.ui.downloads import Downloads
 from raylite.router.cli.ui.parts import action, show_problems, toolbar
 from raylite.router.cli.ui.result_view import ResultView

@@ -6,8 +6,8 @@ import apsw
 import pytest
 
 from raylite import dbapi
-from raylite.actors.sqlite.sql_text import statements
 from raylite.policies.errors import ConstraintError, NotAllowed
+from raylite.policies.sql.splitting import statements
 from raylite.router.cli import migrations
 from raylite.router.execution.background import background
 

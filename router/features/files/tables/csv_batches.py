@@ -8,7 +8,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from raylite.actors.storage.spool import translated
+from raylite.actors.platform.transfer_files import translated
 from raylite.policies.errors import ParameterError
 from raylite.router.features.files.tables import csv_header, csv_layout
 from raylite.router.features.files.tables.batches import Batch

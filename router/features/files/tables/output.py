@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import BinaryIO, Self
 
 from raylite.actors.platform.stop import Stop
-from raylite.actors.storage.spool import translated
+from raylite.actors.platform.transfer_files import translated
 from raylite.policies.features.table_load import ColumnType
 from raylite.router.features.files.tables.formats import Format
 from raylite.router.features.files.tables.target import Target

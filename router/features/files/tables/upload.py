@@ -7,7 +7,7 @@ from pathlib import Path
 
 import msgspec
 
-from raylite.actors.storage.spool import translated
+from raylite.actors.platform.transfer_files import translated
 from raylite.policies import limits
 from raylite.policies.errors import LimitExceeded
 from raylite.policies.features.table_load import LENGTH_BYTES, TableLoad

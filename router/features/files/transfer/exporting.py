@@ -12,11 +12,11 @@ from pathlib import Path
 from typing import Final
 
 from raylite.actors.platform.stop import Stop
-from raylite.actors.sqlite.sql_text import EXPORT_END, EXPORT_START
-from raylite.actors.storage.spool import digest_of, translated
+from raylite.actors.platform.transfer_files import digest_of, translated
 from raylite.policies import limits
 from raylite.policies.errors import Error, Unavailable, Unreachable
 from raylite.policies.features.transfer import Kind, Opened, OpenExport, Part, ReadExport
+from raylite.policies.sql.splitting import EXPORT_END, EXPORT_START
 from raylite.router.features.files.transfer.formats import Selection, is_gzip_name
 from raylite.router.features.files.transfer.local_files import Destination, compressing
 from raylite.router.features.files.transfer.moving import (

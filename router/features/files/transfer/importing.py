@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 
 from raylite.actors.platform.stop import Stop
-from raylite.actors.storage.spool import digest_of, translated
+from raylite.actors.platform.transfer_files import digest_of, translated
 from raylite.policies import limits
 from raylite.policies.errors import (
     NoReply,

@@ -1,6 +1,6 @@
 """Read the files that users import or execute: regular files or streams, gzip, and any Unicode encoding.
 
-This module turns an input into UTF-8. `actors.sqlite.sql_text` then splits it into statements.
+This module turns an input into UTF-8. `policies.sql.splitting` then splits it into statements.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import BinaryIO, Final, NamedTuple
 
-from raylite.actors.sqlite.sql_text import file_statements
-from raylite.actors.storage.spool import translated
+from raylite.actors.platform.transfer_files import translated
 from raylite.policies import limits
 from raylite.policies.errors import LimitExceeded, ParameterError
 from raylite.policies.features.transfer import Kind
+from raylite.policies.sql.splitting import file_statements
 from raylite.router.features.files.transfer import pipes
 from raylite.router.features.files.transfer.formats import import_kind
 from raylite.router.features.files.transfer.local_files import GZIP_ERRORS, decompressing

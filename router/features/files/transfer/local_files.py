@@ -14,7 +14,7 @@ from typing import BinaryIO, Final, Self, cast
 from raylite.actors.platform import machine
 from raylite.actors.platform.machine import token_hex
 from raylite.actors.platform.stop import Stop
-from raylite.actors.storage.spool import translated
+from raylite.actors.platform.transfer_files import translated
 from raylite.policies.errors import ParameterError
 from raylite.router.features.files.transfer import pipes
 from raylite.router.features.files.transfer.moving import Watch

@@ -15,7 +15,7 @@ from typing import Final
 
 from raylite.actors.platform import machine
 from raylite.actors.platform.stop import Stop
-from raylite.actors.storage.spool import translated
+from raylite.actors.platform.transfer_files import translated
 from raylite.policies import limits
 from raylite.policies.errors import LimitExceeded, ParameterError
 from raylite.router.features.files.transfer.moving import Step, Watch

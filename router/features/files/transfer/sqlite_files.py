@@ -13,10 +13,10 @@ from raylite.actors.features.files.functions import add_file_functions
 from raylite.actors.features.files.sqlite_file import IMPORT_INTACT
 from raylite.actors.features.vectors.files import reduce_indexes
 from raylite.actors.platform.stop import Stop
+from raylite.actors.platform.transfer_files import translated
 from raylite.actors.sqlite.apsw_types import viewed
 from raylite.actors.sqlite.errors import translate
 from raylite.actors.sqlite.snapshot import Snapshot
-from raylite.actors.storage.spool import translated
 from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.policies.errors import Corrupt, Interrupted, ParameterError, StatementError
 from raylite.router.features.files.transfer.local_files import temporary_beside

@@ -9,7 +9,7 @@ import pytest
 from tests.services.local_cli import cli, refusal
 
 import raylite
-from raylite.actors.sqlite.sql_text import EXPORT_END, EXPORT_START, file_statements
+from raylite.policies.sql.splitting import EXPORT_END, EXPORT_START, file_statements
 
 SCHEMA = f"""
 CREATE TABLE t (a INTEGER PRIMARY KEY AUTOINCREMENT, b

@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from raylite.actors.storage.spool import Spool, digest_of
+from raylite.actors.platform.transfer_files import digest_of
+from raylite.actors.storage.spool import Spool
 from raylite.policies.errors import Interrupted, StorageFull, Unreachable
 
 

@@ -9,10 +9,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raylite.actors.sqlite import sql_text
-from raylite.actors.sqlite.sql_text import file_statements, statements
 from raylite.policies import limits
 from raylite.policies.errors import LimitExceeded, StatementError
+from raylite.policies.sql import splitting
+from raylite.policies.sql.splitting import file_statements, statements
 from raylite.policies.sql.tokens import trimmed
 
 TRIGGER = (
@@ -35,7 +35,7 @@ class Dripping(io.BytesIO):
         return super().read(self._size)
 
 
-def texts(file: io.BytesIO) -> list[sql_text.FileStatement]:
+def texts(file: io.BytesIO) -> list[splitting.FileStatement]:
     return list(file_statements(file, "the SQL file"))
 
 
@@ -127,8 +127,8 @@ def test_long_insert_is_split_like_a_short_one(text: str, block: int) -> None:
 
 def test_long_insert_is_scanned_once(monkeypatch: pytest.MonkeyPatch) -> None:
     scanned: list[int] = []
-    end_comments = sql_text._end_comments
-    monkeypatch.setattr(sql_text, "_end_comments", lambda sql: scanned.append(len(sql)) or end_comments(sql))
+    end_comments = splitting._end_comments
+    monkeypatch.setattr(splitting, "_end_comments", lambda sql: scanned.append(len(sql)) or end_comments(sql))
     monkeypatch.setattr(limits, "SQL_BYTES", 1000)
     sql = f"INSERT INTO t VALUES ('{'x;' * 50_000}');"
     assert cut(sql, 500) == [sql]

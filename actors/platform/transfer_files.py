@@ -1,0 +1,43 @@
+"""The digest and the errors of the temporary files of an import or export. The client and the server both have some."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+from collections.abc import Callable, Generator
+from hashlib import blake2b
+from pathlib import Path
+from typing import Final
+
+from raylite.actors.platform.machine import describe_cause
+from raylite.policies.errors import StorageFull, Unreachable
+
+NO_SPACE_ERRNOS: Final = frozenset((errno.ENOSPC, errno.EDQUOT, errno.EFBIG))
+"""The error numbers for a full disk, an exceeded quota and the file size limit."""
+_BLOCK_BYTES: Final = 1 << 20
+_DIGEST_BYTES: Final = 16
+
+
+@contextlib.contextmanager
+def translated(path: Path) -> Generator[None]:
+    """Convert an OSError on a temporary file into `StorageFull` or `Unreachable`."""
+    try:
+        yield
+    except OSError as error:
+        cause = describe_cause(error, str(path))
+        if error.errno in NO_SPACE_ERRNOS:
+            raise StorageFull(str(path), cause) from error
+        raise Unreachable(str(path), f"temporary storage for an import or export failed: {cause}") from error
+
+
+def digest_of(path: Path, check: Callable[[], None]) -> str:
+    """Return a file's 16-byte BLAKE2b digest in hexadecimal. `check` is called between blocks and may raise.
+
+    This blocks while it reads the file.
+    """
+    digest = blake2b(digest_size=_DIGEST_BYTES)
+    with path.open("rb", buffering=0) as file:
+        while block := file.read(_BLOCK_BYTES):
+            digest.update(block)
+            check()
+    return digest.hexdigest()
