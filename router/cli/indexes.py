@@ -14,6 +14,7 @@ import apsw
 
 from raylite.actors.sqlite.apsw_types import Connection, viewed
 from raylite.actors.sqlite.functions import add_functions
+from raylite.policies.sql.tokens import quoted
 from raylite.router.dbapi.parameters import without_values
 
 _EQUAL: Final = (apsw.SQLITE_INDEX_CONSTRAINT_EQ, apsw.SQLITE_INDEX_CONSTRAINT_IS)
@@ -82,7 +83,7 @@ def helping(texts: Iterable[str], schema: Sequence[tuple[str, str]]) -> Iterator
         with suppress(apsw.Error):  # what a module makes by itself is there
             plain.execute(sql)
             columns = [str(row[1]) for row in plain.execute("SELECT * FROM pragma_table_info(?)", (name,))]
-            virtual = f"CREATE VIRTUAL TABLE {_quoted(name)} USING asked({', '.join(map(_quoted, columns))})"
+            virtual = f"CREATE VIRTUAL TABLE {quoted(name)} USING asked({', '.join(map(quoted, columns))})"
             watched.execute(virtual if " TABLE " in sql[:20].upper() else sql)
     for text in texts:
         asked.wanted.clear()
@@ -93,8 +94,8 @@ def helping(texts: Iterable[str], schema: Sequence[tuple[str, str]]) -> Iterator
 
 def _statement(wanted: tuple[str, tuple[str, ...]]) -> str:
     table, columns = wanted
-    name = _quoted("_".join([table, *columns]))
-    return f"CREATE INDEX {name} ON {_quoted(table)} ({', '.join(map(_quoted, columns))})"
+    name = quoted("_".join([table, *columns]))
+    return f"CREATE INDEX {name} ON {quoted(table)} ({', '.join(map(quoted, columns))})"
 
 
 def _is_used(plain: Connection, text: str, statement: str) -> bool:
@@ -114,7 +115,3 @@ def _plan(connection: Connection, text: str) -> list[str]:
         rows = connection.execute(f"EXPLAIN QUERY PLAN {text}", without_values(text))
         return [str(row[-1]) for row in rows]
     return []
-
-
-def _quoted(name: str) -> str:
-    return '"{}"'.format(name.replace('"', '""'))

@@ -17,6 +17,7 @@ import msgspec
 from raylite.policies import limits
 from raylite.policies.errors import ParameterError
 from raylite.policies.query import OwnSql, Value
+from raylite.policies.sql.tokens import quoted
 from raylite.router.client.sync import Database, Past, Session
 
 Number = int | float
@@ -120,7 +121,7 @@ def _columns(source: Past, inner: str, params: Sequence[Value]) -> tuple[Column,
 
 def _facts(name: str) -> str:
     """Least and greatest type, what there is of _REAL and _LARGE, and the least and greatest number."""
-    it, exact = _quoted(name), 1 << 53
+    it, exact = quoted(name), 1 << 53
     number = f"CASE WHEN typeof({it}) IN ('integer', 'real') THEN {it} END"
     large = f"max(typeof({it}) = 'integer' AND {it} NOT BETWEEN -{exact} AND {exact})"
     kinds = f"max(typeof({it}) = 'real') * {_REAL} + {large} * {_LARGE}"
@@ -167,7 +168,7 @@ def _chosen(columns: Sequence[Column], name: str) -> Column:
 
 def conditions(column: Column, count: int) -> list[tuple[str, tuple[Number, ...]]]:
     """At most `count` conditions of which each row meets exactly one, with their values."""
-    it, cuts = _quoted(column.name), _cuts(column, count)
+    it, cuts = quoted(column.name), _cuts(column, count)
     if not cuts:
         return [("", ())]
     between = [(f"WHERE {it} >= ? AND {it} < ?", pair) for pair in pairwise(cuts)]
@@ -187,8 +188,3 @@ def _cuts(column: Column, count: int) -> list[Number]:
         return sorted({low + (high + 1 - low) * index // count for index in range(1, count)} - {low})
     width = high / count - low / count
     return sorted({low + width * index for index in range(1, count)} - {low})
-
-
-def _quoted(name: str) -> str:
-    doubled = name.replace('"', '""')
-    return f'"{doubled}"'

@@ -21,6 +21,7 @@ from raylite.policies.errors import ConstraintError, ParameterError, StatementEr
 from raylite.policies.features.table_load import COMMITTED, LENGTH_BYTES, Chunk, Staged, TableLoad
 from raylite.policies.features.vector_guard import check_table
 from raylite.policies.query import Value
+from raylite.policies.sql.tokens import quoted
 
 T = TypeVar("T")
 
@@ -50,8 +51,8 @@ class TableLoader:
                 return
             chunks = self._staged_chunks(target.staged)
         if not self._select(_TABLE, target.table):
-            columns = ", ".join(f"{_quoted(name)} {kind}".rstrip() for name, kind in target.columns.items())
-            create = f"CREATE TABLE {_quoted(target.table)} ({columns})"
+            columns = ", ".join(f"{quoted(name)} {kind}".rstrip() for name, kind in target.columns.items())
+            create = f"CREATE TABLE {quoted(target.table)} ({columns})"
             with self._engine.watching(create):
                 self._select(create)
         self._postpone_foreign_keys(target.table)
@@ -71,7 +72,7 @@ class TableLoader:
         if chunk.absent:
             return self._insert_with_defaults(table, chunk, rows_before)
         step = width * max(1, min(_INSERT_ROWS, _INSERT_VALUES // width))
-        start = f"INSERT INTO {_quoted(table)} ({', '.join(map(_quoted, chunk.columns))}) VALUES "
+        start = f"INSERT INTO {quoted(table)} ({', '.join(map(quoted, chunk.columns))}) VALUES "
         row = f"({','.join('?' * width)})"
         full = start + ",".join([row] * (step // width))
         for offset in range(0, len(values), step):
@@ -98,9 +99,9 @@ class TableLoader:
         for row in range(rows):
             present = tuple([at for at in range(width) if row * width + at not in absent])
             if present not in statements:
-                names = ", ".join(_quoted(chunk.columns[at]) for at in present)
+                names = ", ".join(quoted(chunk.columns[at]) for at in present)
                 given = f"({names}) VALUES ({','.join('?' * len(present))})" if present else "DEFAULT VALUES"
-                statements[present] = f"INSERT INTO {_quoted(table)} {given}"
+                statements[present] = f"INSERT INTO {quoted(table)} {given}"
             values = tuple([chunk.values[row * width + at] for at in present])
             try:
                 # A large row has a chunk of its own, and the cache must not retain its values.
@@ -140,11 +141,11 @@ class TableLoader:
     def _is_committed(self, staged: Staged) -> bool:
         if not self._select(_TABLE, staged.table):
             raise _staged_rows_lost(staged)
-        return bool(self._select(f"SELECT 1 FROM {_quoted(staged.table)} WHERE attempt = ?", COMMITTED))
+        return bool(self._select(f"SELECT 1 FROM {quoted(staged.table)} WHERE attempt = ?", COMMITTED))
 
     def _staged_chunks(self, staged: Staged) -> Iterator[bytes]:
         """Yield the chunks of the chosen attempts, and then leave only the mark of the commit in the staging table."""
-        table = _quoted(staged.table)
+        table = quoted(staged.table)
         # Each chunk is deleted as it is read, so that the target table reuses its pages.
         take = f"DELETE FROM {table} WHERE attempt = ? AND number = ? RETURNING chunk"
         for attempt, chunks in staged.attempts.items():
@@ -187,10 +188,6 @@ def _decode(encoded: bytes, kind: type[T]) -> T:
         return msgspec.msgpack.decode(encoded, type=kind)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise ParameterError(f"the uploaded rows are malformed: {error}") from error
-
-
-def _quoted(name: str) -> str:
-    return '"' + name.replace('"', '""') + '"'
 
 
 def _at_rows(rows: str, error: apsw.Error) -> StatementError:

@@ -14,7 +14,7 @@ from prompt_toolkit.document import Document
 from raylite.policies.errors import Error
 from raylite.policies.features.vectors import NOT_INTERNAL
 from raylite.policies.query import OwnSql
-from raylite.policies.sql.tokens import Token, TokenKind, tokens
+from raylite.policies.sql.tokens import Token, TokenKind, quoted, tokens
 from raylite.router.cli.escaping import escape
 from raylite.router.cli.shell.dot_commands import COMMANDS, Operand, find_command
 from raylite.router.client.sync import Database
@@ -141,7 +141,7 @@ def _names(names: Iterable[str], word: str, kind: str) -> Iterator[Completion]:
     prefix = _unquoted(word).lower()
     for name in names:
         if name.lower().startswith(prefix):
-            yield Completion(_quoted(name), -len(word), display=escape(name), display_meta=kind)
+            yield Completion(_quoted_if_needed(name), -len(word), display=escape(name), display_meta=kind)
 
 
 def _keywords(keywords: Iterable[str], word: str) -> Iterator[Completion]:
@@ -158,6 +158,6 @@ def _unquoted(name: str) -> str:
     return name if closing is None else name[1:].removesuffix(closing).replace(closing * 2, closing)
 
 
-def _quoted(name: str) -> str:
+def _quoted_if_needed(name: str) -> str:
     is_bare = name.isidentifier() and name.upper() not in apsw.keywords
-    return name if is_bare else '"' + name.replace('"', '""') + '"'
+    return name if is_bare else quoted(name)
