@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Callable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from raylite.policies.query import Value
 
-if TYPE_CHECKING:
-    from raylite.router.dbapi.cursor import Cursor
-
 RowFactory = Callable[[Any, tuple[Value, ...]], Any]
+
+
+class _DescribedCursor(Protocol):
+    """The part of a cursor that a row needs."""
+
+    @property
+    def description(self) -> Sequence[Sequence[Any]] | None: ...
 
 
 class Row(Sequence[Value]):
@@ -30,7 +34,7 @@ class Row(Sequence[Value]):
 
     __slots__ = ("_names", "_values")
 
-    def __init__(self, cursor: Cursor, values_: tuple[Value, ...]) -> None:
+    def __init__(self, cursor: _DescribedCursor, values_: tuple[Value, ...]) -> None:
         self._names = tuple(column[0] for column in cursor.description or ())
         self._values = values_
 

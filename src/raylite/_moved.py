@@ -33,6 +33,7 @@ MOVED_MODULES: Final = {
     "router.client.routing_policy": "router.admin.routing_policy",
     "router.client.session_order": "router.execution.session_order",
     "router.client.sync.feed": "router.features.feed.snapshot",
+    "router.dbapi.cursor": "router.dbapi.connection",
     "router.tables": "router.features.files.tables",
     "router.tables.options": "router.features.files.tables.options",
     "router.transfer": "router.features.files.transfer",

@@ -5,8 +5,7 @@ from typing import Final
 import apsw
 
 from raylite.router.dbapi.connecting import connect
-from raylite.router.dbapi.connection import LEGACY_TRANSACTION_CONTROL, Connection
-from raylite.router.dbapi.cursor import Cursor
+from raylite.router.dbapi.connection import LEGACY_TRANSACTION_CONTROL, Connection, Cursor
 from raylite.router.dbapi.errors import (
     DatabaseError,
     DataError,

@@ -14,8 +14,7 @@ from raylite.policies.session import ALWAYS_PRIMARY
 from raylite.policies.sql.tokens import main_keyword
 from raylite.router.client.sync import Database
 from raylite.router.dbapi import errors as dbapi_errors
-from raylite.router.dbapi.connection import Connection
-from raylite.router.dbapi.cursor import Cursor
+from raylite.router.dbapi.connection import Connection, Cursor
 from raylite.router.execution.session_order import SessionAsker
 
 _NEVER_WRITE: Final = frozenset({"SELECT", "VALUES", "EXPLAIN", "BEGIN", "SAVEPOINT", "ROLLBACK"})

@@ -9,12 +9,12 @@ import os
 import shlex
 import tempfile
 import textwrap
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from difflib import get_close_matches
 from itertools import zip_longest
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import Final, Protocol, TypeVar
 
 from rich.cells import cell_len
 
@@ -33,9 +33,6 @@ from raylite.router.client import api
 from raylite.router.client.sync import Database
 from raylite.router.features.files.transfer.input_files import read_utf8
 
-if TYPE_CHECKING:
-    from raylite.router.cli.shell.interpreter import Interpreter
-
 F = TypeVar("F", bound=Callable[..., None])
 
 _WIDTH: Final = 80
@@ -44,6 +41,22 @@ _OFF: Final = ("off", "no", "false", "0")
 _SWITCH: Final = ("on", "off")
 _SQLITE_MODES: Final = {"box": "table", "qbox": "table", "column": "table", "columns": "table", "tabs": "tsv"}
 _IS_USERS: Final = f"name NOT LIKE 'sqlite~_%' ESCAPE '~' AND {NOT_INTERNAL}"
+
+
+class Shell(Protocol):
+    """The state of the shell that commands read and change. `Interpreter` describes the attributes."""
+
+    connection: ShellConnection
+    output: printer.Printer
+    status: int
+    has_quit: bool
+    bail: bool
+    shows_counts: bool
+    shows_time: bool
+
+    def run_script(self, lines: Iterable[str], source: str) -> None:
+        """Run the statements and commands of a file."""
+        ...
 
 
 class Operand(enum.Enum):
@@ -93,7 +106,7 @@ def find_command(name: str) -> DotCommand:
     raise ParameterError(f"unknown command {name}", advice)
 
 
-def run(shell: Interpreter, line: str) -> None:
+def run(shell: Shell, line: str) -> None:
     """Run a line that starts with a dot. Arguments are quoted as in a POSIX shell, and a final `;` is ignored."""
     try:
         name, *arguments = shlex.split(line.removesuffix(";"))
@@ -126,7 +139,7 @@ def _wrong_arguments(name: str) -> ParameterError:
 
 
 @_command(".tables [PATTERN]", Operand.TABLE)
-def _tables(shell: Interpreter, pattern: str = "%") -> None:
+def _tables(shell: Shell, pattern: str = "%") -> None:
     """List the tables and views.
 
     PATTERN is a LIKE pattern, such as order%.
@@ -136,7 +149,7 @@ def _tables(shell: Interpreter, pattern: str = "%") -> None:
 
 
 @_command(".schema [PATTERN]", Operand.TABLE)
-def _schema(shell: Interpreter, pattern: str = "%") -> None:
+def _schema(shell: Shell, pattern: str = "%") -> None:
     """Show the CREATE statements.
 
     PATTERN is a LIKE pattern. A table is shown with its indexes and triggers.
@@ -149,7 +162,7 @@ def _schema(shell: Interpreter, pattern: str = "%") -> None:
 
 
 @_command(".indexes [PATTERN]", Operand.TABLE)
-def _indexes(shell: Interpreter, pattern: str = "%") -> None:
+def _indexes(shell: Shell, pattern: str = "%") -> None:
     """List the indexes.
 
     PATTERN is a LIKE pattern for the names of their tables.
@@ -159,13 +172,13 @@ def _indexes(shell: Interpreter, pattern: str = "%") -> None:
 
 
 @_command(".databases")
-def _databases(shell: Interpreter) -> None:
+def _databases(shell: Shell) -> None:
     """List the databases."""
     _list_names(shell, api.list_databases())
 
 
 @_command(".open NAME")
-def _open(shell: Interpreter, name: str) -> None:
+def _open(shell: Shell, name: str) -> None:
     """Switch to another database."""
     _outside_transaction(shell, ".open")
     previous = shell.connection
@@ -173,7 +186,7 @@ def _open(shell: Interpreter, name: str) -> None:
     shell.connection.timeout = previous.timeout
 
 
-def _list_names(shell: Interpreter, names: Sequence[str]) -> None:
+def _list_names(shell: Shell, names: Sequence[str]) -> None:
     """Print names in columns for a terminal, and one on each line otherwise."""
     shown = [escape(name) for name in names]
     width = max(map(cell_len, shown), default=0) + 2
@@ -188,7 +201,7 @@ def _list_names(shell: Interpreter, names: Sequence[str]) -> None:
 
 
 @_command(".read FILE", Operand.FILE)
-def _read(shell: Interpreter, file: str) -> None:
+def _read(shell: Shell, file: str) -> None:
     """Run the SQL and dot commands in a file.
 
     The statements run as if you had typed them. To apply a dump, use .import, which is atomic and much faster.
@@ -198,7 +211,7 @@ def _read(shell: Interpreter, file: str) -> None:
 
 
 @_command(".import FILE [TABLE]", Operand.FILE, Operand.TABLE)
-def _import(shell: Interpreter, *arguments: str) -> None:
+def _import(shell: Shell, *arguments: str) -> None:
     """Import a dump, or load a data file into TABLE.
 
     Without TABLE, the file is an SQL dump or a SQLite file. With TABLE, it is CSV, TSV, JSON, JSON Lines or Parquet,
@@ -229,7 +242,7 @@ def _import(shell: Interpreter, *arguments: str) -> None:
 
 
 @_command(".dump [TABLE]...", Operand.TABLE)
-def _dump(shell: Interpreter, *tables: str) -> None:
+def _dump(shell: Shell, *tables: str) -> None:
     """Print the database or some tables as SQL."""
     database = _outside_transaction(shell, ".dump")
     with tempfile.TemporaryDirectory(prefix="raylite-") as folder:
@@ -242,7 +255,7 @@ def _dump(shell: Interpreter, *tables: str) -> None:
 
 
 @_command(".backup FILE", Operand.FILE)
-def _backup(shell: Interpreter, file: str) -> None:
+def _backup(shell: Shell, file: str) -> None:
     """Save the database as a SQLite file."""
     database = _outside_transaction(shell, ".backup")
     with moving(f"Exporting {database.name}") as progress:
@@ -250,7 +263,7 @@ def _backup(shell: Interpreter, file: str) -> None:
 
 
 @_command(".output [FILE]", Operand.FILE)
-def _output(shell: Interpreter, file: str = "stdout") -> None:
+def _output(shell: Shell, file: str = "stdout") -> None:
     """Write results to a file, or stop doing so.
 
     An existing file is overwritten. Without FILE, results go to standard output again.
@@ -259,7 +272,7 @@ def _output(shell: Interpreter, file: str = "stdout") -> None:
 
 
 @_command(".once FILE", Operand.FILE)
-def _once(shell: Interpreter, file: str) -> None:
+def _once(shell: Shell, file: str) -> None:
     """Write the next result to a file.
 
     An existing file is overwritten.
@@ -275,7 +288,7 @@ def _path(file: str) -> Path:
     return Path(os.path.expanduser(file))
 
 
-def _outside_transaction(shell: Interpreter, name: str) -> Database:
+def _outside_transaction(shell: Shell, name: str) -> Database:
     """Return the database for a command that would miss the writes of the shell's transaction, or wait for it."""
     if shell.connection.state is not TransactionState.NONE:
         raise NotAllowed(f"{name} inside a transaction", "Enter COMMIT; or ROLLBACK; first.")
@@ -286,7 +299,7 @@ def _outside_transaction(shell: Interpreter, name: str) -> Database:
 
 
 @_command(".mode [MODE]", tuple(MODES))
-def _mode(shell: Interpreter, mode: str = "") -> None:
+def _mode(shell: Shell, mode: str = "") -> None:
     """Set or show the format of results."""
     wanted = _SQLITE_MODES.get(mode, mode)
     if not mode:
@@ -298,37 +311,37 @@ def _mode(shell: Interpreter, mode: str = "") -> None:
 
 
 @_command(".headers on|off", _SWITCH)
-def _headers(shell: Interpreter, switch: str) -> None:
+def _headers(shell: Shell, switch: str) -> None:
     """Print the column names above results."""
     shell.output.headers = _is_on(switch, ".headers")
 
 
 @_command(".nullvalue TEXT")
-def _nullvalue(shell: Interpreter, text: str) -> None:
+def _nullvalue(shell: Shell, text: str) -> None:
     """Print TEXT in place of NULL."""
     shell.output.null = text
 
 
 @_command(".separator TEXT")
-def _separator(shell: Interpreter, text: str) -> None:
+def _separator(shell: Shell, text: str) -> None:
     """Set the separator of values in the mode list."""
     shell.output.separator = text.replace("\\t", "\t")
 
 
 @_command(".changes on|off", _SWITCH)
-def _changes(shell: Interpreter, switch: str) -> None:
+def _changes(shell: Shell, switch: str) -> None:
     """Show how many rows were returned or changed."""
     shell.shows_counts = _is_on(switch, ".changes")
 
 
 @_command(".timer on|off", _SWITCH)
-def _timer(shell: Interpreter, switch: str) -> None:
+def _timer(shell: Shell, switch: str) -> None:
     """Show how long each statement took."""
     shell.shows_time = _is_on(switch, ".timer")
 
 
 @_command(".timeout MILLISECONDS")
-def _timeout(shell: Interpreter, milliseconds: str) -> None:
+def _timeout(shell: Shell, milliseconds: str) -> None:
     """Set the time limit for each statement.
 
     The limit covers both waiting and running. It is at least one second, and at most the setting max_query_seconds.
@@ -339,7 +352,7 @@ def _timeout(shell: Interpreter, milliseconds: str) -> None:
 
 
 @_command(".bail on|off", _SWITCH)
-def _bail(shell: Interpreter, switch: str) -> None:
+def _bail(shell: Shell, switch: str) -> None:
     """Stop a script at its first error (default: on)."""
     shell.bail = _is_on(switch, ".bail")
 
@@ -354,13 +367,13 @@ def _is_on(switch: str, name: str) -> bool:
 
 
 @_command(".print [TEXT]...")
-def _print(shell: Interpreter, *words: str) -> None:
+def _print(shell: Shell, *words: str) -> None:
     """Print a line of text."""
     shell.output.text(f"{' '.join(words)}\n")
 
 
 @_command(".help [COMMAND]")
-def _help(shell: Interpreter, name: str = "") -> None:
+def _help(shell: Shell, name: str = "") -> None:
     """List the commands, or describe one."""
     if not name:
         width = max(len(one.usage) for one in COMMANDS.values())
@@ -378,7 +391,7 @@ def _help(shell: Interpreter, name: str = "") -> None:
 
 
 @_command(".quit [STATUS]")
-def _quit(shell: Interpreter, status: str = "") -> None:
+def _quit(shell: Shell, status: str = "") -> None:
     """Exit, and roll back an open transaction.
 
     STATUS is the exit status, from 0 to 255. The command .exit does the same.
