@@ -11,7 +11,7 @@ from raylite.actors.core import messages as m
 from raylite.actors.registry.catalogue.databases import Databases
 from raylite.actors.registry.followers.calls import FollowerCalls
 from raylite.actors.registry.followers.surveyor import Surveyor
-from raylite.actors.registry.repair.audit import FollowerAudit, followers_of, lacking
+from raylite.actors.registry.repair.audit import FollowerAudit, followers_of, missing_logs
 from raylite.actors.stream.connection import Connection
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
@@ -24,13 +24,13 @@ from raylite.policies.system import REGISTRY, Site
 
 CHECKED_DATABASES: Final = 100
 """Number of databases, besides the dedicated ones, whose followers an overview asks. The audit covers the others."""
-_CENSUS_SECONDS: Final = 2.0
+_FULL_SCAN_SECONDS: Final = 2.0
 """Time that an overview waits for a new registry to check all databases."""
 
 Dial = Callable[[str], Awaitable[Connection]]
 
 
-class Overviews:
+class OverviewBuilder:
     """Builds overviews, in a time that does not depend on the number of databases."""
 
     def __init__(
@@ -43,15 +43,15 @@ class Overviews:
     ) -> None:
         self._databases, self._surveyor, self._followers = databases, surveyor, followers
         self._audit, self._dial = audit, dial
-        self._first: Sequence[DatabaseEntry] = ()
+        self._first_page: Sequence[DatabaseEntry] = ()
         self._total = 0
-        self._has_understated = False
-        self._judged: tuple[object, tuple[int, bool]] = None, (0, False)
+        self._assumed_no_tolerance = False
+        self._cached_tolerance: tuple[object, tuple[int, bool]] = None, (0, False)
 
     @property
     def problem(self) -> str:
         """The status problem if an overview had to assume that no node may be lost, or ""."""
-        if self._has_understated and not self._audit.is_complete.is_set():
+        if self._assumed_no_tolerance and not self._audit.is_complete.is_set():
             return "the registry is still checking the databases' followers, and assumes that no node may be lost"
         return ""
 
@@ -60,37 +60,42 @@ class Overviews:
     ) -> Overview:
         """Return the overview. Without a quorum it uses the last known catalogue, to show which actors are down."""
         present, catalogue, awake = (
-            await self._surveyor.present(),
+            await self._surveyor.present_sites(),
             self._databases.catalogue,
             self._databases.awake,
         )
         if has_quorum:
             with contextlib.suppress(Unavailable):
-                self._first, self._total = (
+                self._first_page, self._total = (
                     await catalogue.page("", CHECKED_DATABASES),
                     await catalogue.count(),
                 )
-        is_covered = self._total <= len(self._first) or await self._wait_for_census()
+        is_covered = self._total <= len(self._first_page) or await self._wait_for_full_scan()
         dedicated = [awake.by_name[name] for name in sorted(awake.dedicated)]
-        entries = [one for one in (*self._first, *dedicated) if one.members is not None]
+        entries = [one for one in (*self._first_page, *dedicated) if one.members is not None]
         running = {one.database_id: one.members for one in entries if one.members and not one.asleep}
-        audited = self._audit.holder_sets if self._total > len(self._first) else set[frozenset[str]]()
+        audited = self._audit.holder_sets if self._total > len(self._first_page) else set[frozenset[str]]()
         asleep = [one for one in entries if one.asleep]
         found, missing, responding = await asyncio.gather(
             holders(self._dial, running | {registry_id: members}),
-            lacking(self._followers.ask, asleep),
+            missing_logs(self._followers.ask, asleep),
             self._followers.responding([site.follower for site in present] if audited else ()),
         )
-        held = {frozenset(names) for names in found.values()}
+        holder_sets = {frozenset(names) for names in found.values()}
         for entry in asleep:
             lost = ((one, missing[one]) for one in followers_of(entry.members))
-            held.add(frozenset(one for one, ids in lost if ids is not None and entry.database_id not in ids))
-        held |= {names.intersection(responding) for names in audited}
-        if self._judged[0] != (held, present):
-            self._judged = (held, present), await asyncio.to_thread(_judge, held, present)
-        tolerated, is_crowded = self._judged[1]
+            holder_sets.add(
+                frozenset(one for one, ids in lost if ids is not None and entry.database_id not in ids)
+            )
+        holder_sets |= {names.intersection(responding) for names in audited}
+        if self._cached_tolerance[0] != (holder_sets, present):
+            self._cached_tolerance = (
+                (holder_sets, present),
+                await asyncio.to_thread(_fault_tolerance, holder_sets, present),
+            )
+        tolerated, is_crowded = self._cached_tolerance[1]
         if not is_covered:
-            tolerated, self._has_understated = min(tolerated, 0), True
+            tolerated, self._assumed_no_tolerance = min(tolerated, 0), True
 
         # A follower that was replaced everywhere, and whose node is gone, is not missed.
         named = {
@@ -108,20 +113,20 @@ class Overviews:
         )
         return Overview(actors, tolerated, max(0, self._total - len(awake.by_name)), is_crowded, awake.hosted)
 
-    async def _wait_for_census(self) -> bool:
+    async def _wait_for_full_scan(self) -> bool:
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_CENSUS_SECONDS):
+            async with asyncio.timeout(_FULL_SCAN_SECONDS):
                 await self._audit.is_complete.wait()
         return self._audit.is_complete.is_set()
 
 
-def _judge(held: Collection[frozenset[str]], present: Sequence[Site]) -> tuple[int, bool]:
+def _fault_tolerance(holder_sets: Collection[frozenset[str]], present: Sequence[Site]) -> tuple[int, bool]:
     """Return the number of nodes that may be lost, and whether some database's followers could spread out."""
     tolerated = min(
         tolerated_nodes([site for site in present if site.follower in names], limits.FOLLOWERS)
-        for names in held
+        for names in holder_sets
     )
-    whole = (names for names in held if len(names) == limits.FOLLOWERS)
+    whole = (names for names in holder_sets if len(names) == limits.FOLLOWERS)
     return tolerated, any(crowded("", present, names, "", Regions()) for names in whole)
 
 
@@ -131,20 +136,20 @@ async def holders(dial: Dial, databases: Mapping[str, Members]) -> Mapping[str, 
     A follower that has lost its disk or dropped the database is left out. `databases` has the members from the
     catalogue, which may have rejoined with new incarnations since.
     """
-    held: dict[str, dict[str, m.Holding]] = {database: {} for database in databases}
+    holder_sets: dict[str, dict[str, m.Holding]] = {database: {} for database in databases}
     followers = sorted({one.follower for members in databases.values() for one in members.current})
 
-    async def look(follower: str) -> None:
+    async def inspect_follower(follower: str) -> None:
         with contextlib.suppress(Error, TimeoutError):
-            asked = [database for database, members in databases.items() if _names(members, follower)]
-            for found in await asyncio.wait_for(_held(dial, follower, asked), limits.STATUS_SECONDS):
-                held[found.database][follower] = found
+            asked = [database for database, members in databases.items() if _is_member(members, follower)]
+            for found in await asyncio.wait_for(_inspect_logs(dial, follower, asked), limits.STATUS_SECONDS):
+                holder_sets[found.database][follower] = found
 
-    await asyncio.gather(*(look(one) for one in followers))
-    return {database: _members_among(found) for database, found in held.items()}
+    await asyncio.gather(*(inspect_follower(one) for one in followers))
+    return {database: _members_among(found) for database, found in holder_sets.items()}
 
 
-def _names(members: Members, follower: str) -> bool:
+def _is_member(members: Members, follower: str) -> bool:
     return any(one.follower == follower for one in members.current)
 
 
@@ -155,7 +160,7 @@ def _members_among(found: Mapping[str, m.Holding]) -> set[str]:
     return {name for name, one in found.items() if Member(name, one.incarnation) in newest.everyone}
 
 
-async def _held(dial: Dial, follower: str, databases: Sequence[str]) -> list[m.Holding]:
+async def _inspect_logs(dial: Dial, follower: str, databases: Sequence[str]) -> list[m.Holding]:
     connection = await dial(follower)
     try:
         calls = (connection.call(m.Inspect(one), limits.CALL_SECONDS) for one in databases)

@@ -31,7 +31,7 @@ from raylite.actors.registry.lifecycle.deletion import Deletion
 from raylite.actors.registry.lifecycle.hibernation import Hibernation
 from raylite.actors.registry.lifecycle.removal import ColdRemoval, Removal
 from raylite.actors.registry.lifecycle.waking import Waking
-from raylite.actors.registry.overview import Overviews
+from raylite.actors.registry.overview import OverviewBuilder
 from raylite.actors.registry.placement.balancer import Balancer
 from raylite.actors.registry.placement.host_supervisor import HostSupervisor
 from raylite.actors.registry.placement.hosts import Hosts
@@ -106,11 +106,11 @@ class Registry:
     ) -> None:
         self.primary = primary = CataloguePrimary(config, settings, around, self, self._open, self._problems)
         self._id, self._settings, self._cluster = config.database_id, settings, cluster
-        self._is_original, hold = rebuilt is None, primary.hold
+        self._was_never_rebuilt, hold = rebuilt is None, primary.hold
         self._catalogue = catalogue = Catalogue(self._id, primary.execute)
         self._tokens = TokenBook(catalogue.run)
         self._versions = Versions()
-        self._databases = databases = Databases(catalogue, self._in_doubt)
+        self._databases = databases = Databases(catalogue, self._on_write_in_doubt)
         self._awake = databases.awake
 
         self._surveyor = surveyor = Surveyor(cluster, sites, settings.virtual)
@@ -130,8 +130,8 @@ class Registry:
             detector,
             settings,
             hold,
-            self._reported,
-            self._kept,
+            self._on_host_report,
+            self._unclosable_guests,
         )
         self._reconciler = reconciler = Reconciler(
             databases,
@@ -147,10 +147,10 @@ class Registry:
 
         self._waking = Waking(databases, reconciler, hold)
         self._audit = FollowerAudit(
-            catalogue.page, self._present, followers.ask, self._repair, self._repair_width
+            catalogue.page, self._present_followers, followers.ask, self._repair, self._max_repairs
         )
         self._hibernation = Hibernation(
-            databases, reconciler, cluster, settings.hibernate_seconds, hold, self._audit.note
+            databases, reconciler, cluster, settings.hibernate_seconds, hold, self._audit.add_holder_set
         )
         self._membership = Membership(databases, cluster, enlistment, self._waking, self._hibernation, hold)
         moves = Moves(databases, reconciler, hosts, cluster)
@@ -160,8 +160,8 @@ class Registry:
             primary_config,
             followers.inspect,
             detector,
-            databases.unchanged,
-            enlistment.found,
+            databases.locked_entry,
+            enlistment.bootstrap,
             config=settings.config,
         )
         self._reports = FailureReports(databases, reconciler, supervision, self._membership, self.lookup)
@@ -170,9 +170,9 @@ class Registry:
         self._cold_removal = ColdRemoval(
             catalogue, self._removal, settings, primary.time_us, is_foreign=primary.has_foreign_archive
         )
-        self._overviews = Overviews(databases, surveyor, followers, self._audit, primary.dial)
+        self._overviews = OverviewBuilder(databases, surveyor, followers, self._audit, primary.dial)
 
-        self._is_open, self._decided = False, asyncio.Event()
+        self._is_open, self._open_attempted = False, asyncio.Event()
         self._open_error: StorageFull | UnsupportedVersion | None = None
         self._undeleting, self._recovering = asyncio.Lock(), asyncio.Lock()
         self._upkeep = Upkeep(databases, reconciler, surveyor, self._publication, self._removal, hold)
@@ -216,7 +216,7 @@ class Registry:
     async def _wait_until_open(self) -> None:
         try:
             async with asyncio.timeout(OPEN_SECONDS + extra_takeover_seconds(self._settings.config)):
-                await self._decided.wait()
+                await self._open_attempted.wait()
         except TimeoutError:
             found = self._rebuilding.problem or "; ".join((await self.status()).problems)
             doing = found or (
@@ -233,7 +233,7 @@ class Registry:
     async def _open(self) -> None:
         while True:
             try:
-                await self._catalogue.prepare()
+                await self._catalogue.migrate()
                 await self._rebuilding.run()
                 await self._databases.load()
                 break
@@ -244,13 +244,13 @@ class Registry:
                 UnsupportedVersion,
             ) as error:  # a restart would not help, so tell callers why
                 self._open_error = error
-                self._decided.set()
+                self._open_attempted.set()
                 await asyncio.sleep(limits.FULL_RETRY_SECONDS)
         self._versions.epoch = self.primary.epoch
         await self._reconciler.adopt()
         self._is_open, self._open_error = True, None
-        self._decided.set()
-        self._upkeep.opened()
+        self._open_attempted.set()
+        self._upkeep.on_catalogue_open()
         for task in (
             self._publication.run(),
             self._balancer.run(),
@@ -267,25 +267,25 @@ class Registry:
         own = (unopened, self._rebuilding.problem, self._cold_removal.problem, self._overviews.problem)
         return (*filter(None, own), *self._surveyor.problems, *self._reconciler.problems)
 
-    def _in_doubt(self, name: str) -> None:
+    def _on_write_in_doubt(self, name: str) -> None:
         self._reconciler.schedule(name)
-        self._balancer.check(name)
+        self._balancer.check_placement(name)
 
-    def _reported(self, host: HostSupervisor, report: HostReport) -> None:
-        self._balancer.reported(host, report)
-        self._hibernation.reported(host.name, report)
+    def _on_host_report(self, host: HostSupervisor, report: HostReport) -> None:
+        self._balancer.on_host_report(host, report)
+        self._hibernation.on_host_report(host.name, report)
 
-    def _kept(self, host: str) -> tuple[str, ...]:
-        return self._hibernation.kept(host)
+    def _unclosable_guests(self, host: str) -> tuple[str, ...]:
+        return self._hibernation.unclosable_guests(host)
 
     async def _repair(self, entry: DatabaseEntry, gone: str) -> None:
         await self._membership.repair(entry, gone)
 
-    async def _repair_width(self) -> int:
-        return limits.WOKEN_AT_ONCE * max(1, len(await self._surveyor.nodes(cached=True)))
+    async def _max_repairs(self) -> int:
+        return limits.WOKEN_AT_ONCE * max(1, len(await self._surveyor.serving_nodes(cached=True)))
 
-    async def _present(self) -> set[str]:
-        return {site.follower for site in await self._surveyor.present()}
+    async def _present_followers(self) -> set[str]:
+        return {site.follower for site in await self._surveyor.present_sites()}
 
     # Reading the catalogue
 
@@ -295,9 +295,9 @@ class Registry:
         entry = await self._catalogue.resolve(name)
         if entry.members is not None:
             return entry
-        async with self._databases.unchanged(entry) as entry:
+        async with self._databases.locked_entry(entry) as entry:
             if entry.state is not DatabaseState.RECOVERING:
-                return await self._reconciler.enlist(entry)
+                return await self._reconciler.ensure_log(entry)
             await self._reconciler.reconcile(entry.name)
             return await self._databases.get(entry.name)
 
@@ -339,7 +339,7 @@ class Registry:
         overview = await self._overviews.build(
             self._id, self.primary.members, self._hosts.names, has_quorum=has_quorum
         )
-        return self._drains.described(overview)
+        return self._drains.add_to_overview(overview)
 
     # Changing databases
 
@@ -376,7 +376,7 @@ class Registry:
         database_name(name)
         mode = PlacementMode.parse(placement)
         await self.ready()
-        await self._surveyor.cover((location_hint, *Replication.parse(replication).regions))
+        await self._surveyor.cover_regions((location_hint, *Replication.parse(replication).regions))
         regions = await self._surveyor.regions(cached=True)
         if (location_hint or near) not in ("", *regions):  # its first node may have just joined
             regions = await self._surveyor.regions()
@@ -387,7 +387,7 @@ class Registry:
             asleep=True, placement=mode.value, state=DatabaseState.CREATING,
         )  # fmt: skip
         async with self._databases.locked(name):
-            if await self._catalogue.named(name):  # before followers create logs for it
+            if await self._catalogue.find_by_name(name):  # before followers create logs for it
                 raise DatabaseExists(name)
             try:
                 entry = msgspec.structs.replace(entry, members=await self._enlistment.join(entry))
@@ -395,8 +395,8 @@ class Registry:
                 await self._catalogue.insert(entry, former)
                 raise
             await self._catalogue.insert(entry, former)
-            self._audit.note(entry.members)
-            await self._enlistment.found(entry)
+            self._audit.add_holder_set(entry.members)
+            await self._enlistment.bootstrap(entry)
         if fork is not None:
             with contextlib.suppress(Error):  # the fork exists, and its first query waits for the wake
                 return await self.wake(name)
@@ -440,7 +440,7 @@ class Registry:
             InvalidName: A region is invalid.
         """
         await self.ready()
-        await self._surveyor.cover(Replication.parse(replication).regions)
+        await self._surveyor.cover_regions(Replication.parse(replication).regions)
         replicas = Replication.parse(replication).wanted(await self._surveyor.regions())
         async with self._databases.locked(name):
             entry = await self._databases.get(name, database_id)
@@ -463,7 +463,7 @@ class Registry:
         async with self._databases.locked(name):
             entry = await self._databases.get(name, database_id)
             entry = await self._databases.commit(msgspec.structs.replace(entry, placement=mode.value))
-        self._balancer.check(name)
+        self._balancer.check_placement(name)
         return entry
 
     async def open_replica(self, name: str, region: str) -> None:
@@ -484,7 +484,7 @@ class Registry:
         try:
             await self._deletion.delete(name, database_id)
         finally:
-            self._upkeep.deleted()
+            self._upkeep.on_deletion()
         await self._publication.flush()
 
     async def undelete(self, name: str, new_name: str = "") -> DatabaseEntry:
@@ -509,7 +509,7 @@ class Registry:
                     )
                 return entry
             name = database_name(new_name or former.name)
-            if await self._catalogue.named(name):
+            if await self._catalogue.find_by_name(name):
                 raise DatabaseExists(name)
             new_id, former_id = token_hex(16), former.deleted.database_id
             fork = await self._cold_removal.fork(former, new_id)
@@ -528,15 +528,15 @@ class Registry:
         """
         await self.ready()
         async with self._recovering:  # one recovery would drop what another has rescued
-            seen, present = await self._catalogue.get(name), await self._present()
-            rebuilt = await self._rebuilding.decide(seen, present, gone)
-            async with self._databases.unchanged(seen) as entry:
+            seen, present = await self._catalogue.get(name), await self._present_followers()
+            rebuilt = await self._rebuilding.choose_recovery_point(seen, present, gone)
+            async with self._databases.locked_entry(seen) as entry:
                 # A database that was being created may have looked lost, so check again under its lock.
-                await self._rebuilding.look(entry, present, gone)
+                await self._rebuilding.remaining_logs(entry, present, gone)
                 await self._databases.rebuild(entry, rebuilt)
                 with contextlib.suppress(Error):  # it goes on in the background
                     await self._reconciler.reconcile(name)
-                    await self._reconciler.enlist(await self._databases.get(name))
+                    await self._reconciler.ensure_log(await self._databases.get(name))
         return RebuiltDatabase(name, seen.database_id, rebuilt)
 
     async def recovered(self) -> Recovery:
@@ -612,7 +612,7 @@ class Registry:
         await self.ready()
         entry = await self._find(database_id)
         near = entry.region if entry else self.primary.region
-        return await self._enlistment.substitute(database_id, near, beside, without)
+        return await self._enlistment.choose_replacement(database_id, near, beside, without)
 
     async def note_members(self, database_id: str, members: Members) -> None:
         """Record a database's members after a membership change. See `Registrar.note_members`."""
@@ -621,7 +621,7 @@ class Registry:
             await self._cluster.note_registry_members(members)
         else:
             await self._databases.note_members(database_id, members)
-            self._audit.note(members)
+            self._audit.add_holder_set(members)
 
     async def members_of(self, database_id: str) -> Members | None:
         """Return a database's recorded members, or None. For the catalogue's database, return every follower."""
@@ -641,9 +641,9 @@ class Registry:
                 return bool(members) and follower not in members
             entry = await self._find(database_id)
             if entry is None:  # it is deleted, unless a rebuilt catalogue has lost it
-                return self._is_original
+                return self._was_never_rebuilt
             if entry.asleep and follower in followers_of(entry.members):  # it missed the last compaction
-                self._audit.behind.add(database_id)
+                self._audit.uncompacted.add(database_id)
             return await self._membership.is_former_member(follower, entry)
 
         found = await asyncio.gather(*map(is_former, database_ids), return_exceptions=True)
@@ -658,7 +658,7 @@ class Registry:
         """Return by database name the followers that should move to less used nodes. See `placement.crowded`."""
         known = {REGISTRY_DATABASE: (followers_of(self.primary.members), self.primary.region)}
         known |= {one.name: (followers_of(one.members), one.region) for one in await self.databases()}
-        present, regions = await self._surveyor.present(), self._settings.regions
+        present, regions = await self._surveyor.present_sites(), self._settings.regions
 
         def find() -> dict[str, tuple[str, ...]]:
             found = (

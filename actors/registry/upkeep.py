@@ -32,7 +32,7 @@ class Upkeep:
         self._is_open = False
         self._survey_due, self._removal_due = asyncio.Event(), asyncio.Event()
 
-    def opened(self) -> None:
+    def on_catalogue_open(self) -> None:
         """Begin the checks that need the catalogue."""
         self._is_open = True
         self._survey_due.set()
@@ -41,7 +41,7 @@ class Upkeep:
         """Check the nodes and their followers without waiting for the next round."""
         self._survey_due.set()
 
-    def deleted(self) -> None:
+    def on_deletion(self) -> None:
         """Schedule a round of removal, because a database may have been deleted."""
         self._removal.due = True
         self._removal_due.set()
@@ -62,7 +62,7 @@ class Upkeep:
 
         while True:
             self._survey_due.clear()
-            await self._surveyor.look()
+            await self._surveyor.check_nodes()
             if self._is_open:
                 if checking is None or checking.done():
                     checking = self._hold(self._publication.check_routing())
@@ -77,7 +77,7 @@ class Upkeep:
         for seen in [*self._databases.awake.by_name.values()]:
             if with_regions(seen, regions).replicas != seen.replicas:
                 with contextlib.suppress(DatabaseNotFound):
-                    async with self._databases.unchanged(seen) as entry:
+                    async with self._databases.locked_entry(seen) as entry:
                         await self._databases.commit(with_regions(entry, regions))
                     self._reconciler.schedule(entry.name)
 
@@ -87,7 +87,7 @@ class Upkeep:
             self._removal_due.clear()
             if self._removal.due:
                 with contextlib.suppress(Error):
-                    present = {site.follower for site in await self._surveyor.present()}
+                    present = {site.follower for site in await self._surveyor.present_sites()}
                     await self._removal.run(present, clock_us())
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(limits.LOOK_SECONDS):

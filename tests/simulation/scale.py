@@ -185,7 +185,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder) / "catalogue"
         database = CatalogueDatabase(path)
-        asyncio.run(database.catalogue.prepare())
+        asyncio.run(database.catalogue.migrate())
         fill(path, given.databases, awake, sites)
         size = path.stat().st_size + path.with_name("catalogue-wal").stat().st_size
         print(f"the catalogue: {size / 1e6:.0f} MB")
@@ -209,7 +209,7 @@ def show_routing(catalogue: Catalogue) -> None:
         awake.put(found.name, found)
 
     def publish_one() -> None:
-        publication.changed("customer-77")
+        publication.mark_changed("customer-77")
         asyncio.run(publication.flush())
 
     cluster = FakeCluster()

@@ -23,29 +23,29 @@ class AwakeDatabases:
         self.by_name: dict[str, DatabaseEntry] = {}
         self.dedicated: dict[str, None] = {}
         self.hosted = 0
-        self._names: dict[str, str] = {}
-        self._guests: dict[str, dict[str, None]] = {}
+        self._names_by_id: dict[str, str] = {}
+        self._guests_by_host: dict[str, dict[str, None]] = {}
         self._reserved: dict[str, str] = {}
 
     def put(self, name: str, entry: DatabaseEntry | None) -> None:
         """Record what the catalogue holds under a name."""
         if (before := self.by_name.pop(name, None)) is not None:
-            del self._names[before.database_id]
+            del self._names_by_id[before.database_id]
             self.dedicated.pop(name, None)
             self.hosted -= bool(before.host)
             for actor, host in before.hosts.items():
-                del self._guests[host][actor]
+                del self._guests_by_host[host][actor]
         if entry is not None and not entry.asleep:
-            self.by_name[name], self._names[entry.database_id] = entry, name
+            self.by_name[name], self._names_by_id[entry.database_id] = entry, name
             self.hosted += bool(entry.host)
             if entry.state is DatabaseState.ACTIVE and not entry.host:
                 self.dedicated[name] = None
             for actor, host in entry.hosts.items():
-                self._guests.setdefault(host, {})[actor] = None
+                self._guests_by_host.setdefault(host, {})[actor] = None
 
     def by_id(self, database_id: str) -> DatabaseEntry | None:
         """Return the awake database with this id."""
-        return self.by_name.get(self._names.get(database_id, ""))
+        return self.by_name.get(self._names_by_id.get(database_id, ""))
 
     def host_of(self, actor: str) -> str:
         """Return the host of a primary or replica, or "" if it is not a guest."""
@@ -55,11 +55,11 @@ class AwakeDatabases:
     @property
     def hosts(self) -> list[str]:
         """The hosts that have guests."""
-        return [host for host, guests in self._guests.items() if guests]
+        return [host for host, guests in self._guests_by_host.items() if guests]
 
     def guests(self, host: str) -> list[str]:
         """Return the names of a host's guests."""
-        return [*self._guests.get(host, ())]
+        return [*self._guests_by_host.get(host, ())]
 
     def guest_configs(self, host: str) -> tuple[GuestConfig, ...]:
         """Return the configurations of a host's guests, primaries first."""
@@ -67,7 +67,7 @@ class AwakeDatabases:
 
     def load(self, host: str) -> int:
         """Return the number of a host's guests, or of dedicated databases for "". Reservations count."""
-        placed = self._guests.get(host, {}) if host else self.dedicated
+        placed = self._guests_by_host.get(host, {}) if host else self.dedicated
         return len(placed) + sum(one == host for one in self._reserved.values())
 
     @contextlib.contextmanager

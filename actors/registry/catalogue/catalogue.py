@@ -23,15 +23,15 @@ from raylite.policies.quorum import Members
 from raylite.policies.rebuilt import Rebuilt
 
 COLUMNS = "id, name, members, region, replicas, replication, created_us, state, placement, hosts"
-_ENTRIES = (
+_SELECT_ENTRIES = (
     f"SELECT {COLUMNS}, parent, bookmark, time_us, rebuilt FROM databases"
     " LEFT JOIN forks USING (id) LEFT JOIN rebuilt USING (id)"
 )
 _AWAKE = "state IN ('active', 'recovering')"
 """The condition of the partial index `awake`."""
-_WITHOUT_LOG = f"members = NULL, hosts = '{{}}', state = iif({_AWAKE}, 'recovering', 'creating')"
+_SET_NO_LOG = f"members = NULL, hosts = '{{}}', state = iif({_AWAKE}, 'recovering', 'creating')"
 
-Ask = Callable[[Query], Awaitable[Answer | Failure]]
+RunQuery = Callable[[Query], Awaitable[Answer | Failure]]
 
 
 class Deleted(msgspec.Struct, frozen=True):
@@ -43,7 +43,7 @@ class Deleted(msgspec.Struct, frozen=True):
 
 
 class Former(msgspec.Struct, frozen=True):
-    """A deleted database. Each field before `deleted` is a column of both `databases` and `former`."""
+    """A deleted database. Each field before `tombstone_ids` is a column of both `databases` and `former`."""
 
     name: str
     region: str
@@ -52,21 +52,21 @@ class Former(msgspec.Struct, frozen=True):
     deleted: Deleted
 
 
-_SETTINGS = ", ".join(Former.__struct_fields__[:-1])
+_RESTORED_COLUMNS = ", ".join(Former.__struct_fields__[:-1])
 """The columns that a tombstone keeps, and that undelete restores."""
 
 
 class Catalogue:
     """The tables of databases and tombstones. A write is durable when its method returns."""
 
-    def __init__(self, database_id: str, ask: Ask) -> None:
-        self._database_id, self._ask = database_id, ask
+    def __init__(self, database_id: str, run_query: RunQuery) -> None:
+        self._database_id, self._run_query = database_id, run_query
 
-    async def prepare(self) -> None:
+    async def migrate(self) -> None:
         """Create or migrate the catalogue's tables. See `schema.migrate`."""
         await schema.migrate(self._run_all)
 
-    async def confirm(self) -> None:
+    async def check_lease(self) -> None:
         """Raise an `Error` unless this registry has a lease, and so no successor has changed the catalogue."""
         await self.run("SELECT 1")
 
@@ -78,7 +78,7 @@ class Catalogue:
             NotAllowed: The database is a fork that was given up as abandoned.
         """
         values = (
-            entry.database_id, entry.name, _encoded(entry.members), entry.region, ",".join(entry.replicas),
+            entry.database_id, entry.name, _encode_members(entry.members), entry.region, ",".join(entry.replicas),
             entry.replication, entry.created_us, DatabaseState.CREATING.value, entry.placement,
         )  # fmt: skip
         new = [
@@ -114,19 +114,19 @@ class Catalogue:
             ",".join(entry.replicas),
             entry.placement,
             msgspec.json.encode(entry.hosts).decode(),
-            _encoded(members),
+            _encode_members(members),
             entry.database_id,
         )
 
     async def note_members(self, database_id: str, members: Members) -> None:
         """Store the members of an active database. In any other state, the update comes from a deposed primary."""
         update = "UPDATE databases SET members = ?1 WHERE id = ?2 AND members != ?1 AND state = 'active'"
-        await self.run(update, _encoded(members), database_id)
+        await self.run(update, _encode_members(members), database_id)
 
     async def find(self, database_id: str) -> DatabaseEntry | None:
         """Return the database with this id, or None."""
-        rows = await self.run(f"{_ENTRIES} WHERE id = ?", database_id)
-        return _entry(rows[0]) if rows else None
+        rows = await self.run(f"{_SELECT_ENTRIES} WHERE id = ?", database_id)
+        return _decode_entry(rows[0]) if rows else None
 
     async def resolve(self, key: str) -> DatabaseEntry:
         """Return the database with this id, former id or name, in that order. Raises `DatabaseNotFound`."""
@@ -135,25 +135,25 @@ class Catalogue:
             " (SELECT became FROM former JOIN databases ON databases.id = became WHERE former.id = ?1),"
             " (SELECT id FROM databases WHERE name = ?1))"
         )
-        rows = await self.run(f"{_ENTRIES} WHERE id = {database_id}", key)
+        rows = await self.run(f"{_SELECT_ENTRIES} WHERE id = {database_id}", key)
         if not rows:
             raise DatabaseNotFound(key)
-        return _entry(rows[0])
+        return _decode_entry(rows[0])
 
     async def get(self, name: str) -> DatabaseEntry:
         """Return the database with this name, or raise `DatabaseNotFound`."""
-        found = await self.named(name)
+        found = await self.find_by_name(name)
         if found is None:
             raise DatabaseNotFound(name)
         return found
 
-    async def named(self, name: str, *, after_writes: bool = False) -> DatabaseEntry | None:
+    async def find_by_name(self, name: str, *, after_writes: bool = False) -> DatabaseEntry | None:
         """Return the database with this name, or None. With `after_writes`, the read waits for the queued writes."""
-        select = Statement(f"{_ENTRIES} WHERE name = ?", (name,))
+        select = Statement(f"{_SELECT_ENTRIES} WHERE name = ?", (name,))
         rows = await self._run_all(select, expect_read=not after_writes)
-        return _entry(rows[0]) if rows else None
+        return _decode_entry(rows[0]) if rows else None
 
-    async def existing(self, database_ids: Sequence[str]) -> set[str]:
+    async def existing_ids(self, database_ids: Sequence[str]) -> set[str]:
         """Return those of the ids that belong to a database."""
         ids = msgspec.json.encode(database_ids).decode()
         rows = await self.run("SELECT id FROM databases WHERE id IN (SELECT value FROM json_each(?))", ids)
@@ -178,13 +178,13 @@ class Catalogue:
         self, after: str, limit: int, *, pattern: str = "", offset: int = 0, awake: bool = False
     ) -> list[DatabaseEntry]:
         """Return one page of databases, sorted by name. See `Registry.page`."""
-        condition, values = _matching(pattern, awake)
-        select = f"{_ENTRIES} WHERE name > ? AND {condition} ORDER BY name LIMIT ? OFFSET ?"
-        return [_entry(row) for row in await self.run(select, after, *values, limit, offset)]
+        condition, values = _name_condition(pattern, awake)
+        select = f"{_SELECT_ENTRIES} WHERE name > ? AND {condition} ORDER BY name LIMIT ? OFFSET ?"
+        return [_decode_entry(row) for row in await self.run(select, after, *values, limit, offset)]
 
     async def count(self, pattern: str = "", *, awake: bool = False) -> int:
         """Return the number of databases that match. The number of all databases needs no scan."""
-        condition, values = _matching(pattern, awake)
+        condition, values = _name_condition(pattern, awake)
         select = f"SELECT count(*) FROM databases WHERE {condition}"
         ((count,),) = await self.run(select if values or awake else "SELECT databases FROM totals", *values)
         assert isinstance(count, int), "the table is STRICT"
@@ -192,13 +192,13 @@ class Catalogue:
 
     async def with_members(self, followers: Collection[str], after: str, limit: int) -> list[DatabaseEntry]:
         """As `page`, for the databases in which one of the followers is a member."""
-        condition, values = _having(followers)
-        select = f"{_ENTRIES} WHERE name > ? AND ({condition}) ORDER BY name LIMIT ?"
-        return [_entry(row) for row in await self.run(select, after, *values, limit)]
+        condition, values = _member_condition(followers)
+        select = f"{_SELECT_ENTRIES} WHERE name > ? AND ({condition}) ORDER BY name LIMIT ?"
+        return [_decode_entry(row) for row in await self.run(select, after, *values, limit)]
 
     async def count_with_members(self, followers: Collection[str]) -> int:
         """Return the number of databases in which one of the followers is a member."""
-        condition, values = _having(followers)
+        condition, values = _member_condition(followers)
         ((count,),) = await self.run(f"SELECT count(*) FROM databases WHERE {condition}", *values)
         assert isinstance(count, int), "a count is an integer"
         return count
@@ -206,7 +206,7 @@ class Catalogue:
     async def extend_replicas(self, regions: Sequence[str]) -> None:
         """Add the regions to those databases that are not awake and whose replication includes them."""
         for replication, replicas in await self.run("SELECT DISTINCT replication, replicas FROM databases"):
-            before = _regions(replicas)
+            before = _decode_regions(replicas)
             wanted = Replication.parse(str(replication)).wanted({*regions, *before})
             if not {*wanted} <= {*before}:
                 update = f"UPDATE databases SET replicas = ? WHERE replication = ? AND replicas = ? AND NOT {_AWAKE}"
@@ -215,12 +215,12 @@ class Catalogue:
     async def delete(self, entry: DatabaseEntry, deleted_us: int) -> None:
         """Replace a database with its tombstone, which frees its name."""
         members = msgspec.msgpack.encode(entry.members)
-        note = "INSERT OR IGNORE INTO deleted (id, members, deleted_us) VALUES (?, ?, ?)"
+        insert = "INSERT OR IGNORE INTO deleted (id, members, deleted_us) VALUES (?, ?, ?)"
         await self._run_all(
-            Statement(note, (entry.database_id, members, deleted_us)),
+            Statement(insert, (entry.database_id, members, deleted_us)),
             Statement(
-                f"INSERT OR IGNORE INTO former (id, became, {_SETTINGS})"
-                f" SELECT id, '', {_SETTINGS} FROM databases WHERE id = ?",
+                f"INSERT OR IGNORE INTO former (id, became, {_RESTORED_COLUMNS})"
+                f" SELECT id, '', {_RESTORED_COLUMNS} FROM databases WHERE id = ?",
                 (entry.database_id,),
             ),
             Statement("DELETE FROM databases WHERE id = ?", (entry.database_id,)),
@@ -228,27 +228,27 @@ class Catalogue:
             Statement("DELETE FROM rebuilt WHERE id = ?", (entry.database_id,)),
         )
 
-    async def deleted(self, until_us: int = (1 << 63) - 1) -> list[str]:
+    async def tombstone_ids(self, until_us: int = (1 << 63) - 1) -> list[str]:
         """Return the ids of the tombstones up to a time, oldest first."""
         rows = await self.run("SELECT id FROM deleted WHERE deleted_us <= ? ORDER BY deleted_us", until_us)
         return [str(row[0]) for row in rows]
 
-    async def untold(self) -> list[Deleted]:
+    async def undropped_tombstones(self) -> list[Deleted]:
         """Return the oldest tombstones whose data the followers may still have, up to one page."""
         rows = await self.run(
             "SELECT id, members, deleted_us FROM deleted WHERE NOT told ORDER BY deleted_us LIMIT ?",
             limits.CATALOGUE_PART,
         )
-        return [_deleted(row) for row in rows]
+        return [_decode_tombstone(row) for row in rows]
 
-    async def note_told(self, database_id: str) -> None:
+    async def mark_dropped(self, database_id: str) -> None:
         """Record that all followers have dropped a deleted database."""
         await self.run("UPDATE deleted SET told = 1 WHERE id = ?", database_id)
 
     async def last_deleted(self, name: str) -> Former | None:
         """Return the deleted database with this id, or the latest with this name, unless it has been restored."""
         rows = await self.run(
-            f"SELECT {_SETTINGS}, id, members, deleted_us FROM former JOIN deleted USING (id) "
+            f"SELECT {_RESTORED_COLUMNS}, id, members, deleted_us FROM former JOIN deleted USING (id) "
             "WHERE (?1 IN (id, name) OR id = (SELECT became FROM former WHERE id = ?1)) AND became = '' "
             "ORDER BY former.rowid DESC LIMIT 1",  # a clock may have been wrong
             name,
@@ -256,9 +256,9 @@ class Catalogue:
         if not rows:
             return None
         name, region, replication, placement = map(str, rows[0][:-3])
-        return Former(name, region, replication, placement, _deleted(rows[0][-3:]))
+        return Former(name, region, replication, placement, _decode_tombstone(rows[0][-3:]))
 
-    async def note_stray(self, database_id: str, deleted_us: int) -> None:
+    async def add_abandoned_fork(self, database_id: str, deleted_us: int) -> None:
         """Add a tombstone for an abandoned fork unless the fork exists. The tombstone prevents its creation."""
         await self.run(
             "INSERT OR IGNORE INTO deleted (id, members, deleted_us) "
@@ -267,7 +267,7 @@ class Catalogue:
             deleted_us,
         )
 
-    async def forget(self, database_id: str) -> None:
+    async def remove_tombstone(self, database_id: str) -> None:
         """Remove a tombstone whose objects have left cold storage, provided that the followers have dropped it too.
 
         The former id of a restored database stays.
@@ -292,7 +292,7 @@ class Catalogue:
         insert = "INSERT OR REPLACE INTO rebuilt (id, rebuilt) SELECT key, value FROM json_each(?)"
         await self._run_all(
             Statement("INSERT INTO systems (id) VALUES (?)", (system_id,)),
-            Statement(f"UPDATE databases SET {_WITHOUT_LOG}", ()),
+            Statement(f"UPDATE databases SET {_SET_NO_LOG}", ()),
             Statement("UPDATE deleted SET members = NULL", ()),
             Statement(insert, (msgspec.json.encode(rebuilt).decode(),)),
         )
@@ -301,7 +301,7 @@ class Catalogue:
         """As `rebuild`, for one database."""
         insert = "INSERT OR REPLACE INTO rebuilt (id, rebuilt) VALUES (?, ?)"
         await self._run_all(
-            Statement(f"UPDATE databases SET {_WITHOUT_LOG} WHERE id = ?", (database_id,)),
+            Statement(f"UPDATE databases SET {_SET_NO_LOG} WHERE id = ?", (database_id,)),
             Statement(insert, (database_id, msgspec.json.encode(rebuilt).decode())),
         )
 
@@ -316,7 +316,7 @@ class Catalogue:
         mode = Mode.RUN if len(statements) == 1 else Mode.BATCH
         seconds = DEFAULT_CONFIG.query_seconds
         query = Query(self._database_id, mode, statements, "", seconds, True, expect_read=expect_read)
-        answer = await self._ask(query)
+        answer = await self._run_query(query)
         if expect_read and answer == NEEDS_WRITER:
             return await self._run_all(*statements)
         if isinstance(answer, Failure):
@@ -324,12 +324,12 @@ class Catalogue:
         return answer.results[-1].rows
 
 
-def _matching(pattern: str, awake: bool) -> tuple[str, tuple[Value, ...]]:
+def _name_condition(pattern: str, awake: bool) -> tuple[str, tuple[Value, ...]]:
     condition = _AWAKE if awake else "TRUE"
     return (condition, ()) if pattern in ("", "*") else (f"{condition} AND name GLOB ?", (pattern,))
 
 
-def _having(followers: Collection[str]) -> tuple[str, list[bytes]]:
+def _member_condition(followers: Collection[str]) -> tuple[str, list[bytes]]:
     """Return an SQL condition and its parameters for the databases that have one of the followers as a member.
 
     An encoded name begins with its length, so `follower:1` does not match `follower:10`.
@@ -338,21 +338,21 @@ def _having(followers: Collection[str]) -> tuple[str, list[bytes]]:
     return " OR ".join(["instr(members, ?)"] * len(names)) or "FALSE", names
 
 
-def _encoded(members: Members | None) -> bytes | None:
+def _encode_members(members: Members | None) -> bytes | None:
     return None if members is None else msgspec.msgpack.encode(members)
 
 
-def _regions(text: Value) -> tuple[str, ...]:
+def _decode_regions(text: Value) -> tuple[str, ...]:
     return tuple(one for one in str(text).split(",") if one)
 
 
-def _deleted(row: Sequence[Value]) -> Deleted:
+def _decode_tombstone(row: Sequence[Value]) -> Deleted:
     database_id, members, deleted_us = row
     assert isinstance(deleted_us, int), "the table is STRICT"
-    return Deleted(str(database_id), _members(members), deleted_us)
+    return Deleted(str(database_id), _decode_members(members), deleted_us)
 
 
-def _members(encoded: Value) -> Members | None:
+def _decode_members(encoded: Value) -> Members | None:
     if not isinstance(encoded, bytes):
         return None
     try:
@@ -363,7 +363,7 @@ def _members(encoded: Value) -> Members | None:
         ) from error
 
 
-def _rebuilt(encoded: Value) -> Rebuilt | None:
+def _decode_rebuilt(encoded: Value) -> Rebuilt | None:
     if encoded is None:
         return None
     try:
@@ -374,11 +374,11 @@ def _rebuilt(encoded: Value) -> Rebuilt | None:
         ) from error
 
 
-def _fork(parent: Value, bookmark: Value, time_us: Value) -> Fork | None:
+def _decode_fork(parent: Value, bookmark: Value, time_us: Value) -> Fork | None:
     return Fork(str(parent), str(bookmark), time_us) if isinstance(time_us, int) else None
 
 
-def _entry(row: tuple[Value, ...]) -> DatabaseEntry:
+def _decode_entry(row: tuple[Value, ...]) -> DatabaseEntry:
     database_id, name, members, region, replicas, replication, created_us = row[:7]
     state_name, placement, hosts, *fork, rebuilt = row[7:]
     assert isinstance(created_us, int), "the table is STRICT"
@@ -386,14 +386,14 @@ def _entry(row: tuple[Value, ...]) -> DatabaseEntry:
     entry = DatabaseEntry(
         str(database_id),
         str(name),
-        _members(members),
+        _decode_members(members),
         str(region),
-        _regions(replicas),
+        _decode_regions(replicas),
         str(replication),
         created_us,
-        _fork(*fork),
+        _decode_fork(*fork),
         not state.is_awake,
-        _rebuilt(rebuilt),
+        _decode_rebuilt(rebuilt),
         str(placement),
         state=state,
     )

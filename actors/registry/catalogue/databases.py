@@ -30,11 +30,11 @@ class Databases:
 
     Args:
         catalogue: The durable state.
-        in_doubt: Called with a database's name after a write whose outcome is unknown.
+        on_in_doubt: Called with a database's name after a write whose outcome is unknown.
     """
 
-    def __init__(self, catalogue: Catalogue, in_doubt: Callable[[str], None]) -> None:
-        self.catalogue, self.awake, self._in_doubt = catalogue, AwakeDatabases(), in_doubt
+    def __init__(self, catalogue: Catalogue, on_in_doubt: Callable[[str], None]) -> None:
+        self.catalogue, self.awake, self._on_in_doubt = catalogue, AwakeDatabases(), on_in_doubt
         self._locks: dict[str, asyncio.Lock] = {}
         self._lock_users: Counter[str] = Counter()
         self._stale: set[str] = set()
@@ -85,7 +85,7 @@ class Databases:
                 del self._locks[name], self._lock_users[name]
 
     @contextlib.asynccontextmanager
-    async def unchanged(self, entry: DatabaseEntry) -> AsyncGenerator[DatabaseEntry]:
+    async def locked_entry(self, entry: DatabaseEntry) -> AsyncGenerator[DatabaseEntry]:
         """Lock a database and yield its current entry. Raise `DatabaseNotFound` if it has been deleted."""
         async with self.locked(entry.name):
             yield await self.get(entry.name, entry.database_id)
@@ -106,8 +106,8 @@ class Databases:
         """Store a changed entry, with new members if they are given, and return it."""
         with self._writing(entry.name):
             await self.catalogue.update(entry, members)
-        noted = self.awake.by_id(entry.database_id) or entry
-        entry = msgspec.structs.replace(entry, members=members or noted.members)
+        current = self.awake.by_id(entry.database_id) or entry
+        entry = msgspec.structs.replace(entry, members=members or current.members)
         self.awake.put(entry.name, entry)
         return entry
 
@@ -129,9 +129,9 @@ class Databases:
             yield
         except BaseException:  # a cancelled write may commit too
             self._stale.add(name)
-            self._in_doubt(name)
+            self._on_in_doubt(name)
             raise
 
     async def _reload(self, name: str) -> None:
-        self.awake.put(name, await self.catalogue.named(name, after_writes=True))
+        self.awake.put(name, await self.catalogue.find_by_name(name, after_writes=True))
         self._stale.discard(name)

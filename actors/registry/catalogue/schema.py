@@ -12,7 +12,7 @@ from raylite.policies.errors import ConstraintError, OutcomeUnknown
 from raylite.policies.query import Statement, Value
 from raylite.policies.versions import check_stored
 
-Run = Callable[..., Awaitable[Sequence[tuple[Value, ...]]]]
+RunStatements = Callable[..., Awaitable[Sequence[tuple[Value, ...]]]]
 """Runs statements in one durable transaction, and returns the rows of the last."""
 
 MIGRATIONS: Final[tuple[tuple[str, ...], ...]] = (
@@ -66,10 +66,10 @@ MIGRATIONS: Final[tuple[tuple[str, ...], ...]] = (
     ("ALTER TABLE former ADD COLUMN placement TEXT NOT NULL DEFAULT 'auto'",),
 )
 
-_HISTORY: Final = "CREATE TABLE IF NOT EXISTS migrations (number INTEGER PRIMARY KEY) STRICT"
+_CREATE_MIGRATIONS: Final = "CREATE TABLE IF NOT EXISTS migrations (number INTEGER PRIMARY KEY) STRICT"
 
 
-async def migrate(run: Run, migrations: Sequence[Sequence[str]] = MIGRATIONS) -> None:
+async def migrate(run: RunStatements, migrations: Sequence[Sequence[str]] = MIGRATIONS) -> None:
     """Apply the migrations that the catalogue lacks. Write nothing if it is current, so that a full disk can be read.
 
     The migrations commit in one transaction with their numbers. A crash leaves all of them or none, and the primary key
@@ -78,8 +78,8 @@ async def migrate(run: Run, migrations: Sequence[Sequence[str]] = MIGRATIONS) ->
     Raises:
         UnsupportedVersion: A later release has migrated the catalogue.
     """
-    while (applied := await _applied(run)) < len(migrations):
-        statements = [Statement(_HISTORY, ())]
+    while (applied := await _applied_count(run)) < len(migrations):
+        statements = [Statement(_CREATE_MIGRATIONS, ())]
         for number, migration in enumerate(migrations[applied:], applied + 1):
             statements.append(Statement("INSERT INTO migrations VALUES (?)", (number,)))
             statements += [Statement(sql, ()) for sql in migration]
@@ -88,12 +88,12 @@ async def migrate(run: Run, migrations: Sequence[Sequence[str]] = MIGRATIONS) ->
         except OutcomeUnknown:
             continue
         except ConstraintError:
-            if await _applied(run) == applied:  # the migration itself failed
+            if await _applied_count(run) == applied:  # the migration itself failed
                 raise
     check_stored("the catalogue", applied, len(migrations))
 
 
-async def _applied(run: Run) -> int:
+async def _applied_count(run: RunStatements) -> int:
     if not await run(Statement("SELECT 1 FROM sqlite_schema WHERE name = 'migrations'", ())):
         return 0
     ((number,),) = await run(Statement("SELECT max(number) FROM migrations", ()))

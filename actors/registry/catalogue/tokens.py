@@ -10,14 +10,14 @@ from raylite.policies.errors import ConstraintError, NotAllowed
 from raylite.policies.query import Value
 from raylite.policies.tokens import Scope, Token
 
-Run = Callable[..., Awaitable[Sequence[tuple[Value, ...]]]]
+RunStatement = Callable[..., Awaitable[Sequence[tuple[Value, ...]]]]
 """Runs one statement with its parameters in the catalogue, and returns its rows. A write is durable on return."""
 
 
 class TokenBook:
     """Reads and writes API tokens. A write is durable when its method returns."""
 
-    def __init__(self, run: Run) -> None:
+    def __init__(self, run: RunStatement) -> None:
         self._run = run
 
     async def add(self, token: Token) -> None:
@@ -31,20 +31,20 @@ class TokenBook:
             f" WHERE (SELECT count(*) FROM tokens) < {limits.TOKENS} RETURNING id"
         )
         try:
-            made = await self._run(insert, *values)
+            inserted = await self._run(insert, *values)
         except ConstraintError:
             raise NotAllowed(
                 f"creating a second token named {token.name!r}",
                 "Choose another name, or revoke the existing token.",
             ) from None
-        if not made:
+        if not inserted:
             raise NotAllowed(f"creating more than {limits.TOKENS:,} tokens", "Revoke unused tokens first.")
         log.audit(log.Act("", "create token", token.name, log.DONE))
 
     async def all(self) -> list[Token]:
         """Return all tokens, sorted by name."""
         columns = "id, name, digest, scope, database_id, created_us, expires_us"
-        return [_token(row) for row in await self._run(f"SELECT {columns} FROM tokens ORDER BY name")]
+        return [_decode_token(row) for row in await self._run(f"SELECT {columns} FROM tokens ORDER BY name")]
 
     async def revoke(self, name: str) -> None:
         """Delete the token with this name. Raises `NotAllowed` if there is none."""
@@ -55,7 +55,7 @@ class TokenBook:
         log.audit(log.Act("", "revoke token", name, log.DONE))
 
 
-def _token(row: tuple[Value, ...]) -> Token:
+def _decode_token(row: tuple[Value, ...]) -> Token:
     token_id, name, digest, scope, database_id, created_us, expires_us = row
     assert isinstance(digest, bytes), "the table is STRICT"
     assert isinstance(created_us, int), "the table is STRICT"

@@ -52,7 +52,7 @@ class Drains:
         self._retirement, self._audit, self._cluster = retirement, audit, cluster
         self._settings, self._survey_soon = settings, survey_soon
         self._statuses: dict[str, DrainStatus] = {}
-        self._seen: Mapping[str, bool] = {}
+        self._last_draining: Mapping[str, bool] = {}
         self._verify_at = 0.0
         self._checking, self._due = asyncio.Lock(), asyncio.Event()
 
@@ -71,7 +71,7 @@ class Drains:
         """Start to drain a node, and return the progress. See `Registry.drain`."""
         async with self._checking:  # two requests must not each count on the other's node
             if node not in await self._cluster.draining():
-                if not self._has_other_node(await self._surveyor.live(), (node,)):
+                if not self._has_other_node(await self._surveyor.live_nodes(), (node,)):
                     raise NotAllowed(
                         f"draining node {node[:8]}",
                         f"Nothing was changed, because {_NO_OTHER_NODE}. Add a node first, or stop raylite "
@@ -98,10 +98,10 @@ class Drains:
         await self._check()
         if node in self._statuses:
             return self._statuses[node]
-        is_in_use = any(one.id == node and not one.draining for one in await self._surveyor.live())
+        is_in_use = any(one.id == node and not one.draining for one in await self._surveyor.live_nodes())
         return None if is_in_use else DrainStatus(node)
 
-    def described(self, overview: Overview) -> Overview:
+    def add_to_overview(self, overview: Overview) -> Overview:
         """Add the drains to an overview, and leave out the followers that were stopped on purpose."""
         actors = tuple(one for one in overview.actors if one not in self._surveyor.retired)
         return msgspec.structs.replace(overview, actors=actors, drains=tuple(self._statuses.values()))
@@ -113,17 +113,21 @@ class Drains:
     async def _check(self) -> None:
         async with self._checking:
             draining = await self._cluster.draining()
-            is_settled = all(one.done for one in self._statuses.values())
-            if draining == self._seen and is_settled and (not draining or boottime() < self._verify_at):
+            are_all_done = all(one.done for one in self._statuses.values())
+            if (
+                draining == self._last_draining
+                and are_all_done
+                and (not draining or boottime() < self._verify_at)
+            ):
                 return
             await self._advance(draining)
-            if draining != self._seen:
+            if draining != self._last_draining:
                 self._survey_soon()
-            self._seen, self._verify_at = draining, boottime() + limits.DRAINED_CHECK_SECONDS
+            self._last_draining, self._verify_at = draining, boottime() + limits.DRAINED_CHECK_SECONDS
 
     async def _advance(self, draining: Mapping[str, bool]) -> None:
         """Find out what is left on each node, and start the next steps."""
-        nodes, sites = await self._surveyor.live(), self._surveyor.sites
+        nodes, sites = await self._surveyor.live_nodes(), self._surveyor.sites
         alive, can_leave = {node.id for node in nodes}, self._has_other_node(nodes, draining)
         actors = await self._actors_on(alive.intersection(draining), sites)
         statuses: dict[str, DrainStatus] = {}
@@ -156,7 +160,9 @@ class Drains:
     async def _check_node(self, found: DrainStatus, sites: Sequence[Site], *, is_alive: bool) -> DrainStatus:
         """Count the databases that need a node's followers. Stop the followers if nothing else is left there."""
         followers, running = [site.follower for site in sites], {*found.actors}
-        if found.by_ray and not self._seen.get(found.node):  # Ray forgets the notice when the node ends
+        if found.by_ray and not self._last_draining.get(
+            found.node
+        ):  # Ray forgets the notice when the node ends
             await self._cluster.request_drain(found.node, True)
         databases = await self._retirement.remaining(followers)
         if databases and is_alive and not found.by_ray and not running.issuperset(followers):
@@ -189,7 +195,7 @@ class Drains:
         if running:
             await self._cluster.note_registry_members(self._primary.members)
         self._surveyor.retired.update(followers)
-        self._audit.forget(followers)
+        self._audit.forget_followers(followers)
         for follower in running:
             await self._cluster.kill(follower)
 

@@ -31,7 +31,7 @@ from raylite.policies.system import REGISTRY, ROUTING, Settings, Site, database_
 
 T = TypeVar("T")
 
-_SETTLING_SECONDS: Final = 0.1
+_MOVE_PAUSE_SECONDS: Final = 0.1
 """Pause after a move. It keeps a move that had no effect from being repeated in a tight loop."""
 _GUESTS_AT_ONCE: Final = 16
 _PROCESSES_AT_ONCE: Final = 2 * limits.WOKEN_AT_ONCE
@@ -64,8 +64,8 @@ class Evacuation:
         self._publication, self._cluster, self._settings, self._hold = publication, cluster, settings, hold
         self._moving: set[str] = set()
         self._is_uploading = False
-        self._guests = asyncio.Semaphore(_GUESTS_AT_ONCE)
-        self._processes = asyncio.Semaphore(_PROCESSES_AT_ONCE)
+        self._guest_slots = asyncio.Semaphore(_GUESTS_AT_ONCE)
+        self._process_slots = asyncio.Semaphore(_PROCESSES_AT_ONCE)
         self.problems: dict[str, str] = {}
         self.is_quiet = asyncio.Event()
         self.is_quiet.set()
@@ -90,15 +90,17 @@ class Evacuation:
         """Start the moves that are next. `actors` maps those that must move to their nodes."""
         self.problems = {actor: why for actor, why in self.problems.items() if actor in actors}
         # A move that has failed does not hold up the later ones.
-        stage = min((_stage(actor) for actor in actors if actor not in self.problems), default=0)
+        stage = min((_move_order(actor) for actor in actors if actor not in self.problems), default=0)
         for actor, node in actors.items():
-            if actor not in self._moving and (_stage(actor) <= stage or actor in self.problems):
+            if actor not in self._moving and (_move_order(actor) <= stage or actor in self.problems):
                 self._moving.add(actor)
                 self._hold(self._attempt(actor, node, moved))
-        self._note_quiet()
+        self._update_quiet()
 
-    def _note_quiet(self) -> None:
-        if any(_stage(actor) <= _stage(HOST_PREFIX) for actor in self._moving - self.problems.keys()):
+    def _update_quiet(self) -> None:
+        if any(
+            _move_order(actor) <= _move_order(HOST_PREFIX) for actor in self._moving - self.problems.keys()
+        ):
             self.is_quiet.clear()
         else:
             self.is_quiet.set()
@@ -111,7 +113,7 @@ class Evacuation:
             await asyncio.sleep(limits.DRAIN_CHECK_SECONDS)
         else:
             self.problems.pop(actor, None)
-            await asyncio.sleep(_SETTLING_SECONDS)
+            await asyncio.sleep(_MOVE_PAUSE_SECONDS)
         self._moving.discard(actor)
         moved()
 
@@ -126,11 +128,11 @@ class Evacuation:
         elif actor == REGISTRY:
             await self._move_registry(node)
         elif is_copy(actor):
-            async with self._processes:
+            async with self._process_slots:
                 await self._move_dedicated(actor, node)
         else:
-            region = next((one.region for one in await self._surveyor.live() if one.id == node), "")
-            await self._cluster.move_gateway(actor, (await self._target(region)).node)
+            region = next((one.region for one in await self._surveyor.live_nodes() if one.id == node), "")
+            await self._cluster.move_gateway(actor, (await self._choose_target(region)).node)
 
     async def _move_registry(self, node: str) -> None:
         """Have the routing actor replace this registry, after a short wait for running changes.
@@ -146,8 +148,8 @@ class Evacuation:
     async def _move_dedicated(self, actor: str, node: str) -> None:
         entry, destination = self._databases.active(database_of(actor)), ""
         if entry is not None and actor == primary_name(entry.name) and node in self._surveyor.draining:
-            destination = (await self._target(entry.region)).node
-            await self._prepare(entry, destination)
+            destination = (await self._choose_target(entry.region)).node
+            await self._prefetch(entry, destination)
         if node in self._surveyor.draining:  # the drain may have been undone meanwhile
             await self._moves.relocate(actor, node, destination)
 
@@ -158,7 +160,7 @@ class Evacuation:
             return
         rates = dict(host.busy)
         guests = sorted(self._databases.awake.guests(host.name), key=lambda one: -rates.get(one, 0.0))
-        await each(self._guests, partial(self._move_guest, host), guests)
+        await run_limited(self._guest_slots, partial(self._move_guest, host), guests)
         await self._hosts.remove(host.name)
 
     async def _move_guest(self, source: HostSupervisor, actor: str) -> None:
@@ -167,11 +169,11 @@ class Evacuation:
             return
         if actor == primary_name(entry.name):
             node = await self._moves.next_node(actor, source)
-            await self._prepare(entry, node)
+            await self._prefetch(entry, node)
         if source.is_draining:
             await self._moves.evacuate(actor, source, node, limits.DRAIN_TRANSACTION_SECONDS)
 
-    async def _prepare(self, entry: DatabaseEntry, node: str) -> None:
+    async def _prefetch(self, entry: DatabaseEntry, node: str) -> None:
         """Download a database to a node while the old primary serves. Raise if the primary should stay for now."""
         actor, state = primary_name(entry.name), ""
         primary = self._cluster.actor(Primary, actor, host=entry.host)
@@ -183,14 +185,14 @@ class Evacuation:
             raise Unreachable(
                 actor, "its node may hold the only evidence of a lost write. See `raylite status`"
             )
-        sites = await self._surveyor.available(cached=True)
+        sites = await self._surveyor.available_sites(cached=True)
         if name := next((site.follower for site in sites if site.node == node), ""):
             follower = self._cluster.actor(Follower, name, seconds=limits.DRAIN_PREFETCH_SECONDS)
             await follower.prefetch(entry.database_id)
 
-    async def _target(self, region: str) -> Site:
+    async def _choose_target(self, region: str) -> Site:
         """Choose a follower on a node that stays, as near to the region as possible."""
-        sites = [*await self._surveyor.available()]
+        sites = [*await self._surveyor.available_sites()]
         if not sites:
             raise Unreachable("the other nodes", "none of them runs a follower yet")
         regions = [site.region for site in sites]
@@ -201,17 +203,19 @@ class Evacuation:
         return sites[int(machine.here.random() * len(sites))]
 
 
-def _stage(actor: str) -> int:
+def _move_order(actor: str) -> int:
     stages = (ROUTING,), (REGISTRY,), ("primary:", HOST_PREFIX), ("replica:",)
     return next((number for number, names in enumerate(stages) if actor.startswith(names)), len(stages))
 
 
-async def each(room: asyncio.Semaphore, work: Callable[[T], Awaitable[None]], items: Iterable[T]) -> None:
+async def run_limited(
+    slots: asyncio.Semaphore, work: Callable[[T], Awaitable[None]], items: Iterable[T]
+) -> None:
     """Run `work` for all items, as many at a time as the semaphore admits. Then raise the first `Error`, if any."""
     errors: list[Error] = []
 
     async def attempt(item: T) -> None:
-        async with room:
+        async with slots:
             try:
                 await work(item)
             except Error as error:

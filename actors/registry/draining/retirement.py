@@ -11,7 +11,7 @@ from raylite.actors.ports.cluster import Cluster
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.catalogue.databases import Databases
 from raylite.actors.registry.catalogue.primary import CataloguePrimary
-from raylite.actors.registry.draining.evacuation import each
+from raylite.actors.registry.draining.evacuation import run_limited
 from raylite.actors.registry.followers.surveyor import Surveyor
 from raylite.actors.registry.lifecycle.hibernation import EVICTION_IDLE_SECONDS, Hibernation
 from raylite.actors.registry.lifecycle.waking import Waking
@@ -49,7 +49,7 @@ class Retirement:
     ) -> None:
         self._primary, self._databases, self._surveyor = primary, databases, surveyor
         self._waking, self._hibernation, self._cluster = waking, hibernation, cluster
-        self._room = asyncio.Semaphore(_DATABASES_AT_ONCE)
+        self._slots = asyncio.Semaphore(_DATABASES_AT_ONCE)
         self._awaited: set[str] = set()
         self._followers: Collection[str] = ()
         self._due = asyncio.Event()
@@ -57,7 +57,7 @@ class Retirement:
 
     async def remaining(self, followers: Collection[str]) -> int:
         """Return the number of databases, with the catalogue's, in which one of the followers is a member."""
-        in_catalogue = bool(_among(self._primary.members, followers))
+        in_catalogue = bool(_members_among(self._primary.members, followers))
         return in_catalogue + await self._databases.catalogue.count_with_members(followers)
 
     def replace(self, followers: Collection[str]) -> None:
@@ -86,7 +86,7 @@ class Retirement:
 
     async def _await_spares(self) -> None:
         """Raise unless there are enough other followers. Otherwise a pass would wake every database in vain."""
-        names = [site.follower for site in await self._surveyor.available()]
+        names = [site.follower for site in await self._surveyor.available_sites()]
         if len(names) < limits.FOLLOWERS:
             raise Unreachable(
                 "waiting for followers to start", f"the other nodes have {len(names)} of {limits.FOLLOWERS}"
@@ -102,13 +102,15 @@ class Retirement:
         """
         failure: Error | None = None
         awake = [
-            one for one in self._databases.awake.by_name.values() if _among(one.members, self._followers)
+            one
+            for one in self._databases.awake.by_name.values()
+            if _members_among(one.members, self._followers)
         ]
         batch: Sequence[DatabaseEntry | None] = [None, *awake]
         after, tried = "", {one.name for one in awake}
         while batch:
             try:
-                await each(self._room, self._replace_in, batch)
+                await run_limited(self._slots, self._replace_in, batch)
             except Error as error:
                 failure, self.problem = failure or error, error.summary
             batch = []
@@ -124,7 +126,7 @@ class Retirement:
         try:
             if entry is None:
                 await self._change_members(REGISTRY, "", self._primary.members)
-            elif _among(entry.members, self._followers):
+            elif _members_among(entry.members, self._followers):
                 await self._wake_and_replace(entry)
         except DatabaseNotFound:
             return
@@ -137,17 +139,19 @@ class Retirement:
         entry = await self._waking.wake(seen.name, briefly=True)
         await self._change_members(primary_name(entry.name), entry.host, entry.members)
         for _ in range(0 if was_awake else _HIBERNATION_ATTEMPTS):  # a database that is in use stays awake
-            now = self._databases.awake.by_id(entry.database_id)
+            current = self._databases.awake.by_id(entry.database_id)
             with contextlib.suppress(Error):
-                if now is None or await self._hibernation.hibernate(now, EVICTION_IDLE_SECONDS, trims=True):
+                if current is None or await self._hibernation.hibernate(
+                    current, EVICTION_IDLE_SECONDS, trims=True
+                ):
                     return
             await asyncio.sleep(EVICTION_IDLE_SECONDS)
 
     async def _change_members(self, actor: str, host: str, members: Members | None) -> None:
         primary = self._cluster.actor(Primary, actor, host=host, seconds=_REPLACE_SECONDS)
-        for follower in _among(members, self._followers):
+        for follower in _members_among(members, self._followers):
             await primary.replace_follower(follower)
 
 
-def _among(members: Members | None, followers: Collection[str]) -> list[str]:
+def _members_among(members: Members | None, followers: Collection[str]) -> list[str]:
     return [one.follower for one in members.everyone if one.follower in followers] if members else []

@@ -22,23 +22,23 @@ Dial = Callable[[str], Coroutine[object, object, Connection]]
 
 
 class FollowerCalls:
-    """Sends requests to followers by name. `own` is the id of the catalogue's database."""
+    """Sends requests to followers by name. `catalogue_id` is the id of the catalogue's database."""
 
-    def __init__(self, ask: AskOnce, dial: Dial, own: str) -> None:
-        self._ask, self._dial, self._own = ask, dial, own
+    def __init__(self, ask: AskOnce, dial: Dial, catalogue_id: str) -> None:
+        self._ask, self._dial, self._catalogue_id = ask, dial, catalogue_id
         self._dials: dict[str, asyncio.Task[Connection]] = {}
 
-    async def enlist(self, follower: str, message: m.Join | m.Bootstrap) -> object:
+    async def call_shared(self, follower: str, message: m.Join | m.Bootstrap) -> object:
         """Send a request over a connection that many databases share. Return the response, or raise an `Error`.
 
         Both requests are idempotent, so they are retried on a new connection if the shared one fails or times out.
         """
-        kept = self._dials.get(follower)
-        if kept is not None:
+        shared_dial = self._dials.get(follower)
+        if shared_dial is not None:
             try:
-                return await (await asyncio.shield(kept)).call(message, limits.CONNECT_SECONDS)
+                return await (await asyncio.shield(shared_dial)).call(message, limits.CONNECT_SECONDS)
             except Error:
-                if self._dials.get(follower) is kept:
+                if self._dials.get(follower) is shared_dial:
                     _close_dial(self._dials.pop(follower))
         if follower not in self._dials:
             self._dials[follower] = asyncio.create_task(self._dial(follower))
@@ -59,7 +59,9 @@ class FollowerCalls:
 
     async def responding(self, followers: Sequence[str]) -> list[str]:
         """Return those of the followers that respond to a probe."""
-        probes = (asyncio.wait_for(self.ask(one, m.Inspect(self._own)), PROBE_SECONDS) for one in followers)
+        probes = (
+            asyncio.wait_for(self.ask(one, m.Inspect(self._catalogue_id)), PROBE_SECONDS) for one in followers
+        )
         answers = await asyncio.gather(*probes, return_exceptions=True)
         return [
             one

@@ -34,7 +34,7 @@ class Enlistment:
     def __init__(self, followers: FollowerCalls, surveyor: Surveyor, regions: Regions) -> None:
         self._followers, self._surveyor, self._regions = followers, surveyor, regions
         self._pending: set[asyncio.Task[Member | None]] = set()
-        self._founded: SqlCache[Members | None] = SqlCache(_REMEMBERED_LOGS)
+        self._bootstrapped: SqlCache[Members | None] = SqlCache(_REMEMBERED_LOGS)
 
     async def join(self, entry: DatabaseEntry) -> Members:
         """Choose five followers and have them join. An unresponsive follower is replaced by another.
@@ -42,18 +42,18 @@ class Enlistment:
         Raises:
             Unreachable: Fewer than five followers can join.
         """
-        present = await self._surveyor.available(cached=True)
+        present = await self._surveyor.available_sites(cached=True)
         silent: set[str] = set()
         while True:
             left = [site for site in present if site.follower not in silent]
             chosen = choose_followers(entry.database_id, left, entry.region, self._regions)
-            members = await self._joined(entry, chosen)
+            members = await self._join_followers(entry, chosen)
             if len(members) == limits.FOLLOWERS:
                 return Members(tuple(members))
             silent |= set(chosen) - {one.follower for one in members}
             if self._surveyor.draining:
-                await self._surveyor.look()  # it starts the followers that replace the draining ones
-            present = await self._surveyor.available()
+                await self._surveyor.check_nodes()  # it starts the followers that replace the draining ones
+            present = await self._surveyor.available_sites()
             usable = sum(site.follower not in silent for site in present)
             if usable < limits.FOLLOWERS:
                 raise Unreachable(
@@ -63,15 +63,15 @@ class Enlistment:
                     "Run `raylite status` to find followers that are down or have a full disk, then try again.",
                 )
 
-    async def _joined(self, entry: DatabaseEntry, chosen: Sequence[str]) -> list[Member]:
+    async def _join_followers(self, entry: DatabaseEntry, chosen: Sequence[str]) -> list[Member]:
         former = {one.follower: one.incarnation for one in entry.rebuilt.former} if entry.rebuilt else {}
         joins = {one: m.Join(entry.database_id, former.get(one, "")) for one in chosen}
-        asked = (self._followers.enlist(*one) for one in joins.items())
+        asked = (self._followers.call_shared(*one) for one in joins.items())
         answers = await asyncio.gather(*asked, return_exceptions=True)
         joined = zip(chosen, answers, strict=True)
         return [Member(one, answer.incarnation) for one, answer in joined if isinstance(answer, m.Joined)]
 
-    async def substitute(
+    async def choose_replacement(
         self, database_id: str, near: str, beside: Sequence[str], without: Sequence[str]
     ) -> str:
         """Choose a follower to replace a member, preferably close to the region `near`. See `Registrar.substitute`.
@@ -79,10 +79,14 @@ class Enlistment:
         If every follower is a member already, raylite takes another node.
         """
         excluded = {*beside, *without}
-        if all(site.follower in excluded for site in await self._surveyor.available()):
+        if all(site.follower in excluded for site in await self._surveyor.available_sites()):
             await self._surveyor.add_node()
-        stay = [site for site in await self._surveyor.present(cached=True) if site.follower in beside]
-        left = [site for site in await self._surveyor.available(cached=True) if site.follower not in excluded]
+        stay = [site for site in await self._surveyor.present_sites(cached=True) if site.follower in beside]
+        left = [
+            site
+            for site in await self._surveyor.available_sites(cached=True)
+            if site.follower not in excluded
+        ]
         chosen = choose_followers(database_id, left, near, self._regions, 1, stay)
         if not chosen:
             return ""
@@ -91,7 +95,7 @@ class Enlistment:
             await asyncio.sleep(limits.RETRY_SECONDS)
         return chosen[0]
 
-    async def found(self, entry: DatabaseEntry) -> None:
+    async def bootstrap(self, entry: DatabaseEntry) -> None:
         """Create the log on the members, and return once a quorum has it.
 
         The request to a slow member continues in the background. A member that never gets it is asked again when the
@@ -104,36 +108,38 @@ class Enlistment:
         everyone, base = entry.members.current, base_of(entry, entry.members)
         left = {
             asyncio.create_task(
-                self._found(one, m.Bootstrap(entry.database_id, one.incarnation, entry.members, base))
+                self._bootstrap_member(
+                    one, m.Bootstrap(entry.database_id, one.incarnation, entry.members, base)
+                )
             )
             for one in everyone
         }
-        founded: list[Member] = []
-        while left and not is_quorum(entry.members, founded):
+        bootstrapped: list[Member] = []
+        while left and not is_quorum(entry.members, bootstrapped):
             done, left = await asyncio.wait(left, return_when=asyncio.FIRST_COMPLETED)
-            founded += [member for one in done if (member := one.result()) is not None]
+            bootstrapped += [member for one in done if (member := one.result()) is not None]
         self._pending |= left
         for one in left:
             one.add_done_callback(self._pending.discard)
-        if not is_quorum(entry.members, founded):
+        if not is_quorum(entry.members, bootstrapped):
             raise Unreachable(
                 f"the followers of database {entry.name!r}",
-                f"only {len(founded)} of {len(everyone)} respond and hold the log, which is not a quorum",
+                f"only {len(bootstrapped)} of {len(everyone)} respond and hold the log, which is not a quorum",
                 "Run `raylite status` to find the missing followers, and try again when they are back.",
             )
-        if len(founded) + len(left) == len(everyone):
-            self._founded.put(entry.database_id, entry.members)
+        if len(bootstrapped) + len(left) == len(everyone):
+            self._bootstrapped.put(entry.database_id, entry.members)
 
-    async def found_once(self, entry: DatabaseEntry) -> None:
+    async def bootstrap_once(self, entry: DatabaseEntry) -> None:
         """Bootstrap a database's log, unless that has succeeded recently and no member has failed to respond."""
-        if self._founded.get(entry.database_id, None) != entry.members:
-            await self.found(entry)
+        if self._bootstrapped.get(entry.database_id, None) != entry.members:
+            await self.bootstrap(entry)
 
-    async def _found(self, member: Member, message: m.Bootstrap) -> Member | None:
+    async def _bootstrap_member(self, member: Member, message: m.Bootstrap) -> Member | None:
         with contextlib.suppress(Error):
-            if isinstance(await self._followers.enlist(member.follower, message), m.Bootstrapped):
+            if isinstance(await self._followers.call_shared(member.follower, message), m.Bootstrapped):
                 return member
-        self._founded.put(message.database, None)
+        self._bootstrapped.put(message.database, None)
         return None
 
 

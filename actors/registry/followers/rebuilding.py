@@ -29,7 +29,7 @@ from raylite.policies.quorum import Member, Members, is_quorum
 from raylite.policies.rebuilt import Rebuilt, RebuiltDatabase, Recovery
 from raylite.policies.system import REGISTRY_DATABASE, Settings
 
-Ask = Callable[[str, m.Inspect | m.CheckLogs | m.Read], Awaitable[object]]
+CallFollower = Callable[[str, m.Inspect | m.CheckLogs | m.Read], Awaitable[object]]
 """Returns the named follower's response, or raises an `Error`."""
 
 
@@ -59,12 +59,17 @@ class Rebuilding:
     """
 
     def __init__(
-        self, catalogue: Catalogue, settings: Settings, registry_id: str, rebuilt: Rebuilt | None, ask: Ask
+        self,
+        catalogue: Catalogue,
+        settings: Settings,
+        registry_id: str,
+        rebuilt: Rebuilt | None,
+        ask: CallFollower,
     ) -> None:
         self._catalogue, self._settings, self._ask = catalogue, settings, ask
         self._registry_id, self._rebuilt = registry_id, rebuilt
         self.problem = ""
-        self._points: dict[str, Rebuilt] = {}
+        self._recovery_points: dict[str, Rebuilt] = {}
 
     async def run(self) -> None:
         """Record the recovery points of all databases, once per rebuilt system. Retry while cold storage fails."""
@@ -79,25 +84,27 @@ class Rebuilding:
 
     async def _record_points(self, system_id: str) -> None:
         """Make one attempt. Results are kept for the next, because each database takes about a second."""
-        entries, room = await self._catalogue.all(), asyncio.Semaphore(limits.FINISHED_AT_ONCE)
+        entries, slots = await self._catalogue.all(), asyncio.Semaphore(limits.FINISHED_AT_ONCE)
 
-        async def look(entry: DatabaseEntry) -> None:
-            async with room:
-                if self._points.get(entry.database_id, _UNKNOWN).problem:
+        async def read_point(entry: DatabaseEntry) -> None:
+            async with slots:
+                if self._recovery_points.get(entry.database_id, _UNKNOWN).problem:
                     try:
-                        self._points[entry.database_id] = await asyncio.to_thread(
+                        self._recovery_points[entry.database_id] = await asyncio.to_thread(
                             self._recovery_point_or_problem, entry
                         )
                     except Error as error:
                         self.problem = _retry_problem(error)  # now, because the other reads may take long
                         raise
 
-        for failed in await asyncio.gather(*map(look, entries), return_exceptions=True):
+        for failed in await asyncio.gather(*map(read_point, entries), return_exceptions=True):
             if failed is not None:
                 raise failed
-        await self._catalogue.rebuild(system_id, self._points)
+        await self._catalogue.rebuild(system_id, self._recovery_points)
 
-    async def decide(self, entry: DatabaseEntry, present: Collection[str], gone: Collection[str]) -> Rebuilt:
+    async def choose_recovery_point(
+        self, entry: DatabaseEntry, present: Collection[str], gone: Collection[str]
+    ) -> Rebuilt:
         """Return a database's recovery point. See `Registry.recover`. `present` has the followers on live nodes.
 
         Entries of the longest remaining log that cold storage lacks are rescued first. They may have been acknowledged.
@@ -107,22 +114,24 @@ class Rebuilding:
                 f"recovering database {entry.name!r} without cold storage",
                 "Recovery rebuilds a database from cold storage, which is turned off for this system.",
             )
-        left = await self.look(entry, present, gone)
+        left = await self.remaining_logs(entry, present, gone)
         if left.longest:
             if entry.members is not None:  # otherwise the recorded recovery point needs the rescued entries
                 await self._drop_stale_rescue(entry.database_id, left.logs[left.longest])
             await self._rescue(entry.database_id, left.longest, left.logs[left.longest].incarnation)
         found = await asyncio.to_thread(self._recovery_point, entry)
         held = (Member(one, log.incarnation) for one, log in left.logs.items())
-        noted = entry.members.everyone if entry.members else ()
-        return msgspec.structs.replace(found, former=tuple(sorted({*left.members.everyone, *noted, *held})))
+        recorded = entry.members.everyone if entry.members else ()
+        return msgspec.structs.replace(
+            found, former=tuple(sorted({*left.members.everyone, *recorded, *held}))
+        )
 
-    async def look(
+    async def remaining_logs(
         self, entry: DatabaseEntry, present: Collection[str], gone: Collection[str]
     ) -> RemainingLogs:
         """Return a database's remaining logs. Raise `NotAllowed` unless it has certainly lost its quorum."""
-        noted = entry.members.everyone if entry.members else ()
-        asked = sorted({*present, *(one.follower for one in noted)}.difference(gone))
+        recorded = entry.members.everyone if entry.members else ()
+        asked = sorted({*present, *(one.follower for one in recorded)}.difference(gone))
         requests = (self._ask(one, m.Inspect(entry.database_id)) for one in asked)
         answers = dict(zip(asked, await asyncio.gather(*requests, return_exceptions=True), strict=True))
         logs = {one: answer for one, answer in answers.items() if isinstance(answer, m.Holding)}
@@ -144,8 +153,8 @@ class Rebuilding:
         The followers of a new database hold it before they know its members. The members in the catalogue are checked
         too, because `members` may come from the log of a follower that was replaced.
         """
-        noted = entry.members.everyone if entry.members else ()
-        asked = [one for one in dict.fromkeys((*noted, *members.everyone)) if one.follower not in gone]
+        recorded = entry.members.everyone if entry.members else ()
+        asked = [one for one in dict.fromkeys((*recorded, *members.everyone)) if one.follower not in gone]
         requests = (
             self._ask(one.follower, m.CheckLogs("", ((entry.database_id, one.incarnation),))) for one in asked
         )
@@ -206,7 +215,7 @@ class Rebuilding:
             )
         return found
 
-    async def begin(self, entry: DatabaseEntry) -> None:
+    async def write_log_base(self, entry: DatabaseEntry) -> None:
         """Write the base of a recovered database's new log to cold storage. Call this before it gets members.
 
         Raises:
@@ -221,9 +230,9 @@ class Rebuilding:
                 f"the database could not be rebuilt: {without_prefix(entry.rebuilt.problem).removesuffix('.')}",
                 f"Restore the missing or corrupt objects, then run `raylite recover {entry.name}`.",
             )
-        await asyncio.to_thread(self._begin, entry.database_id, entry.rebuilt)
+        await asyncio.to_thread(self._write_log_base, entry.database_id, entry.rebuilt)
 
-    def _begin(self, database_id: str, rebuilt: Rebuilt) -> None:
+    def _write_log_base(self, database_id: str, rebuilt: Rebuilt) -> None:
         archive = self._open_archive(database_id)
         Rescue(archive.store, database_id).keep()
         begin_again(archive, rebuilt, Run(token_hex(8), boottime))
@@ -237,7 +246,7 @@ class Rebuilding:
 
     async def report(self) -> Recovery:
         """Return the recovered databases with their recovery points."""
-        entries, deleted = await self._catalogue.all(), await self._catalogue.deleted()
+        entries, deleted = await self._catalogue.all(), await self._catalogue.tombstone_ids()
         ids = [self._registry_id, *(one.database_id for one in entries)]
         known = (*ids, *deleted)
         own = self._rebuilt and RebuiltDatabase(REGISTRY_DATABASE, self._registry_id, self._rebuilt)

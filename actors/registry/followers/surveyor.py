@@ -26,7 +26,7 @@ from raylite.policies.system import Node, Site, Suitability
 Clock = Callable[[], float]
 
 
-class _Retry(msgspec.Struct, frozen=True):
+class _ScanRetry(msgspec.Struct, frozen=True):
     """When a node whose scan failed is scanned again, and the pause that led to that time."""
 
     due: float
@@ -55,17 +55,17 @@ class Surveyor:
         self._cluster, self._virtual, self._clock = cluster, tuple(virtual), clock
         self._scanned = {site.node for site in sites}
         self._added_at: dict[str, float] = {}
-        self._retries: dict[str, _Retry] = {}
+        self._retries: dict[str, _ScanRetry] = {}
         self._surveyed: dict[str, bool] | None = None
         self._too_few_since: float | None = None
         self._surveying = asyncio.Lock()
         self._live: dict[str, Node] = {}
         self._serving: Sequence[Node] = ()
 
-    async def look(self) -> None:
+    async def check_nodes(self) -> None:
         """Check the nodes and start missing followers. Record a failure in `problems` instead of raising it."""
         try:
-            await self._check_nodes()
+            await self._start_followers_and_survey()
         except Error as error:
             self._failure = (f"could not check the nodes and their followers: {error.summary}",)
         else:
@@ -73,15 +73,15 @@ class Surveyor:
 
     @property
     def problems(self) -> tuple[str, ...]:
-        """The failure of the last `look`, or else the disks that the last survey could not use."""
+        """The failure of the last `check_nodes`, or else the disks that the last survey could not use."""
         return self._failure or self._disk_problems
 
-    async def live(self, *, cached: bool = False) -> Sequence[Node]:
-        """Return all live nodes. With `cached` they may be those of the last `look`, which saves a call to Ray."""
+    async def live_nodes(self, *, cached: bool = False) -> Sequence[Node]:
+        """Return all live nodes. With `cached` they may be those of the last check, which saves a call to Ray."""
         await self._refresh(cached=cached)
         return [*self._live.values()]
 
-    async def nodes(self, *, cached: bool = False) -> Sequence[Node]:
+    async def serving_nodes(self, *, cached: bool = False) -> Sequence[Node]:
         """Return the nodes on which actors start. See `storage_nodes.serving_nodes`."""
         await self._refresh(cached=cached)
         return self._serving
@@ -102,9 +102,9 @@ class Surveyor:
         """Return the regions in which raylite has nodes, or the virtual ones."""
         if self._virtual:
             return self._virtual
-        return tuple(dict.fromkeys(node.region for node in await self.nodes(cached=cached)))
+        return tuple(dict.fromkeys(node.region for node in await self.serving_nodes(cached=cached)))
 
-    async def present(self, *, cached: bool = False) -> tuple[Site, ...]:
+    async def present_sites(self, *, cached: bool = False) -> tuple[Site, ...]:
         """Return the sites on live nodes, without the retired followers."""
         await self._refresh(cached=cached)
         return tuple(
@@ -113,38 +113,38 @@ class Surveyor:
             if site.node in self._live and site.follower not in self.retired
         )
 
-    async def available(self, *, cached: bool = False) -> tuple[Site, ...]:
+    async def available_sites(self, *, cached: bool = False) -> tuple[Site, ...]:
         """Return the present sites that may become members of a database: those that are not being drained."""
-        present = await self.present(cached=cached)
+        present = await self.present_sites(cached=cached)
         draining = self.draining
         return tuple(site for site in present if site.node not in draining)
 
     async def take_nodes(self) -> list[str]:
         """Take all the nodes that fault tolerance and the regions can use. Return the new followers, or raise."""
-        before = {site.follower for site in await self.present()}
+        before = {site.follower for site in await self.present_sites()}
         await self._grow(FULL_GROWTH)
-        return [site.follower for site in await self.available() if site.follower not in before]
+        return [site.follower for site in await self.available_sites() if site.follower not in before]
 
     async def add_node(self) -> None:
         """Take one more node if there is one, so that its follower can replace another. Raises an `Error`."""
-        if self._unused():
+        if self._unused_nodes():
             held = {site.node for site in self.sites if site.node in self._live}
             count = sum(self._live[node].suitability < Suitability.EXCLUDED for node in held)
             await self._grow(Growth(count=count + 1))
 
-    async def cover(self, regions: Collection[str]) -> None:
+    async def cover_regions(self, regions: Collection[str]) -> None:
         """Take a node in each of these regions in which raylite has none, if it can. Never raises."""
         with contextlib.suppress(Error):  # the caller then uses the nearest region
             if missing := {*regions} - {"", *await self.regions(cached=True)}:
                 await self._refresh(cached=False)
-                if any(node.region in missing for node in self._unused()):
+                if any(node.region in missing for node in self._unused_nodes()):
                     await self._grow(Growth(regions=tuple(sorted(missing))))
 
     def is_new(self, follower: str) -> bool:
         """Return whether a survey found or added this follower so recently that it may still be starting."""
         return self._clock() - self._added_at.get(follower, -math.inf) < limits.START_SECONDS
 
-    def _unused(self) -> list[Node]:
+    def _unused_nodes(self) -> list[Node]:
         held = {site.node for site in self.sites}
         return [node for node in usable_nodes([*self._live.values()]) if node.id not in held]
 
@@ -162,35 +162,35 @@ class Surveyor:
             async with self._surveying:
                 await self._survey(growth, spare=False)
 
-    async def _check_nodes(self) -> None:
+    async def _start_followers_and_survey(self) -> None:
         async with self._surveying:
-            available = await self.available()
+            available = await self.available_sites()
             await self._cluster.start_followers(available)
             if self._virtual:
                 return
             now, few = self._clock(), len(available) < limits.FOLLOWERS
             self._too_few_since = (self._too_few_since or now) if few else None
             is_overdue = self._too_few_since is not None and now - self._too_few_since >= limits.SPARE_SECONDS
-            if is_overdue or self._surveyed != self._held_states() or self._unscanned(now):
+            if is_overdue or self._surveyed != self._draining_by_node() or self._unscanned_nodes(now):
                 await self._survey(NO_GROWTH, spare=is_overdue)
 
-    def _held_states(self) -> dict[str, bool]:
+    def _draining_by_node(self) -> dict[str, bool]:
         """Return whether each live node with a follower is being drained."""
         draining = self.draining
         return {site.node: site.node in draining for site in self.sites if site.node in self._live}
 
-    def _unscanned(self, now: float) -> list[str]:
+    def _unscanned_nodes(self, now: float) -> list[str]:
         """Return the nodes that are new, or are due another attempt."""
         waiting = {node for node, retry in self._retries.items() if now < retry.due}
         unscanned = (node for node in self._live.values() if node.id not in self._scanned)
         return [node.id for node in unscanned if not node.draining and node.id not in waiting]
 
     async def _survey(self, growth: Growth, *, spare: bool) -> None:
-        live, before = self._live, self._held_states()
+        live, before = self._live, self._draining_by_node()
         if any(before.values()) and before != self._surveyed:
             # A dead node may return with its journal, but a draining one will not.
-            spare |= len(await self.available(cached=True)) < limits.FOLLOWERS
-        new = self._unscanned(math.inf if spare or growth.full else self._clock())
+            spare |= len(await self.available_sites(cached=True)) < limits.FOLLOWERS
+        new = self._unscanned_nodes(math.inf if spare or growth.full else self._clock())
         skipped = tuple(node for node in self._retries if node not in new)
         found = await self._cluster.survey(
             self.sites, spare=spare, scope=SurveyScope(growth, tuple(new), skipped)
@@ -199,7 +199,7 @@ class Surveyor:
         self.sites, self._disk_problems = found.sites, found.problems
         self._choose_serving()
         # A node that was lost or drained during the survey causes another one.
-        self._surveyed = dict.fromkeys(self._held_states(), False) | before
+        self._surveyed = dict.fromkeys(self._draining_by_node(), False) | before
         if spare:
             self._too_few_since = None
         self._scanned = {node for node in (*self._scanned, *new) if node in live and node not in found.silent}
@@ -211,4 +211,4 @@ class Surveyor:
             is_needed = node in before or (node in live and live[node].storage)
             last = self._retries.get(node)
             seconds = limits.SPARE_SECONDS if is_needed or last is None else 2 * last.seconds
-            self._retries[node] = _Retry(self._clock() + seconds, seconds)
+            self._retries[node] = _ScanRetry(self._clock() + seconds, seconds)

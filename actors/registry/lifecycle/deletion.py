@@ -36,10 +36,10 @@ class Deletion:
         """Delete a database once its primary has uploaded its last writes. See `Registry.delete`."""
         while True:
             seen = await self._databases.get(name, database_id)
-            database_id, run = seen.database_id, self._reconciler.primary_run(name)
-            until = await self._last_upload(seen) if self._cold and not seen.asleep else math.inf
-            async with self._databases.unchanged(seen) as entry:
-                has_moved = until < math.inf and self._reconciler.primary_run(name) is not run
+            database_id, instance = seen.database_id, self._reconciler.primary_instance(name)
+            until = await self._quiesce_and_upload(seen) if self._cold and not seen.asleep else math.inf
+            async with self._databases.locked_entry(seen) as entry:
+                has_moved = until < math.inf and self._reconciler.primary_instance(name) is not instance
                 if (seen.asleep and not entry.asleep) or has_moved or boottime() >= until:
                     continue  # a primary may have acknowledged writes that are not in cold storage
                 try:
@@ -50,7 +50,7 @@ class Deletion:
                 await self._reconciler.reconcile(name)
                 return
 
-    async def _last_upload(self, entry: DatabaseEntry) -> float:
+    async def _quiesce_and_upload(self, entry: DatabaseEntry) -> float:
         """Quiesce the primary, which uploads its last writes.
 
         Return the time until which it accepts no write, infinity if the upload was given up, or minus infinity if the
@@ -61,10 +61,10 @@ class Deletion:
                 while True:
                     until = boottime() + limits.SETTLED_SECONDS / 2
                     try:
-                        now = self._databases.awake.by_id(entry.database_id)
-                        if now is None:  # it has hibernated or been deleted, so the caller looks again
+                        current = self._databases.awake.by_id(entry.database_id)
+                        if current is None:  # it has hibernated or been deleted, so the caller looks again
                             return -math.inf
-                        if await settle(self._cluster, now, 0.0, trims=False):
+                        if await settle(self._cluster, current, 0.0, trims=False):
                             return until
                     except DatabaseNotFound:  # another database has the name by now
                         break

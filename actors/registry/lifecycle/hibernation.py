@@ -12,7 +12,7 @@ from raylite.actors.platform.machine import boottime
 from raylite.actors.ports.cluster import Cluster
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.catalogue.databases import Databases
-from raylite.actors.registry.placement.reconciler import Reconciler, has_listed_replicas
+from raylite.actors.registry.placement.reconciler import Reconciler, has_static_replicas
 from raylite.actors.service.service import Hold, Service
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, DatabaseState
@@ -48,12 +48,12 @@ class Hibernation:
         cluster: Cluster,
         seconds: float,
         hold: Hold,
-        hibernated: Callable[[Members], None],
+        on_hibernated: Callable[[Members], None],
     ) -> None:
         self._databases, self._reconciler, self._cluster = databases, reconciler, cluster
-        self.seconds, self._hold, self._hibernated = seconds, hold, hibernated
+        self.seconds, self._hold, self._on_hibernated = seconds, hold, on_hibernated
         self._closing: dict[str, set[str]] = {}
-        self._room: dict[str, asyncio.Semaphore] = {}
+        self._slots: dict[str, asyncio.Semaphore] = {}
         self._retry_at: dict[str, dict[str, float]] = {}
 
     async def hibernate_if_due(self, entry: DatabaseEntry) -> bool:
@@ -72,7 +72,7 @@ class Hibernation:
         """
         if not self._reconciler.is_adopted(entry):
             return False
-        run = self._reconciler.primary_run(entry.name)
+        instance = self._reconciler.primary_instance(entry.name)
         replicas = (self._idle_seconds(one.actor, one.host) for one in entry.route.replicas)
         primary = (
             () if entry.host else (self._idle_seconds(primary_name(entry.name), ""),)
@@ -85,8 +85,8 @@ class Hibernation:
         if members is None:
             return False
         until = boottime() + limits.SETTLED_SECONDS / 2  # later, the primary restarts and accepts writes
-        async with self._databases.unchanged(entry) as now:
-            is_same_primary = self._reconciler.primary_run(entry.name) is run
+        async with self._databases.locked_entry(entry) as now:
+            is_same_primary = self._reconciler.primary_instance(entry.name) is instance
             if boottime() >= until or not is_same_primary or now.state is not DatabaseState.ACTIVE:
                 return False
             try:
@@ -94,22 +94,22 @@ class Hibernation:
             except BaseException:
                 self._reconciler.restart(entry.name)
                 raise
-            self._hibernated(members)
+            self._on_hibernated(members)
             await self._reconciler.reconcile(entry.name)
         return True
 
-    def kept(self, host: str) -> tuple[str, ...]:
+    def unclosable_guests(self, host: str) -> tuple[str, ...]:
         """Return the guests of a host that recently could not be closed."""
         now = boottime()
         self._retry_at[host] = {actor: at for actor, at in self._retry_at.get(host, {}).items() if at > now}
         return tuple(self._retry_at[host])
 
-    def reported(self, host: str, report: HostReport) -> None:
+    def on_host_report(self, host: str, report: HostReport) -> None:
         """Close a host's guests that are due to hibernate, and the longest idle ones if the host is nearly full."""
         awake, closing, kept = (
             self._databases.awake,
             self._closing.setdefault(host, set()),
-            {*self.kept(host)},
+            {*self.unclosable_guests(host)},
         )
         leaving = sum(awake.host_of(actor) == host for actor in closing)
         excess = excess_guests(awake.load(host) - leaving, report.capacity)
@@ -121,7 +121,7 @@ class Hibernation:
             # A replica waits longer, because it usually closes with its database.
             due_seconds = max(self.seconds, limits.WOKEN_SECONDS) * (1 if is_primary else 2)
             is_due = bool(self.seconds) and idle_seconds >= due_seconds
-            is_due = is_due and (is_primary or not has_listed_replicas(entry))
+            is_due = is_due and (is_primary or not has_static_replicas(entry))
             is_evicted = excess > 0 and idle_seconds >= EVICTION_IDLE_SECONDS
             if (is_due or is_evicted) and len(closing) < _CLOSING_PER_HOST:
                 excess -= 1
@@ -132,9 +132,9 @@ class Hibernation:
         self, host: str, entry: DatabaseEntry, actor: str, idle_seconds: float, *, is_evicted: bool
     ) -> None:
         is_closed = False
-        async with self._room.setdefault(host, asyncio.Semaphore(_CLOSING_AT_ONCE)):
+        async with self._slots.setdefault(host, asyncio.Semaphore(_CLOSING_AT_ONCE)):
             with contextlib.suppress(Error):
-                if actor != primary_name(entry.name) and not has_listed_replicas(entry):
+                if actor != primary_name(entry.name) and not has_static_replicas(entry):
                     is_closed = await self._close_replica(entry, actor)
                 elif is_evicted:
                     is_closed = await self.hibernate(
@@ -148,7 +148,7 @@ class Hibernation:
             self._retry_at[host][actor] = boottime() + max(seconds, _RETRY_SECONDS)
 
     async def _close_replica(self, entry: DatabaseEntry, actor: str) -> bool:
-        async with self._databases.unchanged(entry) as now:
+        async with self._databases.locked_entry(entry) as now:
             if actor in now.hosts:
                 others = {name: host for name, host in now.hosts.items() if name != actor}
                 await self._databases.commit(now.in_hosts(others))

@@ -26,7 +26,7 @@ from raylite.policies.limits import (
 )
 from raylite.policies.system import Settings
 
-Ask = Callable[[str, m.Drop], Awaitable[object]]
+SendDrop = Callable[[str, m.Drop], Awaitable[object]]
 
 
 class Removal:
@@ -43,7 +43,7 @@ class Removal:
         due: Whether a tombstone may need another round.
     """
 
-    def __init__(self, catalogue: Catalogue, ask: Ask, *, cold: bool) -> None:
+    def __init__(self, catalogue: Catalogue, ask: SendDrop, *, cold: bool) -> None:
         self.due = True
         self._catalogue, self._ask, self._cold = catalogue, ask, cold
         self._dropped: dict[tuple[str, bool], set[str]] = {}
@@ -52,14 +52,14 @@ class Removal:
         """Run one round over the `present` followers if one is due. Raises the catalogue's errors."""
         if not self.due:
             return
-        deleted = await self._catalogue.untold()
+        deleted = await self._catalogue.undropped_tombstones()
         self.due, responsive = bool(deleted), set(present)
         for one in deleted:
             seconds = (now_us - one.deleted_us) / 1e6
             if await self._drop(one, present, responsive, seconds) and seconds >= DELETED_SECONDS:
-                await self._catalogue.note_told(one.database_id)
+                await self._catalogue.mark_dropped(one.database_id)
                 if not self._cold:
-                    await self._catalogue.forget(one.database_id)
+                    await self._catalogue.remove_tombstone(one.database_id)
                 for final in (False, True):
                     self._dropped.pop((one.database_id, final), None)
 
@@ -123,11 +123,11 @@ class ColdRemoval:
     async def run(self) -> None:
         """Run a round each day until cancelled, and sooner after a failure. Do nothing without cold storage."""
         while self._settings.cold:
-            await self.look()
+            await self.run_once()
             pause = COLD_SWEEP_SECONDS if self.problem else COLD_GRACE_SECONDS
             await asyncio.sleep(COLD_LONGEST_RETRY_SECONDS if self._is_unavailable else pause)
 
-    async def look(self) -> None:
+    async def run_once(self) -> None:
         """Run one round, and record its failures in `problem`."""
         problems: list[str] = []
         self._is_unavailable = False
@@ -148,9 +148,9 @@ class ColdRemoval:
                         "conflicting history of the catalogue. See docs/operations/recovery.md"
                     )
                 elif settled_at is not None:
-                    await self._note_strays(store, settled_at)
+                    await self._record_abandoned_forks(store, settled_at)
                     until_us = int((settled_at - self._settings.retention_seconds) * 1e6)
-                    due = await self._catalogue.deleted(until_us)
+                    due = await self._catalogue.tombstone_ids(until_us)
                     problems += [await self._remove(store, one, settled_at) for one in due]
         except Error as error:
             self._is_unavailable = isinstance(error, Unavailable)
@@ -194,15 +194,15 @@ class ColdRemoval:
             if any(one.modified > deleted_by for _, one in segments):
                 return ""  # a clone's original still uploads to it, or the store was copied since
             if await asyncio.to_thread(remove, store, database_id, now):
-                await self._catalogue.forget(database_id)
+                await self._catalogue.remove_tombstone(database_id)
         except Error as error:
             return f"could not remove deleted database {database_id} from cold storage: {error.summary}"
         return ""
 
-    async def _note_strays(self, store: Store, now: float) -> None:
-        known = [*await self._catalogue.ids(), *await self._catalogue.deleted()]
+    async def _record_abandoned_forks(self, store: Store, now: float) -> None:
+        known = [*await self._catalogue.ids(), *await self._catalogue.tombstone_ids()]
         for one in sorted(await asyncio.to_thread(strays, store, frozenset(known), now)):
-            await self._catalogue.note_stray(one, self._clock_us())
+            await self._catalogue.add_abandoned_fork(one, self._clock_us())
             self._removal.due = True
 
     def _open(self) -> Store:

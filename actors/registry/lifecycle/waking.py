@@ -6,7 +6,7 @@ import asyncio
 from typing import Final
 
 from raylite.actors.registry.catalogue.databases import Databases
-from raylite.actors.registry.placement.reconciler import Reconciler, has_listed_replicas
+from raylite.actors.registry.placement.reconciler import Reconciler, has_static_replicas
 from raylite.actors.service.service import Hold
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
@@ -18,9 +18,9 @@ _CHECK_SECONDS: Final = 0.05
 """Interval at which a caller checks whether a dedicated primary has had its turn to start."""
 _WAKES_AT_ONCE: Final = 64
 """Wakes that use the catalogue and the hosts at a time. One group commit holds that many writes."""
-_WAITING_WAKES: Final = 10_000
+_MAX_WAITING_WAKES: Final = 10_000
 
-Outcome = asyncio.Future[DatabaseEntry | Error]
+WakeOutcome = asyncio.Future[DatabaseEntry | Error]
 
 
 class Waking:
@@ -28,17 +28,17 @@ class Waking:
 
     def __init__(self, databases: Databases, reconciler: Reconciler, hold: Hold) -> None:
         self._databases, self._reconciler, self._hold = databases, reconciler, hold
-        self._outcomes: dict[str, Outcome] = {}
-        self._room = asyncio.Semaphore(_WAKES_AT_ONCE)
+        self._outcomes: dict[str, WakeOutcome] = {}
+        self._slots = asyncio.Semaphore(_WAKES_AT_ONCE)
 
     async def wake(self, name: str, *, briefly: bool = False) -> DatabaseEntry:
         """Wake a database and return its entry. See `Registry.wake`, and `Reconciler.activation` for `briefly`."""
         if name not in self._outcomes:
-            entry, run = self._databases.active(name), self._reconciler.primary_run(name)
-            if entry and run and run.is_started:
+            entry, instance = self._databases.active(name), self._reconciler.primary_instance(name)
+            if entry and instance and instance.is_started:
                 return entry
-            if len(self._outcomes) >= _WAITING_WAKES:
-                raise Overloaded(f"{_WAITING_WAKES:,} databases are waiting to wake.", _WAITING_WAKES)
+            if len(self._outcomes) >= _MAX_WAITING_WAKES:
+                raise Overloaded(f"{_MAX_WAITING_WAKES:,} databases are waiting to wake.", _MAX_WAITING_WAKES)
             self._outcomes[name] = asyncio.get_running_loop().create_future()
             self._hold(self._wake(name, briefly=briefly))
         awaited = "a host"
@@ -48,7 +48,7 @@ class Waking:
                 if isinstance(outcome, Error):
                     raise outcome
                 awaited = "other databases"
-                while (run := self._reconciler.primary_run(name)) and not run.is_started:  # noqa: ASYNC110
+                while (instance := self._reconciler.primary_instance(name)) and not instance.is_started:  # noqa: ASYNC110
                     await asyncio.sleep(_CHECK_SECONDS)
         except TimeoutError:
             raise Unreachable(
@@ -70,11 +70,11 @@ class Waking:
     async def _start_primary(self, name: str, *, briefly: bool) -> DatabaseEntry:
         async with self._databases.locked(name):
             if (entry := self._databases.active(name)) is None:
-                async with self._room:
+                async with self._slots:
                     entry = await self._databases.get(name)
-                async with self._reconciler.activation(entry, briefly=briefly) as active, self._room:
+                async with self._reconciler.activation(entry, briefly=briefly) as active, self._slots:
                     entry = await self._databases.commit(active)
-                if not entry.host or has_listed_replicas(entry):
+                if not entry.host or has_static_replicas(entry):
                     self._reconciler.schedule(name)  # for the replicas
             # If the database was active already, the caller should learn why the primary does not start.
             await self._reconciler.reconcile(name, replicas=False)

@@ -50,12 +50,12 @@ class Balancer:
         self._stays_until: dict[str, float] = {}
         self._due = asyncio.Event()
 
-    def check(self, name: str) -> None:
+    def check_placement(self, name: str) -> None:
         """Move a database soon if it is not where its placement says."""
         self._to_check[name] = None
         self._due.set()
 
-    def reported(self, host: HostSupervisor, report: HostReport) -> None:
+    def on_host_report(self, host: HostSupervisor, report: HostReport) -> None:
         """Record the load in a host's report, and start to replace the host if one of its guests is stuck."""
         self._busy.observe(report.busy, boottime())
         if self._busy.candidates(boottime()):
@@ -76,7 +76,7 @@ class Balancer:
             self._stays_until = {name: at for name, at in self._stays_until.items() if at > now}
             for name in [*self._to_check]:
                 if name not in self._retry_at:
-                    await self._enforce(name)
+                    await self._enforce_placement(name)
             with contextlib.suppress(Error):
                 await self._promote_busiest()
             with contextlib.suppress(TimeoutError):
@@ -89,7 +89,7 @@ class Balancer:
             await self._moves.retire(host, stuck)
         host.is_stuck = False
 
-    async def _enforce(self, name: str) -> None:
+    async def _enforce_placement(self, name: str) -> None:
         del self._to_check[name]
         entry = self._databases.awake.by_name.get(name)
         if entry is None or self._mode(entry) is not (
@@ -105,12 +105,14 @@ class Balancer:
             entry = self._databases.active(name)
             if entry is None or not entry.host or not self._may_move(entry):
                 continue
-            slots = dedicated_slots(self._config, len(await self._surveyor.nodes(cached=True)))
+            slots = dedicated_slots(self._config, len(await self._surveyor.serving_nodes(cached=True)))
             if awake.load("") >= slots:
-                holder = promotion.displaced(await self._dedicated_rates(), rate)
+                displaced_name = promotion.displaced(await self._dedicated_rates(), rate)
                 is_still_busy = name in dict(self._busy.candidates(boottime()))
                 if not (
-                    holder and is_still_busy and await self._move(holder, self._moves.demote, for_load=True)
+                    displaced_name
+                    and is_still_busy
+                    and await self._move(displaced_name, self._moves.demote, for_load=True)
                 ):
                     return
             if awake.load("") < slots:
@@ -134,8 +136,8 @@ class Balancer:
         return effective_mode(entry.placement, self._config)
 
     def _may_move(self, entry: DatabaseEntry) -> bool:
-        is_held = entry.name in self._stays_until or entry.name in self._retry_at
-        return self._mode(entry) is PlacementMode.AUTO and not is_held
+        is_cooling_down = entry.name in self._stays_until or entry.name in self._retry_at
+        return self._mode(entry) is PlacementMode.AUTO and not is_cooling_down
 
     async def _dedicated_rates(self) -> dict[str, float]:
         """Measure the queries per second of the dedicated databases that may be demoted."""
@@ -154,10 +156,10 @@ class Balancer:
 
     async def _query_counts(self, entries: list[DatabaseEntry]) -> dict[str, int]:
         counts: dict[str, int] = {}
-        room = asyncio.Semaphore(_SAMPLED_AT_ONCE)
+        slots = asyncio.Semaphore(_SAMPLED_AT_ONCE)
 
         async def sample(actor: str) -> None:
-            async with room:
+            async with slots:
                 with contextlib.suppress(Error):
                     status = await self._cluster.actor(
                         Service, actor, seconds=limits.REGISTRY_SECONDS

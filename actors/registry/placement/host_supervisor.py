@@ -59,9 +59,9 @@ class HostContext:
     followers: FollowerCalls
     detector: FailureDetector
     hold: Hold
-    reported: Callable[[HostSupervisor, HostReport], None]
-    kept: Callable[[str], tuple[str, ...]]
-    changed: Callable[[], None]
+    on_report: Callable[[HostSupervisor, HostReport], None]
+    unclosable_guests: Callable[[str], tuple[str, ...]]
+    on_capacity_change: Callable[[], None]
 
 
 class HostSupervisor:
@@ -80,7 +80,7 @@ class HostSupervisor:
         self.capacity, self.is_stuck, self.is_adopted = 0, False, False
         self.busy: tuple[tuple[str, float], ...] = ()
         self._cluster, self._awake = context.cluster, context.databases.awake
-        self._responds = self._is_synced = False
+        self._is_responding = self._is_synced = False
         self._sync_request = 0
         self._sync_due = asyncio.Event()
         self._cut_off_at: float | None = None
@@ -109,14 +109,14 @@ class HostSupervisor:
     async def stop(self) -> None:
         """Kill the host, and stop supervising it. Raises an `Error`, and the supervision then continues."""
         async with self._replacing:
-            await self._context.databases.catalogue.confirm()
+            await self._context.databases.catalogue.check_lease()
             await self._cluster.kill(self.name)
             self._is_stopped.set()
 
     @property
     def load(self) -> HostLoad:
         """The host's load for placement decisions. Its capacity is 0 while the host cannot take guests."""
-        is_available = self._responds and self._is_synced and not self.is_retiring
+        is_available = self._is_responding and self._is_synced and not self.is_retiring
         return HostLoad(
             self.name, self.node, self._awake.load(self.name), self.capacity if is_available else 0
         )
@@ -125,7 +125,7 @@ class HostSupervisor:
 
     async def assign(self, start: tuple[GuestConfig, ...] = (), stop: tuple[str, ...] = ()) -> None:
         """Send a committed change. Never raises: a host that misses the change gets a complete list."""
-        change, done = Assignments(self._context.versions.draw(), start, stop), asyncio.Event()
+        change, done = Assignments(self._context.versions.next_version(), start, stop), asyncio.Event()
 
         async def send() -> None:
             try:
@@ -153,8 +153,8 @@ class HostSupervisor:
             request = self._sync_request
             try:
                 # A deposed registry must not fill a restarted host with the guests of an earlier catalogue.
-                await self._context.databases.catalogue.confirm()
-                version, guests = self._context.versions.draw(), self._awake.guest_configs(self.name)
+                await self._context.databases.catalogue.check_lease()
+                version, guests = self._context.versions.next_version(), self._awake.guest_configs(self.name)
                 host = self._cluster.actor(Host, self.name)
                 await host.assign(Assignments(version, guests, (), True, request))
             except Error:
@@ -162,7 +162,7 @@ class HostSupervisor:
                 await asyncio.sleep(_PROBE_SECONDS)
             else:
                 self._is_synced, self.is_adopted = not self._sync_due.is_set(), True
-                self._context.changed()
+                self._context.on_capacity_change()
 
     # Supervision
 
@@ -170,7 +170,7 @@ class HostSupervisor:
         """Fetch a report now. Never raises."""
         with contextlib.suppress(Error):
             host = self._cluster.actor(Host, self.name, seconds=limits.REGISTRY_SECONDS)
-            self._take(await host.report(0.0, self._context.kept(self.name)))
+            self._handle_report(await host.report(0.0, self._context.unclosable_guests(self.name)))
 
     async def locate(self) -> None:
         """Ask Ray where the host runs. Raises an `Error`."""
@@ -179,8 +179,8 @@ class HostSupervisor:
     async def replace(self, *, elsewhere: bool = False) -> None:
         """Kill the host's process and start another. On the same node, guests keep their files. Raises an `Error`."""
         async with self._replacing:
-            await self._context.databases.catalogue.confirm()  # it may be the registry that is cut off
-            self._responds = False
+            await self._context.databases.catalogue.check_lease()  # it may be the registry that is cut off
+            self._is_responding = False
             await self._cluster.kill(self.name)
             node, avoid = ("", self.node) if elsewhere else (self.node, "")
             await self._cluster.start_host(self.name, self.region, node, avoid, strictly=elsewhere)
@@ -188,7 +188,7 @@ class HostSupervisor:
     async def _replace_failed(self, cause: Cause) -> None:
         await self.replace(elsewhere=cause is Cause.NODE_LOST)
         restarts.report(self.name, cause)
-        self._context.detector.replaced(self.name)
+        self._context.detector.record_replacement(self.name)
 
     async def _supervise(self) -> None:
         with contextlib.suppress(Error):  # `_next_report` tries again
@@ -196,20 +196,20 @@ class HostSupervisor:
         self._request_sync()  # an earlier registry may have left changes unsent
         while True:
             report = await self._next_report()
-            is_back = not self._responds
-            self._take(report)
+            is_back = not self._is_responding
+            self._handle_report(report)
             with contextlib.suppress(Error):
                 if is_back or report.sync_request:
                     await self.locate()
                 await self._check_followers(report)
 
-    def _take(self, report: HostReport) -> None:
-        self.capacity, self.busy, self._responds = report.capacity, report.busy, True
+    def _handle_report(self, report: HostReport) -> None:
+        self.capacity, self.busy, self._is_responding = report.capacity, report.busy, True
         if report.sync_request:
             self._sync_request = report.sync_request
             self._sync_due.set()
-        self._context.reported(self, report)
-        self._context.changed()
+        self._context.on_report(self, report)
+        self._context.on_capacity_change()
 
     async def _next_report(self) -> HostReport:
         """Poll until the host responds, and replace it meanwhile if it has failed."""
@@ -218,7 +218,7 @@ class HostSupervisor:
         try:
             await asyncio.wait([arrived], timeout=REPORT_SECONDS + _OVERDUE_SECONDS)
             while not arrived.done():
-                self._responds = False
+                self._is_responding = False
                 await asyncio.wait([arrived], timeout=_SILENT_SECONDS)
                 with contextlib.suppress(Error):
                     await self._replace_if_failed(arrived)
@@ -230,11 +230,11 @@ class HostSupervisor:
         async def ask(seconds: float) -> None:
             with contextlib.suppress(Error):
                 host = self._cluster.actor(Host, self.name, seconds=limits.START_SECONDS)
-                report = await host.report(seconds, self._context.kept(self.name))
+                report = await host.report(seconds, self._context.unclosable_guests(self.name))
                 if not arrived.done():
                     arrived.set_result(report)
 
-        seconds = REPORT_SECONDS if self._responds else 0.0
+        seconds = REPORT_SECONDS if self._is_responding else 0.0
         eager_until = boottime() + seconds + _OVERDUE_SECONDS + _SILENT_SECONDS
         while True:
             self._context.hold(ask(seconds))
@@ -259,7 +259,7 @@ class HostSupervisor:
         if len(report.silent_followers) < quorum or now < self._relocate_after:
             self._cut_off_at = None
             return
-        has_other_node = len(await self._context.surveyor.nodes(cached=True)) > 1
+        has_other_node = len(await self._context.surveyor.serving_nodes(cached=True)) > 1
         if (
             not has_other_node
             or len(await self._context.followers.responding(report.silent_followers)) < quorum

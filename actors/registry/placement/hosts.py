@@ -30,7 +30,7 @@ from raylite.policies.placement.hosts import (
 )
 from raylite.policies.system import Node, Settings, database_of, primary_name
 
-_ROOM_SECONDS: Final = 3.0
+_SLOT_WAIT_SECONDS: Final = 3.0
 """Time that a guest waits for an eviction from full hosts."""
 _EVICTION_SECONDS: Final = 0.1
 """Interval at which full hosts are asked for idle guests while a guest waits."""
@@ -51,11 +51,20 @@ class Hosts:
         detector: FailureDetector,
         settings: Settings,
         hold: Hold,
-        reported: Callable[[HostSupervisor, HostReport], None],
-        kept: Callable[[str], tuple[str, ...]],
+        on_report: Callable[[HostSupervisor, HostReport], None],
+        unclosable_guests: Callable[[str], tuple[str, ...]],
     ) -> None:
         self._context = HostContext(
-            cluster, databases, versions, surveyor, followers, detector, hold, reported, kept, self.changed
+            cluster,
+            databases,
+            versions,
+            surveyor,
+            followers,
+            detector,
+            hold,
+            on_report,
+            unclosable_guests,
+            self.notify_waiters,
         )
         self._awake, self._settings = databases.awake, settings
         self._supervisors: dict[str, HostSupervisor] = {}
@@ -85,18 +94,18 @@ class Hosts:
         await self[name].stop()
         del self._supervisors[name]
 
-    def changed(self) -> None:
+    def notify_waiters(self) -> None:
         """Wake the tasks that wait for a free slot in a host."""
         self._changed.set()
         self._changed = asyncio.Event()
 
-    def closed(self, actor: str, host: str) -> None:
+    def on_guest_closed(self, actor: str, host: str) -> None:
         """Note that a guest has left a host, whose node keeps the guest's files."""
         self._last_nodes.put(actor, self[host].node)
-        self.changed()
+        self.notify_waiters()
 
     @contextlib.asynccontextmanager
-    async def place(self, actor: str, region: str, node: str = "") -> AsyncGenerator[str]:
+    async def reserve_slot(self, actor: str, region: str, node: str = "") -> AsyncGenerator[str]:
         """Reserve a slot for a guest, preferably on `node`, and yield its host. Commit the placement in the block.
 
         Without a `node`, the guest's last node is preferred.
@@ -114,7 +123,7 @@ class Hosts:
             last_node = self._last_nodes.get(actor, "")
             if host := choose_host(loads, node) if node else choose_host_for_wake(loads, last_node):
                 break
-            await self._wait_for_room(actor, region, boottime() - began)
+            await self._wait_for_slot(actor, region, boottime() - began)
         with self._awake.reserved(actor, host):
             yield host
 
@@ -125,7 +134,7 @@ class Hosts:
         return can_start or any(one.name != host.name and one.guests < (one.capacity or 1) for one in loads)
 
     async def _nodes_in(self, region: str) -> list[Node]:
-        nodes = () if self._settings.virtual else await self._context.surveyor.nodes(cached=True)
+        nodes = () if self._settings.virtual else await self._context.surveyor.serving_nodes(cached=True)
         return [one for one in nodes if one.region == region]
 
     def _node_for_host(self, region: str, nodes: list[Node]) -> str | None:
@@ -144,9 +153,9 @@ class Hosts:
             )
             self._supervisors[name] = HostSupervisor(name, node, self._context)
 
-    async def _wait_for_room(self, actor: str, region: str, waited_seconds: float) -> None:
+    async def _wait_for_slot(self, actor: str, region: str, waited_seconds: float) -> None:
         loads, changed = self._loads(region), self._changed
-        if all(one.capacity for one in loads) and waited_seconds >= _ROOM_SECONDS:
+        if all(one.capacity for one in loads) and waited_seconds >= _SLOT_WAIT_SECONDS:
             raise Overloaded(
                 f"The hosts of region {region!r} are full, and none of their databases is idle.",
                 sum(one.guests for one in loads),

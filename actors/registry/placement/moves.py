@@ -69,7 +69,7 @@ class Moves:
             if entry is None or entry.host:
                 return False
             node = (await self._cluster.whereabouts(actor)).node
-            async with self._hosts.place(actor, entry.region, node) as host:
+            async with self._hosts.reserve_slot(actor, entry.region, node) as host:
                 if not await self._drain(entry):
                     return False
                 await self._databases.commit(entry.in_hosts({actor: host}))
@@ -81,10 +81,10 @@ class Moves:
         for name in dict.fromkeys(map(database_of, stuck)):
             with contextlib.suppress(DatabaseNotFound):
                 await self._isolate(name, stuck)
-        room = asyncio.Semaphore(_EVACUATED_AT_ONCE)
+        slots = asyncio.Semaphore(_EVACUATED_AT_ONCE)
 
         async def evacuate(actor: str) -> None:
-            async with room:
+            async with slots:
                 with contextlib.suppress(Error):
                     await self.evacuate(actor, host, host.node)
 
@@ -111,7 +111,7 @@ class Moves:
         async with self._databases.locked(name):
             entry = self._databases.active(name)
             if entry is None or entry.copies.get(actor) != "":  # the actor should not run at all
-                self._reconciler.suspect(name, (actor,))
+                self._reconciler.mark_possibly_running(name, (actor,))
                 await self._reconciler.reconcile(name)
                 return
             if (await self._cluster.whereabouts(actor)).node != source:
@@ -125,7 +125,7 @@ class Moves:
         """Return the node of a host that has a slot for a guest of `source`. Start such a host if necessary."""
         async with (
             self._databases.locked(database_of(actor)),
-            self._hosts.place(actor, source.region) as host,
+            self._hosts.reserve_slot(actor, source.region) as host,
         ):
             return self._hosts[host].node
 
@@ -136,7 +136,7 @@ class Moves:
             entry = self._databases.active(name)
             if entry is None or entry.hosts.get(actor) != source.name:
                 return
-            async with self._hosts.place(actor, source.region, node) as host:
+            async with self._hosts.reserve_slot(actor, source.region, node) as host:
                 if actor == primary_name(name):
                     await self._drain_within(entry, seconds)
                 await self._databases.commit(entry.in_hosts(entry.hosts | {actor: host}))

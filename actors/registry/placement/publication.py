@@ -28,13 +28,13 @@ class Publication:
         self, awake: AwakeDatabases, cluster: Cluster, versions: Versions, detector: FailureDetector
     ) -> None:
         self._awake, self._cluster, self._versions, self._detector = awake, cluster, versions, detector
-        self._delivered = 0
+        self._delivered_version = 0
         self._changed: dict[str, None] = {}
         self._due, self._sending = asyncio.Event(), asyncio.Lock()
 
-    def changed(self, name: str) -> None:
+    def mark_changed(self, name: str) -> None:
         """Publish a database's route soon."""
-        if self._delivered or self._sending.locked():  # otherwise the next message has every route
+        if self._delivered_version or self._sending.locked():  # otherwise the next message has every route
             self._changed[name] = None
         self._due.set()
 
@@ -44,7 +44,7 @@ class Publication:
             await self._due.wait()
             self._due.clear()
             await self.flush()
-            await asyncio.sleep(_COALESCE_SECONDS if self._delivered else limits.RETRY_SECONDS)
+            await asyncio.sleep(_COALESCE_SECONDS if self._delivered_version else limits.RETRY_SECONDS)
 
     async def flush(self) -> None:
         """Publish the pending changes now. After a failure, `check_routing` repairs the table."""
@@ -55,7 +55,11 @@ class Publication:
     async def publish(self, *, whole: bool = True) -> None:
         """Send all routes, or the changed ones. Raises an `Error`."""
         async with self._sending:
-            since, changed, entries = 0 if whole else self._delivered, self._changed, self._awake.by_name
+            since, changed, entries = (
+                0 if whole else self._delivered_version,
+                self._changed,
+                self._awake.by_name,
+            )
             if since and not changed:
                 return
             routes = {
@@ -64,15 +68,15 @@ class Publication:
                 if name in entries and entries[name].state is DatabaseState.ACTIVE
             }
             gone = tuple(name for name in changed if name not in routes) if since else ()
-            table = RoutingTable(self._versions.draw(), routes, since=since, gone=gone)
-            self._changed, self._delivered = {}, 0
+            table = RoutingTable(self._versions.next_version(), routes, since=since, gone=gone)
+            self._changed, self._delivered_version = {}, 0
             await self._cluster.publish(table)
-            self._delivered = table.version
+            self._delivered_version = table.version
 
     async def check_routing(self) -> None:
         """Send the table if the routing actor has another one, and replace that actor if it hangs. Never raises."""
         with contextlib.suppress(Error):
-            expected = self._delivered
+            expected = self._delivered_version
             if await self._cluster.published() < expected or not (expected or self._sending.locked()):
                 await self.publish()
             return
@@ -80,5 +84,5 @@ class Publication:
             if failure := await self._detector.watch(ROUTING, self._cluster.actor(Routing, ROUTING).pid):
                 await self._cluster.replace_routing()
                 restarts.report(ROUTING, failure.cause)
-                self._detector.replaced(ROUTING)
+                self._detector.record_replacement(ROUTING)
             await self.publish()

@@ -33,12 +33,12 @@ from raylite.policies.placement.hosts import effective_mode
 from raylite.policies.placement.replication import Replication, ReplicationMode
 from raylite.policies.system import database_of, primary_name, replica_name
 
-_RETRY: Final = Backoff(0.2, 2 * limits.LOOK_SECONDS)
-_NAMED_PROBLEMS: Final = 10
+_RETRY_BACKOFF: Final = Backoff(0.2, 2 * limits.LOOK_SECONDS)
+_MAX_LISTED_PROBLEMS: Final = 10
 
 
 @dataclass(eq=False, slots=True)
-class Run:
+class ActorInstance:
     """A primary or replica that may be running. An empty `database_id` means that it must stop."""
 
     actor: str
@@ -50,8 +50,8 @@ class Run:
 class Reconciler:
     """Starts and stops actors and guests until they are those of the catalogue.
 
-    Invariant: every primary or replica that may be running has a `Run`, unless its host is due a complete list. A
-    stale actor therefore stops before another database takes its name.
+    Invariant: every primary or replica that may be running has an `ActorInstance`, unless its host is due a complete
+    list. A stale actor therefore stops before another database takes its name.
     """
 
     def __init__(
@@ -69,19 +69,19 @@ class Reconciler:
         self._databases, self._awake, self._cluster, self._hosts = databases, databases.awake, cluster, hosts
         self._surveyor, self._enlistment, self._rebuilding = surveyor, enlistment, rebuilding
         self._publication, self._config, self._hold = publication, config, hold
-        self._runs: dict[str, list[Run]] = {}
+        self._instances: dict[str, list[ActorInstance]] = {}
         self._scheduled: dict[str, bool] = {}
         self._failures: dict[str, str] = {}
-        self._room = asyncio.Semaphore(limits.FINISHED_AT_ONCE)
+        self._slots = asyncio.Semaphore(limits.FINISHED_AT_ONCE)
         self._starts = StartQueue(cluster, self.schedule, hold)
 
     @property
     def problems(self) -> tuple[str, ...]:
         """The databases that do not match the catalogue, with the reasons."""
         found = [f"database {name!r} could not start: {why}" for name, why in self._failures.items()]
-        hidden = len(found) - _NAMED_PROBLEMS
+        hidden = len(found) - _MAX_LISTED_PROBLEMS
         return (
-            *found[:_NAMED_PROBLEMS],
+            *found[:_MAX_LISTED_PROBLEMS],
             *([f"{hidden:,} more databases could not start"] if hidden > 0 else ()),
         )
 
@@ -90,24 +90,30 @@ class Reconciler:
         running = dict.fromkeys(await self._cluster.copies())
         await self._hosts.adopt()  # each host gets a complete list
         for name, entry in self._awake.by_name.items():
-            self._runs[name] = [
-                Run(actor, host, entry.database_id, bool(host) or actor in running)
+            self._instances[name] = [
+                ActorInstance(actor, host, entry.database_id, bool(host) or actor in running)
                 for actor, host in entry.copies.items()
             ]
             if not entry.host or _eager_regions(entry):
                 self.schedule(name)
         for actor in running:
-            self.suspect(database_of(actor), (actor,))
+            self.mark_possibly_running(database_of(actor), (actor,))
             self.schedule(database_of(actor))
 
-    def primary_run(self, name: str) -> Run | None:
+    def primary_instance(self, name: str) -> ActorInstance | None:
         """Return the record of a database's primary. It is a new object after each move, or stop and start."""
-        return next((run for run in self._runs.get(name, ()) if run.actor == primary_name(name)), None)
+        return next(
+            (instance for instance in self._instances.get(name, ()) if instance.actor == primary_name(name)),
+            None,
+        )
 
     def has_started(self, actor: str) -> bool:
         """Return whether a dedicated actor of this name was started, and should still run."""
-        runs = self._runs.get(database_of(actor), ())
-        return any(run.actor == actor and run.is_started and run.database_id and not run.host for run in runs)
+        instances = self._instances.get(database_of(actor), ())
+        return any(
+            instance.actor == actor and instance.is_started and instance.database_id and not instance.host
+            for instance in instances
+        )
 
     def is_adopted(self, entry: DatabaseEntry) -> bool:
         """Return False while this registry's first complete list of guests may still restart the hosted primary."""
@@ -124,41 +130,41 @@ class Reconciler:
         while self._scheduled[name]:
             self._scheduled[name] = False
             try:
-                async with self._room, self._databases.locked(name):
+                async with self._slots, self._databases.locked(name):
                     await self.reconcile(name)
             except Error as error:
                 self._failures[name], self._scheduled[name] = error.summary, True
-                await asyncio.sleep(_RETRY.delay(attempt, machine.here.random()))
+                await asyncio.sleep(_RETRY_BACKOFF.delay(attempt, machine.here.random()))
                 attempt += 1
         del self._scheduled[name]
         self._failures.pop(name, None)
 
     # The caller of each of the following methods holds the database's lock.
 
-    def suspect(self, name: str, actors: Iterable[str]) -> None:
+    def mark_possibly_running(self, name: str, actors: Iterable[str]) -> None:
         """Record dedicated actors that may be running. The next `reconcile` stops those that should not."""
-        runs = self._runs.setdefault(name, [])
-        known = {run.actor for run in runs if not run.host}
-        runs += [Run(actor, "", "") for actor in actors if actor not in known]
+        instances = self._instances.setdefault(name, [])
+        known = {instance.actor for instance in instances if not instance.host}
+        instances += [ActorInstance(actor, "", "") for actor in actors if actor not in known]
 
     def restart(self, name: str) -> None:
         """Restart a database's primary and replicas in the background, if the catalogue still has them."""
-        for run in self._runs.get(name, ()):
-            run.database_id = ""
+        for instance in self._instances.get(name, ()):
+            instance.database_id = ""
         self.schedule(name)
 
     async def start_standby(self, entry: DatabaseEntry, node: str) -> None:
         """Start a dedicated primary that waits for the directory of the hosted one. `reconcile` keeps or stops it."""
-        run = Run(primary_name(entry.name), "", entry.database_id)
-        self._runs.setdefault(entry.name, []).append(run)
+        instance = ActorInstance(primary_name(entry.name), "", entry.database_id)
+        self._instances.setdefault(entry.name, []).append(instance)
         await self._cluster.start_primary(primary_config(entry, 2 * limits.START_SECONDS), node=node)
-        run.is_started = True
+        instance.is_started = True
 
     async def relocate(self, entry: DatabaseEntry, actor: str, avoid: str, node: str) -> None:
         """Stop a dedicated primary or replica, and start it off the node `avoid`. A primary prefers `node`."""
         try:
             if actor == primary_name(entry.name):
-                await self._stop(Run(actor, "", ""), gracefully=True)
+                await self._stop(ActorInstance(actor, "", ""), gracefully=True)
                 await self._cluster.start_primary(primary_config(entry), avoid, strictly=True, node=node)
             else:
                 await self._cluster.kill(actor)
@@ -167,13 +173,13 @@ class Reconciler:
             self.restart(entry.name)
             raise
 
-    async def enlist(self, entry: DatabaseEntry) -> DatabaseEntry:
+    async def ensure_log(self, entry: DatabaseEntry) -> DatabaseEntry:
         """Give a database followers and a log, unless it has them."""
         if entry.members is None:
-            await self._rebuilding.begin(entry)
+            await self._rebuilding.write_log_base(entry)
             entry = await self._databases.commit(entry, await self._enlistment.join(entry))
         if entry.state in (DatabaseState.CREATING, DatabaseState.RECOVERING):
-            await self._enlistment.found_once(entry)
+            await self._enlistment.bootstrap_once(entry)
         return entry
 
     @contextlib.asynccontextmanager
@@ -185,14 +191,17 @@ class Reconciler:
         A database that wakes only `briefly` takes no dedicated slot, because that would start several processes.
         """
         await self._stop_unwanted(entry.name)  # after the commit, a later registry would take them for wanted
-        entry = await self.enlist(entry)
-        nodes, regions = await self._surveyor.nodes(cached=True), await self._surveyor.regions(cached=True)
+        entry = await self.ensure_log(entry)
+        nodes, regions = (
+            await self._surveyor.serving_nodes(cached=True),
+            await self._surveyor.regions(cached=True),
+        )
         entry, actor = with_regions(entry, regions).in_state(DatabaseState.ACTIVE), primary_name(entry.name)
         if await self._wakes_dedicated(entry, len(nodes), briefly=briefly):
             with self._awake.reserved(actor, ""):
                 yield entry
         else:
-            async with self._hosts.place(actor, entry.region) as host:
+            async with self._hosts.reserve_slot(actor, entry.region) as host:
                 yield entry.in_hosts({actor: host})
 
     async def _wakes_dedicated(self, entry: DatabaseEntry, nodes: int, *, briefly: bool) -> bool:
@@ -221,12 +230,12 @@ class Reconciler:
                 async with self.activation(entry) as active:
                     entry = await self._databases.commit(active)
             if entry is None:
-                self._publication.changed(name)
+                self._publication.mark_changed(name)
                 await self._stop_unwanted(name)
                 return
             await self._stop_unwanted(name, only=primary_name(name))
             await self._start(entry, primary_name(name))
-            self._publication.changed(name)
+            self._publication.mark_changed(name)
             if replicas:
                 await self._reconcile_replicas(entry)
         except BaseException:  # the caller may have been cancelled
@@ -236,12 +245,12 @@ class Reconciler:
     async def open_replica(self, entry: DatabaseEntry, region: str) -> DatabaseEntry:
         """Place and start a replica of a hosted database."""
         actor = replica_name(entry.name, region)
-        async with self._hosts.place(actor, region) as host:
+        async with self._hosts.reserve_slot(actor, region) as host:
             entry = await self._databases.commit(entry.in_hosts(entry.hosts | {actor: host}))
         try:
             await self._start(entry, actor)
         finally:
-            self._publication.changed(entry.name)
+            self._publication.mark_changed(entry.name)
         return entry
 
     async def _reconcile_replicas(self, entry: DatabaseEntry) -> None:
@@ -252,22 +261,24 @@ class Reconciler:
             entry = await self.open_replica(entry, region)
 
     async def _start(self, entry: DatabaseEntry, actor: str) -> None:
-        host, runs = entry.hosts.get(actor, ""), self._runs.setdefault(entry.name, [])
-        run = next((one for one in runs if (one.actor, one.host) == (actor, host)), None)
-        if run is None:
-            runs.append(run := Run(actor, host, entry.database_id))
-        if run.is_started:
+        host, instances = entry.hosts.get(actor, ""), self._instances.setdefault(entry.name, [])
+        instance = next((one for one in instances if (one.actor, one.host) == (actor, host)), None)
+        if instance is None:
+            instances.append(instance := ActorInstance(actor, host, entry.database_id))
+        if instance.is_started:
             return
         if host:
             await self._hosts[host].assign(start=(config_of(entry, actor),))
         elif not await self._start_process(entry, actor):
             return
-        run.is_started = True
+        instance.is_started = True
 
     async def _start_process(self, entry: DatabaseEntry, actor: str) -> bool:
         """Start a dedicated actor. Return False if it must wait: the queue then schedules its database."""
-        width = sum(max(STARTS_PER_NODE, node.cpus) for node in await self._surveyor.nodes(cached=True))
-        if not self._starts.take_turn(actor, width):
+        max_starts = sum(
+            max(STARTS_PER_NODE, node.cpus) for node in await self._surveyor.serving_nodes(cached=True)
+        )
+        if not self._starts.take_turn(actor, max_starts):
             return False
         try:
             if actor == primary_name(entry.name):
@@ -281,31 +292,34 @@ class Reconciler:
         return True
 
     async def _stop_unwanted(self, name: str, only: str = "") -> None:
-        entry, runs = self._awake.by_name.get(name), self._runs.get(name, [])
+        entry, instances = self._awake.by_name.get(name), self._instances.get(name, [])
         wanted = (
             {(actor, host, entry.database_id) for actor, host in entry.copies.items()} if entry else set()
         )
-        for run in [*runs]:
-            if only in ("", run.actor) and (run.actor, run.host, run.database_id) not in wanted:
+        for instance in [*instances]:
+            if (
+                only in ("", instance.actor)
+                and (instance.actor, instance.host, instance.database_id) not in wanted
+            ):
                 has_successor = (
-                    entry is not None and bool(entry.host) and run.database_id == entry.database_id
+                    entry is not None and bool(entry.host) and instance.database_id == entry.database_id
                 )
-                run.database_id = ""
-                await self._stop(run, gracefully=has_successor and run.actor == primary_name(name))
-                runs.remove(run)
-        if not runs:
-            self._runs.pop(name, None)
+                instance.database_id = ""
+                await self._stop(instance, gracefully=has_successor and instance.actor == primary_name(name))
+                instances.remove(instance)
+        if not instances:
+            self._instances.pop(name, None)
 
-    async def _stop(self, run: Run, *, gracefully: bool) -> None:
-        if run.host:
-            await self._hosts[run.host].assign(stop=(run.actor,))
-            self._hosts.closed(run.actor, run.host)
+    async def _stop(self, instance: ActorInstance, *, gracefully: bool) -> None:
+        if instance.host:
+            await self._hosts[instance.host].assign(stop=(instance.actor,))
+            self._hosts.on_guest_closed(instance.actor, instance.host)
             return
-        self._starts.remove(run.actor)
+        self._starts.remove(instance.actor)
         if gracefully:  # it releases its lease, so that its successor need not wait
             with contextlib.suppress(Error):
-                await self._cluster.actor(Primary, run.actor, seconds=limits.REGISTRY_SECONDS).stop()
-        await self._cluster.kill(run.actor)
+                await self._cluster.actor(Primary, instance.actor, seconds=limits.REGISTRY_SECONDS).stop()
+        await self._cluster.kill(instance.actor)
 
 
 def with_regions(entry: DatabaseEntry, regions: Iterable[str]) -> DatabaseEntry:
@@ -314,10 +328,10 @@ def with_regions(entry: DatabaseEntry, regions: Iterable[str]) -> DatabaseEntry:
     return msgspec.structs.replace(entry, replicas=replicas).in_hosts(entry.hosts)
 
 
-def has_listed_replicas(entry: DatabaseEntry) -> bool:
+def has_static_replicas(entry: DatabaseEntry) -> bool:
     """Return whether a database's replicas run whenever it is awake, even in hosts."""
     return Replication.parse(entry.replication).mode is ReplicationMode.STATIC
 
 
 def _eager_regions(entry: DatabaseEntry) -> tuple[str, ...]:
-    return entry.on_demand if has_listed_replicas(entry) else ()
+    return entry.on_demand if has_static_replicas(entry) else ()

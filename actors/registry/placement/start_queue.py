@@ -33,17 +33,17 @@ class StartQueue:
 
     def __init__(self, cluster: Cluster, retry: Callable[[str], None], hold: Hold) -> None:
         self._cluster, self._retry, self._hold = cluster, retry, hold
-        self._width = 1
+        self._max_starts = 1
         self._waiting: dict[str, None] = {}
         self._starting: dict[str, object] = {}
 
-    def take_turn(self, actor: str, width: int) -> bool:
-        """Return whether the actor may start now, if `width` starts may run at a time. Otherwise queue the actor.
+    def take_turn(self, actor: str, max_starts: int) -> bool:
+        """Return whether the actor may start now, if `max_starts` starts may run at a time. Otherwise queue the actor.
 
         After True, call `started` or `remove`.
         """
-        self._width, self._waiting[actor] = width, None
-        if actor not in self._next():
+        self._max_starts, self._waiting[actor] = max_starts, None
+        if actor not in self._due_actors():
             return False
         del self._waiting[actor]
         self._starting[actor] = object()
@@ -65,19 +65,19 @@ class StartQueue:
         """Take an actor out of the queue, or end its turn."""
         self._waiting.pop(actor, None)
         self._starting.pop(actor, None)
-        for one in self._next():
+        for one in self._due_actors():
             self._retry(database_of(one))
 
-    def _next(self) -> list[str]:
+    def _due_actors(self) -> list[str]:
         """Return the waiting actors whose turn has come."""
-        free = self._width - sum(map(_is_primary, self._starting))
+        free = self._max_starts - sum(map(_is_primary, self._starting))
         primaries = [one for one in self._waiting if _is_primary(one)]
         replicas = [
             one
             for one in self._waiting
             if not _is_primary(one) and primary_name(database_of(one)) not in self._starting
         ]
-        spare = self._width - len(self._starting) - len(primaries)
+        spare = self._max_starts - len(self._starting) - len(primaries)
         return primaries[: max(0, free)] + replicas[: max(0, spare)]
 
 

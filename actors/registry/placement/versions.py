@@ -11,7 +11,7 @@ class Versions:
     def __init__(self) -> None:
         self.epoch, self._counter = 0, 0
 
-    def draw(self) -> int:
+    def next_version(self) -> int:
         """Return the next version."""
         assert self.epoch, "the catalogue is open"
         self._counter += 1

@@ -20,13 +20,13 @@ PAGE_DATABASES: Final = 1000
 _STEPS_PER_INTERVAL: Final = 60
 """Number of audit steps within `limits.SLEEPERS_SECONDS`, which is also the pause between two passes."""
 
-Ask = Callable[[str, m.CheckLogs], Awaitable[object]]
+SendCheck = Callable[[str, m.CheckLogs], Awaitable[object]]
 """Returns the named follower's response, or raises an `Error`."""
 Repair = Callable[[DatabaseEntry, str], Awaitable[object]]
 """Wakes a database, so that its primary restores a follower's log or replaces the named follower."""
 
 
-async def lacking(ask: Ask, entries: Sequence[DatabaseEntry]) -> Mapping[str, set[str] | None]:
+async def missing_logs(ask: SendCheck, entries: Sequence[DatabaseEntry]) -> Mapping[str, set[str] | None]:
     """Return for each member the ids of the databases that it lacks, or None if it does not respond."""
     expected: dict[str, list[tuple[str, str]]] = {}
     for entry in entries:
@@ -74,19 +74,19 @@ class FollowerAudit:
         self,
         page: Callable[[str, int], Awaitable[Sequence[DatabaseEntry]]],
         present: Callable[[], Awaitable[set[str]]],
-        ask: Ask,
+        ask: SendCheck,
         repair: Repair,
-        width: Callable[[], Awaitable[int]],
+        max_repairs: Callable[[], Awaitable[int]],
         clock: Callable[[], float] = boottime,
     ) -> None:
         self._page, self._present, self._ask, self._repair = page, present, ask, repair
-        self._width, self._clock = width, clock
-        self._after = ""
+        self._max_repairs, self._clock = max_repairs, clock
+        self._page_cursor = ""
         self._silent_since: dict[str, float] = {}
         self._tried_at: dict[str, float] = {}
         self._this_pass: set[frozenset[str]] = set()
         self._last_pass: set[frozenset[str]] = set()
-        self.behind: set[str] = set()
+        self.uncompacted: set[str] = set()
         self.is_complete = asyncio.Event()
 
     @property
@@ -94,26 +94,26 @@ class FollowerAudit:
         """The distinct sets of followers that held some database at its last check. Silent members count."""
         return self._last_pass | self._this_pass
 
-    def note(self, members: Members | None) -> None:
+    def add_holder_set(self, members: Members | None) -> None:
         """Add the members of a database that the audit may not have seen yet to `holder_sets`."""
         if members is not None:
             self._this_pass.add(frozenset(followers_of(members)))
 
-    def forget(self, followers: Collection[str]) -> None:
+    def forget_followers(self, followers: Collection[str]) -> None:
         """Remove the sets with followers that are members of no database any more."""
         self._last_pass = {one for one in self._last_pass if one.isdisjoint(followers)}
         self._this_pass = {one for one in self._this_pass if one.isdisjoint(followers)}
 
     async def run(self) -> None:
         """Check every database once without repairs, and then audit until cancelled."""
-        await self.census()
+        await self.scan_all()
         while True:
-            await asyncio.sleep(limits.SLEEPERS_SECONDS / (_STEPS_PER_INTERVAL if self._after else 1))
+            await asyncio.sleep(limits.SLEEPERS_SECONDS / (_STEPS_PER_INTERVAL if self._page_cursor else 1))
             with contextlib.suppress(Error):
                 while not await self.step():
                     pass
 
-    async def census(self) -> None:
+    async def scan_all(self) -> None:
         """Check every database once, without pauses or repairs, and then set `is_complete`."""
         after, silent = "", set[str]()
 
@@ -127,15 +127,15 @@ class FollowerAudit:
             except Error:
                 await asyncio.sleep(limits.LOOK_SECONDS)
                 continue
-            found = await lacking(ask, entries)
+            found = await missing_logs(ask, entries)
             silent.update(one for one, lost in found.items() if lost is None)
-            self._note_holders(entries, found)
+            self._record_holders(entries, found)
             if len(entries) < PAGE_DATABASES:
                 self.is_complete.set()
             else:
                 after = entries[-1].name
 
-    def _note_holders(self, entries: Sequence[DatabaseEntry], found: Mapping[str, set[str] | None]) -> None:
+    def _record_holders(self, entries: Sequence[DatabaseEntry], found: Mapping[str, set[str] | None]) -> None:
         for entry in entries:
             if members := followers_of(entry.members):
                 held = (one for one in members if entry.database_id not in (found[one] or ()))
@@ -143,9 +143,9 @@ class FollowerAudit:
 
     async def step(self) -> bool:
         """Check one page and repair its databases, those with most lost logs first. Return False if time ran out."""
-        entries = await self._page(self._after, PAGE_DATABASES)
-        found, now = await lacking(self._ask, entries), self._clock()
-        self._note_holders(entries, found)
+        entries = await self._page(self._page_cursor, PAGE_DATABASES)
+        found, now = await missing_logs(self._ask, entries), self._clock()
+        self._record_holders(entries, found)
         responding = {one for one, lost in found.items() if lost is not None}
         silent = dict.fromkeys(found, now) | self._silent_since
         self._silent_since = {one: since for one, since in silent.items() if one not in responding}
@@ -153,31 +153,31 @@ class FollowerAudit:
             one for one, since in self._silent_since.items() if now - since >= limits.FOLLOWER_GONE_SECONDS
         }
         present = await self._present() if gone else set[str]()
-        room, until = asyncio.Semaphore(await self._width()), now + limits.SLEEPERS_SECONDS
+        slots, until = asyncio.Semaphore(await self._max_repairs()), now + limits.SLEEPERS_SECONDS
 
-        damaged: list[tuple[DatabaseEntry, list[str]]] = []
+        to_repair: list[tuple[DatabaseEntry, list[str]]] = []
         for entry in entries:
             members = followers_of(entry.members)
             empty = [one for one in members if entry.database_id in (found[one] or ())]
             replaceable = [one for one in members if one in gone and present - gone - set(members)]
-            if entry.asleep and (empty or replaceable or entry.database_id in self.behind):
-                damaged.append((entry, [*replaceable, *empty]))
+            if entry.asleep and (empty or replaceable or entry.database_id in self.uncompacted):
+                to_repair.append((entry, [*replaceable, *empty]))
 
         async def repair(entry: DatabaseEntry, lost: list[str]) -> bool:
-            async with room:
+            async with slots:
                 if self._clock() >= until:
                     return False
-                self.behind.discard(entry.database_id)
+                self.uncompacted.discard(entry.database_id)
                 self._tried_at[entry.database_id] = self._clock()
                 with contextlib.suppress(Error):  # the next pass tries again
                     await self._repair(entry, next((one for one in lost if one in gone), ""))
                 return True
 
-        self._tried_at = {one.database_id: self._tried_at.get(one.database_id, 0.0) for one, _ in damaged}
-        damaged.sort(key=lambda one: (-len(one[1]), self._tried_at[one[0].database_id]))
-        if not all(await asyncio.gather(*(repair(*one) for one in damaged))):
+        self._tried_at = {one.database_id: self._tried_at.get(one.database_id, 0.0) for one, _ in to_repair}
+        to_repair.sort(key=lambda one: (-len(one[1]), self._tried_at[one[0].database_id]))
+        if not all(await asyncio.gather(*(repair(*one) for one in to_repair))):
             return False
-        self._after = entries[-1].name if len(entries) == PAGE_DATABASES else ""
-        if not self._after:
+        self._page_cursor = entries[-1].name if len(entries) == PAGE_DATABASES else ""
+        if not self._page_cursor:
             self._last_pass, self._this_pass = self._this_pass, set()
         return True

@@ -20,7 +20,7 @@ from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Error
 from raylite.policies.system import primary_name
 
-_REMINDED_AT_ONCE: Final = 8
+_BOOTSTRAPS_AT_ONCE: Final = 8
 """Hosted databases whose followers are reminded of their logs within `limits.MISSED_SECONDS`."""
 
 
@@ -38,32 +38,32 @@ class Membership:
     ) -> None:
         self._databases, self._cluster, self._enlistment = databases, cluster, enlistment
         self._waking, self._hibernation, self._hold = waking, hibernation, hold
-        self._reminded: set[str] = set()
+        self._bootstrapping: set[str] = set()
 
     async def is_former_member(self, follower: str, entry: DatabaseEntry) -> bool:
         """Return whether a follower is certainly no longer a member. Raises an `Error` if the primary is silent."""
-        noted = followers_of(entry.members)
-        if entry.asleep or (entry.host and follower in noted):  # followers ask about every idle guest
-            return bool(noted) and follower not in noted
+        recorded = followers_of(entry.members)
+        if entry.asleep or (entry.host and follower in recorded):  # followers ask about every idle guest
+            return bool(recorded) and follower not in recorded
         actor = primary_name(entry.name)
         primary = self._cluster.actor(Primary, actor, host=entry.host, seconds=limits.REGISTRY_SECONDS)
         members = await primary.current_members() if entry.host else (await primary.status()).members
         return bool(members) and follower not in members
 
-    def remind_followers(self, entry: DatabaseEntry) -> None:
+    def repeat_bootstrap(self, entry: DatabaseEntry) -> None:
         """Bootstrap the log of a hosted database again, because a follower that never got it cannot vote.
 
         This runs for a few databases at a time, so that a flood of reports causes little work.
         """
-        if entry.database_id not in self._reminded and len(self._reminded) < _REMINDED_AT_ONCE:
-            self._reminded.add(entry.database_id)
-            self._hold(self._remind(entry))
+        if entry.database_id not in self._bootstrapping and len(self._bootstrapping) < _BOOTSTRAPS_AT_ONCE:
+            self._bootstrapping.add(entry.database_id)
+            self._hold(self._bootstrap(entry))
 
-    async def _remind(self, entry: DatabaseEntry) -> None:
+    async def _bootstrap(self, entry: DatabaseEntry) -> None:
         with contextlib.suppress(Error):
-            await self._enlistment.found(entry)
+            await self._enlistment.bootstrap(entry)
         await asyncio.sleep(limits.MISSED_SECONDS)
-        self._reminded.discard(entry.database_id)
+        self._bootstrapping.discard(entry.database_id)
 
     async def repair(self, entry: DatabaseEntry, gone: str) -> None:
         """Wake a database so that its primary restores a lost log, or replaces the follower `gone`.
@@ -74,16 +74,16 @@ class Membership:
         until, is_late = boottime() + limits.HEALING_SECONDS, False
         while not is_late:
             await asyncio.sleep(limits.REJOIN_SECONDS / 4)
-            is_late, now = boottime() >= until, self._databases.awake.by_id(entry.database_id)
-            if now is None:
+            is_late, current = boottime() >= until, self._databases.awake.by_id(entry.database_id)
+            if current is None:
                 return
             with contextlib.suppress(Error):  # the primary is not up yet, or the replacement is silent too
                 if gone and not is_late:
                     seconds = limits.REPLACING_SECONDS + limits.CALL_SECONDS
                     primary = self._cluster.actor(
-                        Primary, primary_name(now.name), host=now.host, seconds=seconds
+                        Primary, primary_name(current.name), host=current.host, seconds=seconds
                     )
                     await primary.replace_follower(gone)
                     gone = ""
-                if await self._hibernation.hibernate(now, limits.WOKEN_SECONDS, trims=True):
+                if await self._hibernation.hibernate(current, limits.WOKEN_SECONDS, trims=True):
                     return

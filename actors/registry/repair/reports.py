@@ -37,27 +37,27 @@ class FailureReports:
     async def primary_missing(self, name: str) -> bool:
         """Handle a report of an unreachable primary. Return whether the primary was replaced."""
         if (entry := self._databases.active(name)) and entry.host:
-            self._membership.remind_followers(entry)
+            self._membership.repeat_bootstrap(entry)
             return False
         entry = await self._lookup(name)
         if not entry.asleep:
             return await self._primary_missed(entry)
-        async with self._databases.unchanged(entry) as now:
-            if now.asleep:  # the reporter may be a replica that should have stopped
-                replicas = (replica_name(now.name, region) for region in now.replicas)
-                self._reconciler.suspect(now.name, (primary_name(now.name), *replicas))
-                await self._reconciler.reconcile(now.name)
+        async with self._databases.locked_entry(entry) as current:
+            if current.asleep:  # the reporter may be a replica that should have stopped
+                replicas = (replica_name(current.name, region) for region in current.replicas)
+                self._reconciler.mark_possibly_running(current.name, (primary_name(current.name), *replicas))
+                await self._reconciler.reconcile(current.name)
         return False
 
     async def primaries_silent(self, database_ids: Sequence[str]) -> tuple[str, ...]:
         """Handle a follower's report of silent primaries. Return the ids that belong to no database."""
         awake = {one: self._databases.awake.by_id(one) for one in database_ids}
         others = [one for one, entry in awake.items() if entry is None]
-        existing = await self._databases.catalogue.existing(others) if others else ()
-        room = asyncio.Semaphore(limits.REPLACED_AT_ONCE)
+        existing = await self._databases.catalogue.existing_ids(others) if others else ()
+        slots = asyncio.Semaphore(limits.REPLACED_AT_ONCE)
 
         async def check(entry: DatabaseEntry) -> None:
-            async with room:
+            async with slots:
                 with contextlib.suppress(Error):  # it is reported again
                     await self._primary_missed(entry)
 

@@ -94,7 +94,7 @@ class FailureDetector:
         factor, replaced_at = self._replacements.get(actor, (1, 0.0))
         return factor if boottime() - replaced_at < _BACKOFF_SECONDS else 1
 
-    def replaced(self, actor: str) -> None:
+    def record_replacement(self, actor: str) -> None:
         """Give the successor twice as much time, because the actor may only have been slow."""
         self._replacements = {name: one for name, one in self._replacements.items() if self.backoff(name) > 1}
         self._replacements[actor] = min(2 * self.backoff(actor), _MAX_BACKOFF), boottime()

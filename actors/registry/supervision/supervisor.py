@@ -29,11 +29,11 @@ Inspect = Callable[[str, Member], Awaitable[object]]
 """Returns the state of a member's log, given the database's id."""
 AskMember = Callable[[Member], Awaitable[object]]
 """Returns the state of a member's log, or raises an `Error`."""
-Unchanged = Callable[[DatabaseEntry], AbstractAsyncContextManager[DatabaseEntry]]
-"""Locks a database and yields its current entry. See `Databases.unchanged`."""
+LockEntry = Callable[[DatabaseEntry], AbstractAsyncContextManager[DatabaseEntry]]
+"""Locks a database and yields its current entry. See `Databases.locked_entry`."""
 Bootstrap = Callable[[DatabaseEntry], Awaitable[None]]
 """Creates a database's log on its members. Safe to repeat."""
-Start = Callable[[str, bool], Awaitable[None]]
+StartActor = Callable[[str, bool], Awaitable[None]]
 
 PROBE_SECONDS = 2.0
 """Time that a follower has to answer a probe. It does not depend on the length of a lease."""
@@ -54,12 +54,17 @@ class Supervision:
         config_of: ConfigOf,
         inspect: Inspect,
         detector: FailureDetector,
-        unchanged: Unchanged,
+        locked_entry: LockEntry,
         found: Bootstrap,
         config: Config = DEFAULT_CONFIG,
     ) -> None:
         self._cluster, self._config_of, self._lease_seconds = cluster, config_of, config.lease_seconds
-        self._inspect, self._detector, self._unchanged, self._found = inspect, detector, unchanged, found
+        self._inspect, self._detector, self._locked_entry, self._bootstrap = (
+            inspect,
+            detector,
+            locked_entry,
+            found,
+        )
         self._watched: set[str] = set()
 
     async def primary_missed(self, entry: DatabaseEntry) -> bool:
@@ -91,7 +96,7 @@ class Supervision:
         entry: DatabaseEntry,
         actor: str,
         diagnose: Callable[[], Awaitable[Failure | None]],
-        start: Start,
+        start: StartActor,
     ) -> bool:
         if actor in self._watched:
             return False
@@ -99,7 +104,7 @@ class Supervision:
         try:
             if (failure := await diagnose()) is None:
                 return False
-            async with self._unchanged(entry) as found:
+            async with self._locked_entry(entry) as found:
                 # Meanwhile the database may have hibernated or moved, or a move may have restarted the actor.
                 if found.copies.get(actor) != "" or found.asleep:
                     return False
@@ -108,7 +113,7 @@ class Supervision:
                 await self._cluster.kill(actor)
                 detail = "the actor had no process" if failure.cause is Cause.CRASH else ""
                 restarts.report(actor, failure.cause, detail)
-                self._detector.replaced(actor)
+                self._detector.record_replacement(actor)
                 await start(failure.process.node, failure.is_node_lost)
             return True
         finally:
@@ -130,7 +135,7 @@ class Supervision:
             return state in (_OPEN, _OVER, BLOCKED)
 
         with contextlib.suppress(Error):  # a follower without the log cannot vote
-            await self._found(entry)
+            await self._bootstrap(entry)
         if not await has_no_lease():
             return None
         failure = await self._detector.watch(actor, has_opened)

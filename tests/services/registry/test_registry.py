@@ -82,7 +82,7 @@ class World:
 
     async def survey(self) -> None:
         """Have the registry notice a change of nodes."""
-        await self.now._surveyor.nodes()
+        await self.now._surveyor.serving_nodes()
 
     def starts(self, replica: str) -> int:
         return [one[:2] for one in self.cluster.done].count(("replica", replica))

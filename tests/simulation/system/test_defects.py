@@ -174,7 +174,7 @@ def _waits_for_all_followers(patch: Patch) -> None:
             message = m.Bootstrap(entry.database_id, one.incarnation, entry.members, base)
             await self._found(one, message)  # pyright: ignore[reportPrivateUsage]
 
-    patch.setattr(Enlistment, "found", found)
+    patch.setattr(Enlistment, "bootstrap", found)
 
 
 def _goes_on_after_a_lost_commit(patch: Patch) -> None:

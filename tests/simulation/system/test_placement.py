@@ -307,13 +307,13 @@ def test_database_that_stays_busy_displaces_an_idle_one():
 
 def test_concurrent_callers_get_one_new_database_and_its_log_is_created_once():
     async def use(system, driver):
-        found, calls = Enlistment.found, []
+        found, calls = Enlistment.bootstrap, []
 
         async def counted(self, entry):
             calls.append(entry.name)
             await found(self, entry)
 
-        Enlistment.found = counted
+        Enlistment.bootstrap = counted
         entries = await asyncio.gather(*(ask(driver, "ensure", "a", "", "enam") for _ in range(3)))
         assert len({one.database_id for one in entries}) == 1
         await ask(driver, "wake", "a")
@@ -336,14 +336,14 @@ def test_overview_of_a_large_system_relies_on_the_audit():
             await registry._audit.step()
         assert (await ask(driver, "overview")).tolerated_nodes == 1
 
-        census, may_count = audit.FollowerAudit.census, asyncio.Event()
+        census, may_count = audit.FollowerAudit.scan_all, asyncio.Event()
 
         async def delayed(self):
             while not may_count.is_set():
                 await asyncio.sleep(0.1)
             await census(self)
 
-        audit.FollowerAudit.census = delayed
+        audit.FollowerAudit.scan_all = delayed
         system.kill(REGISTRY)
         await until(lambda: system.service(REGISTRY) not in (None, registry))
         await ask(driver, "ready")

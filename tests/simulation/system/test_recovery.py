@@ -182,7 +182,9 @@ def test_leftovers_of_failed_recovery_do_not_replace_acknowledged_writes() -> No
         for one in core_of(system).members.current[:3]:
             give_up(system, one.follower, own)
         system.bucket.error = None
-        found = await registry.decide(entry, await system.actors[REGISTRY].service._present(), ())
+        found = await registry.choose_recovery_point(
+            entry, await system.actors[REGISTRY].service._present_followers(), ()
+        )
         assert Bookmark.parse(found.bookmark).sequence == held.newest.bookmark.sequence + 3
 
     used(use)
@@ -254,7 +256,7 @@ def test_database_whose_creation_was_interrupted_is_not_recovered() -> None:
         async def cut(_: DatabaseEntry) -> None:
             system.kill(REGISTRY)
 
-        registry._enlistment.found = cut
+        registry._enlistment.bootstrap = cut
         with contextlib.suppress(Error):
             await driver.around.call(REGISTRY, "create", "shop", "enam", "", "auto")
         await until(lambda: system.actors[REGISTRY].service not in (None, registry))

@@ -39,7 +39,7 @@ from raylite.policies.system import REGISTRY, primary_name
 def test_registry_survives_losing_its_quorum_at_startup() -> None:
     async def use(system: System, driver: Driver) -> None:
         database = await prepared(driver, "shop")
-        prepare, tried = Catalogue.prepare, list[int]()
+        prepare, tried = Catalogue.migrate, list[int]()
 
         async def without_quorum(self: Catalogue) -> None:
             tried.append(1)
@@ -47,7 +47,7 @@ def test_registry_survives_losing_its_quorum_at_startup() -> None:
                 raise NoQuorum("_registry", 2, 3)
             await prepare(self)
 
-        Catalogue.prepare = without_quorum  # type: ignore[method-assign]
+        Catalogue.migrate = without_quorum  # type: ignore[method-assign]
         system.kill(REGISTRY)
         await until(lambda: len(tried) == 3)
         await prepared(driver, "other")
@@ -62,13 +62,13 @@ def test_hung_followers_of_one_database_do_not_block_others() -> None:
 
     async def use(system: System, driver: Driver) -> None:
         await prepared(driver, "shop")
-        found = Enlistment.found
+        found = Enlistment.bootstrap
 
         async def hangs(self: Enlistment, entry: DatabaseEntry) -> None:
             await asyncio.sleep(1000 * (entry.name == "shop"))
             await found(self, entry)
 
-        Enlistment.found = hangs  # type: ignore[method-assign]
+        Enlistment.bootstrap = hangs  # type: ignore[method-assign]
         system.kill(REGISTRY)
         await system.actors[REGISTRY].up.wait()
         async with asyncio.timeout(30):
@@ -110,7 +110,7 @@ def test_undelete_restores_the_newest_database_despite_a_wrong_clock() -> None:
             await call("delete", "shop")
             node.wall_us = 0
             await asyncio.sleep(60)
-        await system.actors[REGISTRY].service._cold_removal.look()
+        await system.actors[REGISTRY].service._cold_removal.run_once()
         await call("undelete", "shop")
         assert await rows(await driver.connect("shop")) == [1]
 

@@ -21,14 +21,14 @@ SHOP = DatabaseEntry("id1", "shop", None, "enam", ("enam", "weur"), "auto", 7)
 @pytest.fixture
 def database(tmp_path: Path) -> Iterator[CatalogueDatabase]:
     made = CatalogueDatabase(tmp_path / "catalogue")
-    asyncio.run(made.catalogue.prepare())
+    asyncio.run(made.catalogue.migrate())
     yield made
     made.engine.close()
 
 
 def test_a_catalogue_that_is_there_opens_without_writing(database: CatalogueDatabase) -> None:
     database.refusal = StorageFull("followers", "no room")
-    asyncio.run(database.catalogue.prepare())
+    asyncio.run(database.catalogue.migrate())
     assert asyncio.run(database.catalogue.all()) == []
     with pytest.raises(StorageFull):
         asyncio.run(database.catalogue.insert(SHOP))
@@ -46,15 +46,15 @@ def test_a_name_is_taken_once_until_it_is_deleted(database: CatalogueDatabase) -
         await catalogue.delete(entry, 99)
         with pytest.raises(DatabaseNotFound):
             await catalogue.get("shop")
-        (deleted,) = await catalogue.untold()
+        (deleted,) = await catalogue.undropped_tombstones()
         assert (deleted.database_id, deleted.members, deleted.deleted_us) == ("id1", MEMBERS, 99)
         await catalogue.insert(DatabaseEntry("id2", "shop", None, "enam", (), "auto", 8))
-        await catalogue.forget("id1")
-        assert await catalogue.deleted() == ["id1"], "followers may hold it"
-        await catalogue.note_told("id1")
-        assert await catalogue.untold() == []
-        await catalogue.forget("id1")
-        assert await catalogue.deleted() == []
+        await catalogue.remove_tombstone("id1")
+        assert await catalogue.tombstone_ids() == ["id1"], "followers may hold it"
+        await catalogue.mark_dropped("id1")
+        assert await catalogue.undropped_tombstones() == []
+        await catalogue.remove_tombstone("id1")
+        assert await catalogue.tombstone_ids() == []
         assert (await catalogue.get("shop")).database_id == "id2"
 
     asyncio.run(case())
@@ -74,7 +74,7 @@ def test_a_database_that_was_never_joined_can_be_deleted(database: CatalogueData
     async def case() -> None:
         await database.catalogue.insert(SHOP)
         await database.catalogue.delete(SHOP, 1)
-        assert [one.members for one in await database.catalogue.untold()] == [None]
+        assert [one.members for one in await database.catalogue.undropped_tombstones()] == [None]
 
     asyncio.run(case())
 
@@ -93,7 +93,7 @@ def test_many_databases_are_read_in_parts(
         assert [one.name for one in await catalogue.all()] == names
         assert [one.name for one in await catalogue.all(awake=True)] == names[:4]
         assert await catalogue.ids() == [f"id-{name}" for name in names]
-        assert await catalogue.existing(["id-d1", "id-d8", "another"]) == {"id-d1", "id-d8"}
+        assert await catalogue.existing_ids(["id-d1", "id-d8", "another"]) == {"id-d1", "id-d8"}
         page = await catalogue.page("d1", 2, pattern="d[0-6]", offset=1)
         assert [one.name for one in page] == ["d3", "d4"]
         await catalogue.delete(page[1], 1)

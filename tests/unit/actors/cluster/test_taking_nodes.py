@@ -105,10 +105,10 @@ class Cluster:
 
     def wait(self, seconds=0.0):
         async def run():
-            await self.surveyor.look()
+            await self.surveyor.check_nodes()
             for _ in range(int(seconds / 10)):
                 self.now += 10
-                await self.surveyor.look()
+                await self.surveyor.check_nodes()
 
         asyncio.run(run())
 
@@ -127,7 +127,7 @@ class Cluster:
 
     @property
     def followers(self):
-        return Counter(site.node for site in asyncio.run(self.surveyor.available()))
+        return Counter(site.node for site in asyncio.run(self.surveyor.available_sites()))
 
 
 def choices(**options):
@@ -144,7 +144,7 @@ def test_worker_that_came_for_a_task_is_scanned_once_and_gets_nothing(monkeypatc
     cluster.wait(10 * SPARE_SECONDS)
     assert (cluster.followers, cluster.tasks["task"]) == ({"head": 5}, 1)
     assert set.union(*choices(node="task", avoid="head", strictly=True)) == {"head"}
-    assert [one.id for one in asyncio.run(cluster.surveyor.nodes())] == ["head"]
+    assert [one.id for one in asyncio.run(cluster.surveyor.serving_nodes())] == ["head"]
     assert [one.id for one in scheduling.storage_nodes()] == ["head"]
 
 
@@ -216,7 +216,7 @@ def test_draining_node_is_made_up_for_at_once_and_runs_no_task(monkeypatch):
     cluster.drain("w0")
     assert (cluster.followers, cluster.tasks["w0"]) == ({"head": 2, "w1": 3}, tasks)
     assert cluster.surveyor.draining == {"w0"}
-    assert "w0" in {site.node for site in asyncio.run(cluster.surveyor.present())}
+    assert "w0" in {site.node for site in asyncio.run(cluster.surveyor.present_sites())}
     assert choices(node="w0") == [{"w1"}, {"w1"}, {"w1", "head"}]
 
 
@@ -265,11 +265,13 @@ def test_substitute_and_named_region_take_a_node(monkeypatch):
     calls = mock.Mock(responding=mock.AsyncMock(side_effect=[[], ["follower:5"], ["follower:5"]]))
     enlistment = Enlistment(calls, cluster.surveyor, Regions())
     for _ in range(2):
-        assert asyncio.run(enlistment.substitute("id", "enam", members[1:], members[:1])) == "follower:5"
+        assert (
+            asyncio.run(enlistment.choose_replacement("id", "enam", members[1:], members[:1])) == "follower:5"
+        )
     assert calls.responding.await_count == 3, "a substitute is named only once it has started"
     cluster.add("far", "weur", autoscaled=True)
     assert asyncio.run(cluster.surveyor.regions()) == ("enam",)
-    asyncio.run(cluster.surveyor.cover(("", "weur", "apac")))
+    asyncio.run(cluster.surveyor.cover_regions(("", "weur", "apac")))
     assert asyncio.run(cluster.surveyor.regions(cached=True)) == ("enam", "weur")
     assert len(cluster.followers) == 7
 

@@ -311,10 +311,10 @@ class World:
 
     async def look(self) -> None:
         self.store.settle()
-        await self.cold.look()
+        await self.cold.run_once()
 
     async def notes(self) -> list[str]:
-        return await self.catalogue.deleted()
+        return await self.catalogue.tombstone_ids()
 
     async def make(self, database_id: str, fork: Fork | None = None) -> DatabaseEntry:
         entry = DatabaseEntry(database_id, database_id, None, "enam", (), "auto", self.now_us(), fork)
@@ -330,7 +330,7 @@ async def dropped(follower: str, message: m.Drop) -> object:
 def run(path: Path, case: Callable[[World], Awaitable[None]]) -> None:
     async def main() -> None:
         world = World(path)
-        await world.catalogue.prepare()
+        await world.catalogue.migrate()
         try:
             await case(world)
         finally:
@@ -434,7 +434,7 @@ def test_a_fork_that_was_never_made_is_noted_and_cannot_be_made_any_more(tmp_pat
 def test_what_is_a_database_is_never_noted_as_a_stray(tmp_path: Path) -> None:
     async def case(world: World) -> None:
         await world.make(CHILD)
-        await world.catalogue.note_stray(CHILD, 1)
+        await world.catalogue.add_abandoned_fork(CHILD, 1)
         assert await world.notes() == []
 
     run(tmp_path, case)

@@ -52,7 +52,7 @@ def test_migration_that_fails_halfway_changes_nothing(catalogue):
 
 def test_catalogue_of_a_later_release_is_refused(catalogue):
     with pytest.raises(UnsupportedVersion, match=f"version {len(COUNTER)}, .* 1 to {len(MIGRATIONS)}"):
-        asyncio.run(catalogue.prepare())
+        asyncio.run(catalogue.migrate())
     assert state(catalogue) == (0, len(COUNTER))
 
 
@@ -69,10 +69,10 @@ def test_marker_tables_become_states(tmp_path):
         await catalogue.run("INSERT INTO asleep VALUES ('creating', 0), ('hibernated', 0)")
         await catalogue.run("INSERT INTO deleted VALUES ('told', NULL, 1), ('untold', NULL, 2)")
         await catalogue.run("INSERT INTO told VALUES ('told')")
-        await catalogue.prepare()
+        await catalogue.migrate()
         assert [one.state == one.name for one in await catalogue.all()] == [True] * 4
         assert (await catalogue.count(), await catalogue.count(awake=True)) == (4, 2)
-        assert [one.database_id for one in await catalogue.untold()] == ["untold"]
+        assert [one.database_id for one in await catalogue.undropped_tombstones()] == ["untold"]
 
     asyncio.run(case())
     database.engine.close()
@@ -86,7 +86,7 @@ def test_tombstone_without_a_placement_can_be_restored(tmp_path):
         await migrate(catalogue._run_all, MIGRATIONS[:4])
         await catalogue.run("INSERT INTO deleted VALUES ('id', NULL, 1, 0)")
         await catalogue.run("INSERT INTO former VALUES ('id', 'shop', 'weur', 'disabled', '')")
-        await catalogue.prepare()
+        await catalogue.migrate()
         return await catalogue.last_deleted("shop")
 
     assert asyncio.run(case()) == Former("shop", "weur", "disabled", "auto", Deleted("id", None, 1))

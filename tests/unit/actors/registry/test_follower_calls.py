@@ -39,7 +39,7 @@ def test_all_share_one_connection_which_is_replaced_once_when_it_breaks() -> Non
         nobody: Any = None
         calls = FollowerCalls(nobody, dial, "own")
         for count in (1, 2):
-            asked = (calls.enlist("follower:0", m.Join(str(number))) for number in range(50))
+            asked = (calls.call_shared("follower:0", m.Join(str(number))) for number in range(50))
             assert [one for one in await asyncio.gather(*asked) if not isinstance(one, m.Join)] == []
             assert len(lines) == count
             lines[-1].is_broken = True

@@ -43,7 +43,7 @@ def look(noted: str, logs: dict[str, str], gone: str) -> RemainingLogs:
     catalogue: Any = None
     rebuilding = Rebuilding(catalogue, Settings("system", "", b"", Regions()), "registry", None, ask)
     entry = DatabaseEntry("db", "db", members_of(noted), "enam", (), "auto", 0)
-    return asyncio.run(rebuilding.look(entry, list(logs), list(gone)))
+    return asyncio.run(rebuilding.remaining_logs(entry, list(logs), list(gone)))
 
 
 def test_a_log_of_former_members_does_not_hide_that_those_of_now_may_have_more() -> None:
@@ -86,5 +86,5 @@ def test_the_longest_log_is_rescued_though_its_clock_was_set_back(tmp_path: Path
     settings = Settings("system", "", b"", Regions(), cold=str(tmp_path))
     rebuilding = Rebuilding(catalogue, settings, "registry", None, ask)
     entry = DatabaseEntry("db", "db", members_of("abcde"), "enam", (), "auto", 0)
-    found = asyncio.run(rebuilding.decide(entry, ["a"], list("bcde")))
+    found = asyncio.run(rebuilding.choose_recovery_point(entry, ["a"], list("bcde")))
     assert found.bookmark == str(positions[-1])

@@ -158,13 +158,13 @@ def test_primary_that_responds_has_time_to_renew_its_lease():
 
 def test_process_that_has_replaced_the_failed_one_is_left_alone():
     world = World()
-    unchanged = world.supervision._unchanged
+    unchanged = world.supervision._locked_entry
 
     def restarted(entry):
         world.cluster.there = Whereabouts("1", pid=2)
         return unchanged(entry)
 
-    world.supervision._unchanged = restarted
+    world.supervision._locked_entry = restarted
     assert world.miss() == [False]
 
 
@@ -223,7 +223,7 @@ class Looking:
 
     def look(self) -> list[tuple[object, ...]]:
         self.cluster.done.clear()
-        asyncio.run(self.surveyor.look())
+        asyncio.run(self.surveyor.check_nodes())
         return self.cluster.done
 
 
@@ -276,7 +276,7 @@ def test_a_node_that_goes_takes_its_follower_out_of_what_is_present() -> None:
     looking = Looking()
     del looking.cluster.alive[4]
     assert looking.look() == [("survey", False)]
-    assert asyncio.run(looking.surveyor.present()) == SITES[:4]
+    assert asyncio.run(looking.surveyor.present_sites()) == SITES[:4]
     assert looking.surveyor.sites == SITES
 
 

@@ -174,7 +174,7 @@ def test_a_revoked_token_ends_soon_and_others_stay_while_the_registry_is_away(so
 @pytest.fixture
 def book(tmp_path: Path) -> Iterator[TokenBook]:
     database = CatalogueDatabase(tmp_path / "catalogue")
-    asyncio.run(database.catalogue.prepare())
+    asyncio.run(database.catalogue.migrate())
     yield TokenBook(database.catalogue.run)
     database.engine.close()
 
