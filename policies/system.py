@@ -81,7 +81,7 @@ class Site(msgspec.Struct, frozen=True):
 
     Attributes:
         zone: The zone within the region, or "".
-        suitability: The node's current suitability. Only `Surveyor.present_sites` sets it.
+        suitability: The node's current suitability. Only `NodeSurveyor.present_sites` sets it.
     """
 
     follower: str

@@ -123,7 +123,7 @@ async def _replace_if_hung(registry: Any) -> bool:
         return False
     # Most processes never need the supervisor. Importing it takes too long for an event loop.
     await to_daemon_thread(lambda: importlib.import_module("raylite.actors.registry.supervision.supervisor"))
-    from raylite.actors.registry.supervision.liveness import Failure, FailureDetector  # noqa: PLC0415
+    from raylite.actors.registry.supervision.liveness import ActorFailure, FailureDetector  # noqa: PLC0415
     from raylite.actors.registry.supervision.supervisor import registry_failure  # noqa: PLC0415
 
     async def responds() -> bool:
@@ -135,7 +135,7 @@ async def _replace_if_hung(registry: Any) -> bool:
         request = encode_payload(m.Inspect(plan.record.registry_id))
         return decode_payload(await call_process(member.follower, "ask", request))
 
-    def replace(failure: Failure) -> None:
+    def replace(failure: ActorFailure) -> None:
         is_first = nodes.whereabouts(registry) == failure.process  # many callers can notice one hang
         ray.kill(registry, no_restart=True)
         launch.start_registry(plan, call_process, failure.process.node)

@@ -10,7 +10,7 @@ from typing import Final
 from raylite.actors.core import messages as m
 from raylite.actors.registry.catalogue.databases import Databases
 from raylite.actors.registry.followers.calls import FollowerCalls
-from raylite.actors.registry.followers.surveyor import Surveyor
+from raylite.actors.registry.followers.surveyor import NodeSurveyor
 from raylite.actors.registry.repair.audit import FollowerAudit, followers_of, missing_logs
 from raylite.actors.stream.connection import Connection
 from raylite.policies import limits
@@ -36,7 +36,7 @@ class OverviewBuilder:
     def __init__(
         self,
         databases: Databases,
-        surveyor: Surveyor,
+        surveyor: NodeSurveyor,
         followers: FollowerCalls,
         audit: FollowerAudit,
         dial: Dial,
@@ -77,7 +77,7 @@ class OverviewBuilder:
         audited = self._audit.holder_sets if self._total > len(self._first_page) else set[frozenset[str]]()
         asleep = [one for one in entries if one.asleep]
         found, missing, responding = await asyncio.gather(
-            holders(self._dial, running | {registry_id: members}),
+            log_holders(self._dial, running | {registry_id: members}),
             missing_logs(self._followers.ask, asleep),
             self._followers.responding([site.follower for site in present] if audited else ()),
         )
@@ -130,7 +130,7 @@ def _fault_tolerance(holder_sets: Collection[frozenset[str]], present: Sequence[
     return tolerated, any(crowded("", present, names, "", Regions()) for names in whole)
 
 
-async def holders(dial: Dial, databases: Mapping[str, Members]) -> Mapping[str, set[str]]:
+async def log_holders(dial: Dial, databases: Mapping[str, Members]) -> Mapping[str, set[str]]:
     """Return by database id the followers that respond, hold the log, and are members according to the newest log.
 
     A follower that has lost its disk or dropped the database is left out. `databases` has the members from the

@@ -19,32 +19,32 @@ from raylite.actors.registry.catalogue.awake import primary_config
 from raylite.actors.registry.catalogue.catalogue import Catalogue
 from raylite.actors.registry.catalogue.databases import Databases
 from raylite.actors.registry.catalogue.primary import CataloguePrimary
-from raylite.actors.registry.catalogue.tokens import TokenBook
+from raylite.actors.registry.catalogue.tokens import TokenStore
 from raylite.actors.registry.draining.draining import Drains
 from raylite.actors.registry.draining.evacuation import Evacuation
 from raylite.actors.registry.draining.retirement import Retirement
 from raylite.actors.registry.followers.calls import FollowerCalls
-from raylite.actors.registry.followers.enlistment import Enlistment
-from raylite.actors.registry.followers.rebuilding import Rebuilding
-from raylite.actors.registry.followers.surveyor import Surveyor
+from raylite.actors.registry.followers.enlistment import LogBootstrapper
+from raylite.actors.registry.followers.rebuilding import DatabaseRebuilder
+from raylite.actors.registry.followers.surveyor import NodeSurveyor
 from raylite.actors.registry.lifecycle.deletion import Deletion
 from raylite.actors.registry.lifecycle.hibernation import Hibernation
-from raylite.actors.registry.lifecycle.removal import ColdRemoval, Removal
-from raylite.actors.registry.lifecycle.waking import Waking
+from raylite.actors.registry.lifecycle.removal import ColdRemoval, FollowerRemoval
+from raylite.actors.registry.lifecycle.waking import DatabaseWaker
 from raylite.actors.registry.overview import OverviewBuilder
 from raylite.actors.registry.placement.balancer import Balancer
 from raylite.actors.registry.placement.host_supervisor import HostSupervisor
 from raylite.actors.registry.placement.hosts import Hosts
 from raylite.actors.registry.placement.moves import Moves
-from raylite.actors.registry.placement.publication import Publication
+from raylite.actors.registry.placement.publication import RoutePublisher
 from raylite.actors.registry.placement.reconciler import Reconciler
-from raylite.actors.registry.placement.versions import Versions
+from raylite.actors.registry.placement.versions import MessageVersions
 from raylite.actors.registry.repair.audit import FollowerAudit, followers_of
-from raylite.actors.registry.repair.membership import Membership
+from raylite.actors.registry.repair.membership import MembershipRepair
 from raylite.actors.registry.repair.reports import FailureReports
 from raylite.actors.registry.supervision.liveness import FailureDetector
-from raylite.actors.registry.supervision.supervisor import Supervision
-from raylite.actors.registry.upkeep import Upkeep
+from raylite.actors.registry.supervision.supervisor import ActorSupervisor
+from raylite.actors.registry.upkeep import PeriodicChecks
 from raylite.actors.service.metrics import Metric
 from raylite.actors.service.service import Surroundings
 from raylite.actors.stream.hello import Endpoint
@@ -108,19 +108,19 @@ class Registry:
         self._id, self._settings, self._cluster = config.database_id, settings, cluster
         self._was_never_rebuilt, hold = rebuilt is None, primary.hold
         self._catalogue = catalogue = Catalogue(self._id, primary.execute)
-        self._tokens = TokenBook(catalogue.run)
-        self._versions = Versions()
+        self._tokens = TokenStore(catalogue.run)
+        self._versions = MessageVersions()
         self._databases = databases = Databases(catalogue, self._on_write_in_doubt)
         self._awake = databases.awake
 
-        self._surveyor = surveyor = Surveyor(cluster, sites, settings.virtual)
+        self._surveyor = surveyor = NodeSurveyor(cluster, sites, settings.virtual)
         # A takeover waits out the previous primary's lease. Allow time for a second attempt.
         open_seconds = limits.START_SECONDS + 2 * extra_takeover_seconds(settings.config)
         detector = FailureDetector(cluster, lambda: surveyor.sites, open_seconds)
-        self._publication = Publication(self._awake, cluster, self._versions, detector)
+        self._route_publisher = RoutePublisher(self._awake, cluster, self._versions, detector)
         self._followers = followers = FollowerCalls(primary.ask_once, primary.dial, self._id)
-        self._enlistment = enlistment = Enlistment(followers, surveyor, settings.regions)
-        self._rebuilding = Rebuilding(catalogue, settings, self._id, rebuilt, followers.ask)
+        self._bootstrapper = bootstrapper = LogBootstrapper(followers, surveyor, settings.regions)
+        self._rebuilding = DatabaseRebuilder(catalogue, settings, self._id, rebuilt, followers.ask)
         self._hosts = hosts = Hosts(
             cluster,
             databases,
@@ -138,35 +138,37 @@ class Registry:
             cluster,
             hosts,
             surveyor,
-            enlistment,
+            bootstrapper,
             self._rebuilding,
-            self._publication,
+            self._route_publisher,
             settings.config,
             hold,
         )
 
-        self._waking = Waking(databases, reconciler, hold)
+        self._waking = DatabaseWaker(databases, reconciler, hold)
         self._audit = FollowerAudit(
             catalogue.page, self._present_followers, followers.ask, self._repair, self._max_repairs
         )
         self._hibernation = Hibernation(
             databases, reconciler, cluster, settings.hibernate_seconds, hold, self._audit.add_holder_set
         )
-        self._membership = Membership(databases, cluster, enlistment, self._waking, self._hibernation, hold)
+        self._membership = MembershipRepair(
+            databases, cluster, bootstrapper, self._waking, self._hibernation, hold
+        )
         moves = Moves(databases, reconciler, hosts, cluster)
         self._balancer = Balancer(databases, moves, cluster, surveyor, settings.config, hold)
-        supervision = Supervision(
+        supervision = ActorSupervisor(
             cluster,
             primary_config,
             followers.inspect,
             detector,
             databases.locked_entry,
-            enlistment.bootstrap,
+            bootstrapper.bootstrap,
             config=settings.config,
         )
         self._reports = FailureReports(databases, reconciler, supervision, self._membership, self.lookup)
         self._deletion = Deletion(databases, reconciler, cluster, primary.time_us, cold=bool(settings.cold))
-        self._removal = Removal(catalogue, followers.ask, cold=bool(settings.cold))
+        self._removal = FollowerRemoval(catalogue, followers.ask, cold=bool(settings.cold))
         self._cold_removal = ColdRemoval(
             catalogue, self._removal, settings, primary.time_us, is_foreign=primary.has_foreign_archive
         )
@@ -175,11 +177,13 @@ class Registry:
         self._is_open, self._open_attempted = False, asyncio.Event()
         self._open_error: StorageFull | UnsupportedVersion | None = None
         self._undeleting, self._recovering = asyncio.Lock(), asyncio.Lock()
-        self._upkeep = Upkeep(databases, reconciler, surveyor, self._publication, self._removal, hold)
+        self._upkeep = PeriodicChecks(
+            databases, reconciler, surveyor, self._route_publisher, self._removal, hold
+        )
         self._drains = Drains(
             primary,
             surveyor,
-            Evacuation(databases, moves, hosts, surveyor, self._publication, cluster, settings, hold),
+            Evacuation(databases, moves, hosts, surveyor, self._route_publisher, cluster, settings, hold),
             Retirement(primary, databases, surveyor, self._waking, self._hibernation, cluster),
             self._audit,
             cluster,
@@ -252,7 +256,7 @@ class Registry:
         self._open_attempted.set()
         self._upkeep.on_catalogue_open()
         for task in (
-            self._publication.run(),
+            self._route_publisher.run(),
             self._balancer.run(),
             self._upkeep.remove_deleted(self.primary.time_us),
             self._cold_removal.run(),
@@ -390,13 +394,13 @@ class Registry:
             if await self._catalogue.find_by_name(name):  # before followers create logs for it
                 raise DatabaseExists(name)
             try:
-                entry = msgspec.structs.replace(entry, members=await self._enlistment.join(entry))
+                entry = msgspec.structs.replace(entry, members=await self._bootstrapper.join(entry))
             except Unreachable:
                 await self._catalogue.insert(entry, former)
                 raise
             await self._catalogue.insert(entry, former)
             self._audit.add_holder_set(entry.members)
-            await self._enlistment.bootstrap(entry)
+            await self._bootstrapper.bootstrap(entry)
         if fork is not None:
             with contextlib.suppress(Error):  # the fork exists, and its first query waits for the wake
                 return await self.wake(name)
@@ -429,7 +433,7 @@ class Registry:
         entry = self._awake.by_id(database_id)
         if entry is None or not await self._hibernation.hibernate_if_due(entry):
             return False
-        await self._publication.flush()
+        await self._route_publisher.flush()
         return True
 
     async def replicate(self, name: str, replication: str, database_id: str = "") -> DatabaseEntry:
@@ -449,7 +453,7 @@ class Registry:
             with contextlib.suppress(Error):  # it goes on in the background
                 await self._reconciler.reconcile(name)
             entry = await self._databases.get(name)
-        await self._publication.flush()
+        await self._route_publisher.flush()
         return entry
 
     async def set_placement(self, name: str, placement: str, database_id: str = "") -> DatabaseEntry:
@@ -485,7 +489,7 @@ class Registry:
             await self._deletion.delete(name, database_id)
         finally:
             self._upkeep.on_deletion()
-        await self._publication.flush()
+        await self._route_publisher.flush()
 
     async def undelete(self, name: str, new_name: str = "") -> DatabaseEntry:
         """Restore a deleted database, given by id or name, from cold storage. Return an existing one unchanged.
@@ -547,7 +551,7 @@ class Registry:
     async def publish(self) -> None:
         """Send the whole routing table to the routing actor, which has none after its restart."""
         await self.ready()
-        await self._publication.publish()
+        await self._route_publisher.publish()
 
     # API tokens
 
@@ -612,7 +616,7 @@ class Registry:
         await self.ready()
         entry = await self._find(database_id)
         near = entry.region if entry else self.primary.region
-        return await self._enlistment.choose_replacement(database_id, near, beside, without)
+        return await self._bootstrapper.choose_replacement(database_id, near, beside, without)
 
     async def note_members(self, database_id: str, members: Members) -> None:
         """Record a database's members after a membership change. See `Registrar.note_members`."""

@@ -7,28 +7,28 @@ import contextlib
 from collections.abc import Callable, Coroutine, Sequence
 
 from raylite.actors.registry.catalogue.databases import Databases
-from raylite.actors.registry.followers.surveyor import Surveyor
-from raylite.actors.registry.lifecycle.removal import Removal
-from raylite.actors.registry.placement.publication import Publication
+from raylite.actors.registry.followers.surveyor import NodeSurveyor
+from raylite.actors.registry.lifecycle.removal import FollowerRemoval
+from raylite.actors.registry.placement.publication import RoutePublisher
 from raylite.actors.registry.placement.reconciler import Reconciler, with_regions
 from raylite.policies import limits
 from raylite.policies.errors import DatabaseNotFound, Error
 
 
-class Upkeep:
+class PeriodicChecks:
     """Runs each check every `limits.LOOK_SECONDS`, and sooner after an event that concerns it."""
 
     def __init__(
         self,
         databases: Databases,
         reconciler: Reconciler,
-        surveyor: Surveyor,
-        publication: Publication,
-        removal: Removal,
+        surveyor: NodeSurveyor,
+        route_publisher: RoutePublisher,
+        removal: FollowerRemoval,
         hold: Callable[[Coroutine[object, object, None]], asyncio.Task[None]],
     ) -> None:
         self._databases, self._reconciler, self._surveyor = databases, reconciler, surveyor
-        self._publication, self._removal, self._hold = publication, removal, hold
+        self._route_publisher, self._removal, self._hold = route_publisher, removal, hold
         self._is_open = False
         self._survey_due, self._removal_due = asyncio.Event(), asyncio.Event()
 
@@ -65,7 +65,7 @@ class Upkeep:
             await self._surveyor.check_nodes()
             if self._is_open:
                 if checking is None or checking.done():
-                    checking = self._hold(self._publication.check_routing())
+                    checking = self._hold(self._route_publisher.check_routing())
                 if extending is None or extending.done():
                     extending = self._hold(extend())
             with contextlib.suppress(TimeoutError):

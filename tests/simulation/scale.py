@@ -27,8 +27,8 @@ from tests.unit.cluster_world import FakeCluster
 from raylite.actors.core import messages as m
 from raylite.actors.registry.catalogue.awake import AwakeDatabases
 from raylite.actors.registry.catalogue.catalogue import COLUMNS, Catalogue
-from raylite.actors.registry.placement.publication import Publication
-from raylite.actors.registry.placement.versions import Versions
+from raylite.actors.registry.placement.publication import RoutePublisher
+from raylite.actors.registry.placement.versions import MessageVersions
 from raylite.actors.registry.repair.audit import PAGE_DATABASES, FollowerAudit
 from raylite.actors.sqlite.connection import connect
 from raylite.policies import limits
@@ -142,7 +142,7 @@ class LostRegion:
         return self._present
 
     async def width(self) -> int:
-        """As `Waking.width`."""
+        """As `DatabaseWaker.width`."""
         return limits.WOKEN_AT_ONCE * self._nodes
 
     async def until_healed(self) -> tuple[int, float]:
@@ -203,18 +203,18 @@ def main() -> None:
 def show_routing(catalogue: Catalogue) -> None:
     """What a change of one database costs the registry, and what routers get."""
 
-    awake, versions = AwakeDatabases(), Versions()
+    awake, versions = AwakeDatabases(), MessageVersions()
     versions.epoch = 1
     for found in asyncio.run(catalogue.all(awake=True)):
         awake.put(found.name, found)
 
     def publish_one() -> None:
-        publication.mark_changed("customer-77")
-        asyncio.run(publication.flush())
+        route_publisher.mark_changed("customer-77")
+        asyncio.run(route_publisher.flush())
 
     cluster = FakeCluster()
-    publication = Publication(awake, cluster, versions)
-    took, _ = timed(lambda: asyncio.run(publication.publish()))
+    route_publisher = RoutePublisher(awake, cluster, versions)
+    took, _ = timed(lambda: asyncio.run(route_publisher.publish()))
     whole, pickled = timed(lambda: pickle.dumps(cluster.table, protocol=5), 3)
     print(f"the whole routing table: {took + whole:.0f} ms of the registry, {len(pickled) / 1e6:.1f} MB")
     one, _ = timed(publish_one, 20)

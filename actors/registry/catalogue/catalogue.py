@@ -34,7 +34,7 @@ _SET_NO_LOG = f"members = NULL, hosts = '{{}}', state = iif({_AWAKE}, 'recoverin
 RunQuery = Callable[[Query], Awaitable[Answer | Failure]]
 
 
-class Deleted(msgspec.Struct, frozen=True):
+class Tombstone(msgspec.Struct, frozen=True):
     """A tombstone. `members` is None if they are unknown, and `deleted_us` is Unix time in microseconds."""
 
     database_id: str
@@ -42,17 +42,17 @@ class Deleted(msgspec.Struct, frozen=True):
     deleted_us: int
 
 
-class Former(msgspec.Struct, frozen=True):
+class DeletedDatabase(msgspec.Struct, frozen=True):
     """A deleted database. Each field before `tombstone_ids` is a column of both `databases` and `former`."""
 
     name: str
     region: str
     replication: str
     placement: str
-    deleted: Deleted
+    deleted: Tombstone
 
 
-_RESTORED_COLUMNS = ", ".join(Former.__struct_fields__[:-1])
+_RESTORED_COLUMNS = ", ".join(DeletedDatabase.__struct_fields__[:-1])
 """The columns that a tombstone keeps, and that undelete restores."""
 
 
@@ -233,7 +233,7 @@ class Catalogue:
         rows = await self.run("SELECT id FROM deleted WHERE deleted_us <= ? ORDER BY deleted_us", until_us)
         return [str(row[0]) for row in rows]
 
-    async def undropped_tombstones(self) -> list[Deleted]:
+    async def undropped_tombstones(self) -> list[Tombstone]:
         """Return the oldest tombstones whose data the followers may still have, up to one page."""
         rows = await self.run(
             "SELECT id, members, deleted_us FROM deleted WHERE NOT told ORDER BY deleted_us LIMIT ?",
@@ -245,7 +245,7 @@ class Catalogue:
         """Record that all followers have dropped a deleted database."""
         await self.run("UPDATE deleted SET told = 1 WHERE id = ?", database_id)
 
-    async def last_deleted(self, name: str) -> Former | None:
+    async def last_deleted(self, name: str) -> DeletedDatabase | None:
         """Return the deleted database with this id, or the latest with this name, unless it has been restored."""
         rows = await self.run(
             f"SELECT {_RESTORED_COLUMNS}, id, members, deleted_us FROM former JOIN deleted USING (id) "
@@ -256,7 +256,7 @@ class Catalogue:
         if not rows:
             return None
         name, region, replication, placement = map(str, rows[0][:-3])
-        return Former(name, region, replication, placement, _decode_tombstone(rows[0][-3:]))
+        return DeletedDatabase(name, region, replication, placement, _decode_tombstone(rows[0][-3:]))
 
     async def add_abandoned_fork(self, database_id: str, deleted_us: int) -> None:
         """Add a tombstone for an abandoned fork unless the fork exists. The tombstone prevents its creation."""
@@ -346,10 +346,10 @@ def _decode_regions(text: Value) -> tuple[str, ...]:
     return tuple(one for one in str(text).split(",") if one)
 
 
-def _decode_tombstone(row: Sequence[Value]) -> Deleted:
+def _decode_tombstone(row: Sequence[Value]) -> Tombstone:
     database_id, members, deleted_us = row
     assert isinstance(deleted_us, int), "the table is STRICT"
-    return Deleted(str(database_id), _decode_members(members), deleted_us)
+    return Tombstone(str(database_id), _decode_members(members), deleted_us)
 
 
 def _decode_members(encoded: Value) -> Members | None:

@@ -14,7 +14,7 @@ RunStatement = Callable[..., Awaitable[Sequence[tuple[Value, ...]]]]
 """Runs one statement with its parameters in the catalogue, and returns its rows. A write is durable on return."""
 
 
-class TokenBook:
+class TokenStore:
     """Reads and writes API tokens. A write is durable when its method returns."""
 
     def __init__(self, run: RunStatement) -> None:

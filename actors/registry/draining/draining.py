@@ -19,7 +19,7 @@ from raylite.actors.ports.cluster import Cluster
 from raylite.actors.registry.catalogue.primary import CataloguePrimary
 from raylite.actors.registry.draining.evacuation import Evacuation
 from raylite.actors.registry.draining.retirement import Retirement
-from raylite.actors.registry.followers.surveyor import Surveyor
+from raylite.actors.registry.followers.surveyor import NodeSurveyor
 from raylite.actors.registry.repair.audit import FollowerAudit
 from raylite.policies import limits
 from raylite.policies.errors import DrainIncomplete, Error, NotAllowed
@@ -40,7 +40,7 @@ class Drains:
     def __init__(
         self,
         primary: CataloguePrimary,
-        surveyor: Surveyor,
+        surveyor: NodeSurveyor,
         evacuation: Evacuation,
         retirement: Retirement,
         audit: FollowerAudit,

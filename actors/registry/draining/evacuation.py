@@ -15,11 +15,11 @@ from raylite.actors.platform.machine import boottime
 from raylite.actors.ports.cluster import Cluster
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.catalogue.databases import Databases
-from raylite.actors.registry.followers.surveyor import Surveyor
+from raylite.actors.registry.followers.surveyor import NodeSurveyor
 from raylite.actors.registry.placement.host_supervisor import HostSupervisor
 from raylite.actors.registry.placement.hosts import Hosts
 from raylite.actors.registry.placement.moves import DRAIN_SECONDS, Moves
-from raylite.actors.registry.placement.publication import Publication
+from raylite.actors.registry.placement.publication import RoutePublisher
 from raylite.actors.routing.routing import Routing
 from raylite.actors.service.service import Hold, actor_in_words
 from raylite.policies import limits
@@ -54,14 +54,19 @@ class Evacuation:
         databases: Databases,
         moves: Moves,
         hosts: Hosts,
-        surveyor: Surveyor,
-        publication: Publication,
+        surveyor: NodeSurveyor,
+        route_publisher: RoutePublisher,
         cluster: Cluster,
         settings: Settings,
         hold: Hold,
     ) -> None:
         self._databases, self._moves, self._hosts, self._surveyor = databases, moves, hosts, surveyor
-        self._publication, self._cluster, self._settings, self._hold = publication, cluster, settings, hold
+        self._route_publisher, self._cluster, self._settings, self._hold = (
+            route_publisher,
+            cluster,
+            settings,
+            hold,
+        )
         self._moving: set[str] = set()
         self._is_uploading = False
         self._guest_slots = asyncio.Semaphore(_GUESTS_AT_ONCE)
@@ -124,7 +129,7 @@ class Evacuation:
             return
         elif actor == ROUTING:
             await self._cluster.replace_routing()
-            await self._publication.publish()
+            await self._route_publisher.publish()
         elif actor == REGISTRY:
             await self._move_registry(node)
         elif is_copy(actor):

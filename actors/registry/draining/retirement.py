@@ -12,9 +12,9 @@ from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.catalogue.databases import Databases
 from raylite.actors.registry.catalogue.primary import CataloguePrimary
 from raylite.actors.registry.draining.evacuation import run_limited
-from raylite.actors.registry.followers.surveyor import Surveyor
+from raylite.actors.registry.followers.surveyor import NodeSurveyor
 from raylite.actors.registry.lifecycle.hibernation import EVICTION_IDLE_SECONDS, Hibernation
-from raylite.actors.registry.lifecycle.waking import Waking
+from raylite.actors.registry.lifecycle.waking import DatabaseWaker
 from raylite.actors.service.service import Service
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
@@ -42,8 +42,8 @@ class Retirement:
         self,
         primary: CataloguePrimary,
         databases: Databases,
-        surveyor: Surveyor,
-        waking: Waking,
+        surveyor: NodeSurveyor,
+        waking: DatabaseWaker,
         hibernation: Hibernation,
         cluster: Cluster,
     ) -> None:

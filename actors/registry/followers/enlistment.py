@@ -11,7 +11,7 @@ from raylite.actors.cold.rebuild import rebuilt_base
 from raylite.actors.core import messages as m
 from raylite.actors.core.log_index import LogBase
 from raylite.actors.registry.followers.calls import FollowerCalls
-from raylite.actors.registry.followers.surveyor import Surveyor
+from raylite.actors.registry.followers.surveyor import NodeSurveyor
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.catalogue import DatabaseEntry
@@ -25,13 +25,13 @@ _REMEMBERED_LOGS = 4096
 """Number of new logs that are remembered, so that a database's first wake need not bootstrap its log again."""
 
 
-class Enlistment:
+class LogBootstrapper:
     """Bootstraps a database's log: followers first join the database, and then create the log.
 
     Both steps are idempotent.
     """
 
-    def __init__(self, followers: FollowerCalls, surveyor: Surveyor, regions: Regions) -> None:
+    def __init__(self, followers: FollowerCalls, surveyor: NodeSurveyor, regions: Regions) -> None:
         self._followers, self._surveyor, self._regions = followers, surveyor, regions
         self._pending: set[asyncio.Task[Member | None]] = set()
         self._bootstrapped: SqlCache[Members | None] = SqlCache(_REMEMBERED_LOGS)

@@ -49,7 +49,7 @@ def _retry_problem(error: Error) -> str:
     return f"recovery from cold storage failed and will be retried: {error.summary}"
 
 
-class Rebuilding:
+class DatabaseRebuilder:
     """The registry's part in a recovery.
 
     `rebuilt` is the catalogue's own recovery point, or None if the system was never rebuilt.

@@ -33,7 +33,7 @@ class _ScanRetry(msgspec.Struct, frozen=True):
     seconds: float
 
 
-class Surveyor:
+class NodeSurveyor:
     """Keeps an actor running for each follower on a live node, and takes more nodes when raylite needs them.
 
     The surveyor scans a node's disk once when the node joins, because the node may have brought a journal. It takes the

@@ -18,7 +18,7 @@ from raylite.policies.errors import DatabaseNotFound, Error
 
 
 class Deletion:
-    """Turns databases into tombstones. `Removal` and `ColdRemoval` then remove their data."""
+    """Turns databases into tombstones. `FollowerRemoval` and `ColdRemoval` then remove their data."""
 
     def __init__(
         self,

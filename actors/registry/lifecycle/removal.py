@@ -13,7 +13,7 @@ from raylite.actors.cold.retention import remove, settled, strays
 from raylite.actors.cold.store import Store
 from raylite.actors.core import messages as m
 from raylite.actors.platform.machine import boottime
-from raylite.actors.registry.catalogue.catalogue import Catalogue, Deleted, Former
+from raylite.actors.registry.catalogue.catalogue import Catalogue, DeletedDatabase, Tombstone
 from raylite.policies.catalogue import Fork
 from raylite.policies.errors import Error, NotAllowed, Unavailable
 from raylite.policies.limits import (
@@ -29,7 +29,7 @@ from raylite.policies.system import Settings
 SendDrop = Callable[[str, m.Drop], Awaitable[object]]
 
 
-class Removal:
+class FollowerRemoval:
     """Asks the followers to drop deleted databases, until none of them can hold any data.
 
     A follower drops its log and removes the database's files on its node. Every follower is asked immediately, and
@@ -64,7 +64,7 @@ class Removal:
                     self._dropped.pop((one.database_id, final), None)
 
     async def _drop(
-        self, deleted: Deleted, present: Collection[str], responsive: set[str], seconds: float
+        self, deleted: Tombstone, present: Collection[str], responsive: set[str], seconds: float
     ) -> bool:
         """Return whether all present followers and all former members have dropped the database.
 
@@ -109,7 +109,7 @@ class ColdRemoval:
     def __init__(
         self,
         catalogue: Catalogue,
-        removal: Removal,
+        removal: FollowerRemoval,
         settings: Settings,
         clock_us: Clock,
         open_at: Callable[[str], Store] = open_store,
@@ -157,7 +157,7 @@ class ColdRemoval:
             problems.append(f"could not remove deleted databases from cold storage: {error.summary}")
         self.problem = "; ".join(one for one in problems if one)
 
-    async def fork(self, former: Former, fork_id: str) -> Fork:
+    async def fork(self, former: DeletedDatabase, fork_id: str) -> Fork:
         """Fork the last state of a deleted database into the archive of `fork_id`. The store's errors propagate.
 
         Raises:

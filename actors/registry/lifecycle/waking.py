@@ -23,7 +23,7 @@ _MAX_WAITING_WAKES: Final = 10_000
 WakeOutcome = asyncio.Future[DatabaseEntry | Error]
 
 
-class Waking:
+class DatabaseWaker:
     """Wakes databases. A wake goes on if its caller gives up, and concurrent callers share it."""
 
     def __init__(self, databases: Databases, reconciler: Reconciler, hold: Hold) -> None:

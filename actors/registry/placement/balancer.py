@@ -11,7 +11,7 @@ from raylite.actors.platform import log
 from raylite.actors.platform.machine import boottime
 from raylite.actors.ports.cluster import Cluster
 from raylite.actors.registry.catalogue.databases import Databases
-from raylite.actors.registry.followers.surveyor import Surveyor
+from raylite.actors.registry.followers.surveyor import NodeSurveyor
 from raylite.actors.registry.placement.host_supervisor import HostSupervisor
 from raylite.actors.registry.placement.moves import Moves
 from raylite.actors.service.service import Hold, Service
@@ -38,7 +38,7 @@ class Balancer:
         databases: Databases,
         moves: Moves,
         cluster: Cluster,
-        surveyor: Surveyor,
+        surveyor: NodeSurveyor,
         config: Config,
         hold: Hold,
     ) -> None:

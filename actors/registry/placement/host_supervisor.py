@@ -14,8 +14,8 @@ from raylite.actors.platform.machine import boottime
 from raylite.actors.ports.cluster import Cluster
 from raylite.actors.registry.catalogue.databases import Databases
 from raylite.actors.registry.followers.calls import FollowerCalls
-from raylite.actors.registry.followers.surveyor import Surveyor
-from raylite.actors.registry.placement.versions import Versions
+from raylite.actors.registry.followers.surveyor import NodeSurveyor
+from raylite.actors.registry.placement.versions import MessageVersions
 from raylite.actors.registry.supervision import restarts
 from raylite.actors.registry.supervision.liveness import FailureDetector
 from raylite.actors.service.service import Hold
@@ -54,8 +54,8 @@ class HostContext:
 
     cluster: Cluster
     databases: Databases
-    versions: Versions
-    surveyor: Surveyor
+    versions: MessageVersions
+    surveyor: NodeSurveyor
     followers: FollowerCalls
     detector: FailureDetector
     hold: Hold

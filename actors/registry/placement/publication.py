@@ -8,7 +8,7 @@ from typing import Final
 
 from raylite.actors.ports.cluster import Cluster
 from raylite.actors.registry.catalogue.awake import AwakeDatabases
-from raylite.actors.registry.placement.versions import Versions
+from raylite.actors.registry.placement.versions import MessageVersions
 from raylite.actors.registry.supervision import restarts
 from raylite.actors.registry.supervision.liveness import FailureDetector
 from raylite.actors.routing.routing import Routing
@@ -21,11 +21,11 @@ _COALESCE_SECONDS: Final = 0.1
 """Pause after each message, during which changes gather for the next."""
 
 
-class Publication:
+class RoutePublisher:
     """Publishes changed routes in the background. The routing actor gets the whole table if it missed a change."""
 
     def __init__(
-        self, awake: AwakeDatabases, cluster: Cluster, versions: Versions, detector: FailureDetector
+        self, awake: AwakeDatabases, cluster: Cluster, versions: MessageVersions, detector: FailureDetector
     ) -> None:
         self._awake, self._cluster, self._versions, self._detector = awake, cluster, versions, detector
         self._delivered_version = 0

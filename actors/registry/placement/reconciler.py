@@ -15,11 +15,11 @@ from raylite.actors.ports.cluster import Cluster
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.catalogue.awake import config_of, primary_config, region_of
 from raylite.actors.registry.catalogue.databases import Databases
-from raylite.actors.registry.followers.enlistment import Enlistment
-from raylite.actors.registry.followers.rebuilding import Rebuilding
-from raylite.actors.registry.followers.surveyor import Surveyor
+from raylite.actors.registry.followers.enlistment import LogBootstrapper
+from raylite.actors.registry.followers.rebuilding import DatabaseRebuilder
+from raylite.actors.registry.followers.surveyor import NodeSurveyor
 from raylite.actors.registry.placement.hosts import Hosts
-from raylite.actors.registry.placement.publication import Publication
+from raylite.actors.registry.placement.publication import RoutePublisher
 from raylite.actors.registry.placement.start_queue import STARTS_PER_NODE, StartQueue
 from raylite.actors.service.service import Hold
 from raylite.policies import limits
@@ -59,16 +59,16 @@ class Reconciler:
         databases: Databases,
         cluster: Cluster,
         hosts: Hosts,
-        surveyor: Surveyor,
-        enlistment: Enlistment,
-        rebuilding: Rebuilding,
-        publication: Publication,
+        surveyor: NodeSurveyor,
+        bootstrapper: LogBootstrapper,
+        rebuilding: DatabaseRebuilder,
+        route_publisher: RoutePublisher,
         config: Config,
         hold: Hold,
     ) -> None:
         self._databases, self._awake, self._cluster, self._hosts = databases, databases.awake, cluster, hosts
-        self._surveyor, self._enlistment, self._rebuilding = surveyor, enlistment, rebuilding
-        self._publication, self._config, self._hold = publication, config, hold
+        self._surveyor, self._bootstrapper, self._rebuilding = surveyor, bootstrapper, rebuilding
+        self._route_publisher, self._config, self._hold = route_publisher, config, hold
         self._instances: dict[str, list[ActorInstance]] = {}
         self._scheduled: dict[str, bool] = {}
         self._failures: dict[str, str] = {}
@@ -177,9 +177,9 @@ class Reconciler:
         """Give a database followers and a log, unless it has them."""
         if entry.members is None:
             await self._rebuilding.write_log_base(entry)
-            entry = await self._databases.commit(entry, await self._enlistment.join(entry))
+            entry = await self._databases.commit(entry, await self._bootstrapper.join(entry))
         if entry.state in (DatabaseState.CREATING, DatabaseState.RECOVERING):
-            await self._enlistment.bootstrap_once(entry)
+            await self._bootstrapper.bootstrap_once(entry)
         return entry
 
     @contextlib.asynccontextmanager
@@ -230,12 +230,12 @@ class Reconciler:
                 async with self.activation(entry) as active:
                     entry = await self._databases.commit(active)
             if entry is None:
-                self._publication.mark_changed(name)
+                self._route_publisher.mark_changed(name)
                 await self._stop_unwanted(name)
                 return
             await self._stop_unwanted(name, only=primary_name(name))
             await self._start(entry, primary_name(name))
-            self._publication.mark_changed(name)
+            self._route_publisher.mark_changed(name)
             if replicas:
                 await self._reconcile_replicas(entry)
         except BaseException:  # the caller may have been cancelled
@@ -250,7 +250,7 @@ class Reconciler:
         try:
             await self._start(entry, actor)
         finally:
-            self._publication.mark_changed(entry.name)
+            self._route_publisher.mark_changed(entry.name)
         return entry
 
     async def _reconcile_replicas(self, entry: DatabaseEntry) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from raylite.policies.hosting import VERSION_COUNTER_BITS
 
 
-class Versions:
+class MessageVersions:
     """Issues increasing message versions, above those of all earlier registries. Set `epoch` before the first."""
 
     def __init__(self) -> None:

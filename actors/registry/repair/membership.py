@@ -10,9 +10,9 @@ from raylite.actors.platform.machine import boottime
 from raylite.actors.ports.cluster import Cluster
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.catalogue.databases import Databases
-from raylite.actors.registry.followers.enlistment import Enlistment
+from raylite.actors.registry.followers.enlistment import LogBootstrapper
 from raylite.actors.registry.lifecycle.hibernation import Hibernation
-from raylite.actors.registry.lifecycle.waking import Waking
+from raylite.actors.registry.lifecycle.waking import DatabaseWaker
 from raylite.actors.registry.repair.audit import followers_of
 from raylite.actors.service.service import Hold
 from raylite.policies import limits
@@ -24,19 +24,19 @@ _BOOTSTRAPS_AT_ONCE: Final = 8
 """Hosted databases whose followers are reminded of their logs within `limits.MISSED_SECONDS`."""
 
 
-class Membership:
+class MembershipRepair:
     """The registry's part in keeping each database at five followers."""
 
     def __init__(
         self,
         databases: Databases,
         cluster: Cluster,
-        enlistment: Enlistment,
-        waking: Waking,
+        bootstrapper: LogBootstrapper,
+        waking: DatabaseWaker,
         hibernation: Hibernation,
         hold: Hold,
     ) -> None:
-        self._databases, self._cluster, self._enlistment = databases, cluster, enlistment
+        self._databases, self._cluster, self._bootstrapper = databases, cluster, bootstrapper
         self._waking, self._hibernation, self._hold = waking, hibernation, hold
         self._bootstrapping: set[str] = set()
 
@@ -61,7 +61,7 @@ class Membership:
 
     async def _bootstrap(self, entry: DatabaseEntry) -> None:
         with contextlib.suppress(Error):
-            await self._enlistment.bootstrap(entry)
+            await self._bootstrapper.bootstrap(entry)
         await asyncio.sleep(limits.MISSED_SECONDS)
         self._bootstrapping.discard(entry.database_id)
 

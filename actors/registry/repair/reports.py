@@ -9,8 +9,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from raylite.actors.registry.catalogue.awake import region_of
 from raylite.actors.registry.catalogue.databases import Databases
 from raylite.actors.registry.placement.reconciler import Reconciler
-from raylite.actors.registry.repair.membership import Membership
-from raylite.actors.registry.supervision.supervisor import Supervision
+from raylite.actors.registry.repair.membership import MembershipRepair
+from raylite.actors.registry.supervision.supervisor import ActorSupervisor
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Error
@@ -18,7 +18,7 @@ from raylite.policies.system import database_of, primary_name, replica_name
 
 
 class FailureReports:
-    """Passes reports of dedicated actors to `Supervision`.
+    """Passes reports of dedicated actors to `ActorSupervisor`.
 
     A report never ends a guest, because its host is supervised. It never starts an actor that waits for its turn.
     """
@@ -27,8 +27,8 @@ class FailureReports:
         self,
         databases: Databases,
         reconciler: Reconciler,
-        supervision: Supervision,
-        membership: Membership,
+        supervision: ActorSupervisor,
+        membership: MembershipRepair,
         lookup: Callable[[str], Awaitable[DatabaseEntry]],
     ) -> None:
         self._databases, self._reconciler, self._supervision = databases, reconciler, supervision

@@ -40,7 +40,7 @@ _BACKOFF_SECONDS: Final = 1800.0
 """Time without a replacement after which an actor's earlier replacements are forgotten."""
 
 
-class Failure(NamedTuple):
+class ActorFailure(NamedTuple):
     """Why an actor must be replaced. The cause is `CRASH` if the actor has no process."""
 
     cause: Cause
@@ -72,7 +72,7 @@ class FailureDetector:
         self._replacements: dict[str, tuple[int, float]] = {}
         """The backoff of each actor, and the time of its last replacement."""
 
-    async def watch(self, actor: str, works: Callable[[], Awaitable[object]]) -> Failure | None:
+    async def watch(self, actor: str, works: Callable[[], Awaitable[object]]) -> ActorFailure | None:
         """Return how the actor has failed, or None as soon as `works` returns a true value.
 
         `works` is called repeatedly. An `Error` from it counts as false.
@@ -99,13 +99,13 @@ class FailureDetector:
         self._replacements = {name: one for name, one in self._replacements.items() if self.backoff(name) > 1}
         self._replacements[actor] = min(2 * self.backoff(actor), _MAX_BACKOFF), boottime()
 
-    async def _wait_for_failure(self, actor: str, responded: asyncio.Event) -> Failure:
+    async def _wait_for_failure(self, actor: str, responded: asyncio.Event) -> ActorFailure:
         watched, since, silent_at_cpu = None, boottime(), math.inf
         while True:
             await asyncio.sleep(min(_PAUSE_SECONDS + (boottime() - since) / 4, _MAX_PAUSE_SECONDS))
             process, backoff = await self._cluster.whereabouts(actor), self.backoff(actor)
             if process == Whereabouts():
-                return Failure(Cause.CRASH, process)
+                return ActorFailure(Cause.CRASH, process)
             if process != watched:  # it has started, or has been restarted
                 watched, since, silent_at_cpu = process, boottime(), math.inf
             progress, is_node_lost = await self._probe(process)
@@ -116,7 +116,7 @@ class FailureDetector:
                 responded.clear()
                 is_hung |= progress.is_still or progress.cpu_seconds - silent_at_cpu >= SPIN_SECONDS * backoff
             if (is_hung or is_node_lost) and await self._cluster.whereabouts(actor) == process:
-                return Failure(Cause.NODE_LOST if is_node_lost else Cause.HUNG, process)
+                return ActorFailure(Cause.NODE_LOST if is_node_lost else Cause.HUNG, process)
 
     async def _probe(self, process: Whereabouts) -> tuple[Progress | None, bool]:
         """Return the process's progress, or None, and whether its node is silent while another responds."""

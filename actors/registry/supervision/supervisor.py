@@ -14,7 +14,7 @@ from contextlib import AbstractAsyncContextManager
 from raylite.actors.core import messages as m
 from raylite.actors.ports.cluster import Cluster
 from raylite.actors.registry.supervision import restarts
-from raylite.actors.registry.supervision.liveness import Failure, FailureDetector
+from raylite.actors.registry.supervision.liveness import ActorFailure, FailureDetector
 from raylite.actors.service.service import Service
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.config import DEFAULT_CONFIG, Config
@@ -40,7 +40,7 @@ PROBE_SECONDS = 2.0
 _OPEN, _OVER = "open", "over"
 
 
-class Supervision:
+class ActorSupervisor:
     """Handles one report for each actor at a time, however many arrive. `FailureDetector` decides what has failed.
 
     If the actor's node does not respond, the replacement starts on any other node. Otherwise it starts on another node
@@ -95,7 +95,7 @@ class Supervision:
         self,
         entry: DatabaseEntry,
         actor: str,
-        diagnose: Callable[[], Awaitable[Failure | None]],
+        diagnose: Callable[[], Awaitable[ActorFailure | None]],
         start: StartActor,
     ) -> bool:
         if actor in self._watched:
@@ -119,7 +119,7 @@ class Supervision:
         finally:
             self._watched.remove(actor)
 
-    async def _primary_failure(self, entry: DatabaseEntry, members: Members) -> Failure | None:
+    async def _primary_failure(self, entry: DatabaseEntry, members: Members) -> ActorFailure | None:
         actor, state = primary_name(entry.name), ""
 
         async def has_no_lease() -> bool:
@@ -141,14 +141,14 @@ class Supervision:
         failure = await self._detector.watch(actor, has_opened)
         if state == _OVER or (state == _OPEN and len(await self._cluster.nodes()) > 1):
             # If a primary that responds gets no lease, it has stopped serving or its node cannot reach the followers.
-            failure = Failure(Cause.HUNG, await self._cluster.whereabouts(actor))
+            failure = ActorFailure(Cause.HUNG, await self._cluster.whereabouts(actor))
             await asyncio.sleep(self._lease_seconds * self._detector.backoff(actor))
         return failure if failure and await has_no_lease() else None
 
 
 async def registry_failure(
     detector: FailureDetector, responds: Callable[[], Awaitable[object]], members: Members, inspect: AskMember
-) -> Failure | None:
+) -> ActorFailure | None:
     """Return how the registry has failed, if it has a process and certainly has no lease."""
     failure = await detector.watch(REGISTRY, responds)
     if failure is None or failure.cause is Cause.CRASH:  # its next caller starts it

@@ -14,8 +14,8 @@ from tests.services.primary.test_system import until
 from tests.unit.cluster_world import FakeCluster
 
 from raylite.actors.ports.cluster import Whereabouts
-from raylite.actors.registry.followers.enlistment import Enlistment
-from raylite.actors.registry.overview import holders
+from raylite.actors.registry.followers.enlistment import LogBootstrapper
+from raylite.actors.registry.overview import log_holders
 from raylite.actors.registry.registry import Registry
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
@@ -97,7 +97,7 @@ class World:
             return self.starts(f"replica:{name}:weur") > before
 
         await until(started)
-        await self.now._publication.flush()
+        await self.now._route_publisher.flush()
         assert entry.members is not None
         return sorted(one.follower for one in entry.members.current)
 
@@ -222,7 +222,7 @@ def test_who_the_members_are_is_what_the_log_says_whatever_was_noted(tmp_path: P
         first, *others = members.current
         noted = Members((Member(first.follower, "another"), *others))
         everybody = {one.follower for one in members.current}
-        assert await holders(world.now.primary.dial, {database: noted}) == {database: everybody}
+        assert await log_holders(world.now.primary.dial, {database: noted}) == {database: everybody}
 
     run(tmp_path, case)
 
@@ -484,17 +484,17 @@ def test_deletion_waits_for_the_completion_of_a_half_created_database(
             await world.create("a")
         world.cluster.alive = list(NODES)
         (first,) = await world.now.databases()
-        join, deletions = Enlistment.join, []
+        join, deletions = LogBootstrapper.join, []
 
-        async def joined_late(enlistment: Enlistment, entry: DatabaseEntry) -> Members:
+        async def joined_late(bootstrapper: LogBootstrapper, entry: DatabaseEntry) -> Members:
             monkeypatch.undo()
-            members = await join(enlistment, entry)
+            members = await join(bootstrapper, entry)
             deletions.append(asyncio.create_task(world.now.delete("a")))
             done, _ = await asyncio.wait(deletions, timeout=0.1)
             assert not done
             return members
 
-        monkeypatch.setattr(Enlistment, "join", joined_late)
+        monkeypatch.setattr(LogBootstrapper, "join", joined_late)
         assert (await world.now.lookup("a")).database_id == first.database_id
         await asyncio.gather(*deletions)
         await world.create("a")

@@ -41,7 +41,7 @@ from raylite.actors.platform.machine import boottime, wall_us
 from raylite.actors.primary.archiving import Archiving
 from raylite.actors.primary.dispatcher import Dispatcher
 from raylite.actors.primary.primary import Primary
-from raylite.actors.registry.followers.enlistment import Enlistment, base_of
+from raylite.actors.registry.followers.enlistment import LogBootstrapper, base_of
 from raylite.actors.registry.repair.audit import FollowerAudit
 from raylite.actors.replica import copy as replica_copy
 from raylite.actors.scheduler.read_pool import ReadPool
@@ -168,13 +168,13 @@ def _needs_cold_storage(patch: Patch) -> None:
 
 
 def _waits_for_all_followers(patch: Patch) -> None:
-    async def found(self: Enlistment, entry: Any) -> None:
+    async def found(self: LogBootstrapper, entry: Any) -> None:
         base = base_of(entry, entry.members)
         for one in entry.members.current:
             message = m.Bootstrap(entry.database_id, one.incarnation, entry.members, base)
             await self._found(one, message)  # pyright: ignore[reportPrivateUsage]
 
-    patch.setattr(Enlistment, "bootstrap", found)
+    patch.setattr(LogBootstrapper, "bootstrap", found)
 
 
 def _goes_on_after_a_lost_commit(patch: Patch) -> None:

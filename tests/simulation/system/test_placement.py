@@ -13,7 +13,7 @@ from raylite.actors.host import load
 from raylite.actors.host.host import BUFFER_BYTES
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry import overview
-from raylite.actors.registry.followers.enlistment import Enlistment
+from raylite.actors.registry.followers.enlistment import LogBootstrapper
 from raylite.actors.registry.lifecycle import hibernation
 from raylite.actors.registry.placement import balancer
 from raylite.actors.registry.placement.moves import Moves
@@ -307,13 +307,13 @@ def test_database_that_stays_busy_displaces_an_idle_one():
 
 def test_concurrent_callers_get_one_new_database_and_its_log_is_created_once():
     async def use(system, driver):
-        found, calls = Enlistment.bootstrap, []
+        found, calls = LogBootstrapper.bootstrap, []
 
         async def counted(self, entry):
             calls.append(entry.name)
             await found(self, entry)
 
-        Enlistment.bootstrap = counted
+        LogBootstrapper.bootstrap = counted
         entries = await asyncio.gather(*(ask(driver, "ensure", "a", "", "enam") for _ in range(3)))
         assert len({one.database_id for one in entries}) == 1
         await ask(driver, "wake", "a")

@@ -256,7 +256,7 @@ def test_database_whose_creation_was_interrupted_is_not_recovered() -> None:
         async def cut(_: DatabaseEntry) -> None:
             system.kill(REGISTRY)
 
-        registry._enlistment.bootstrap = cut
+        registry._bootstrapper.bootstrap = cut
         with contextlib.suppress(Error):
             await driver.around.call(REGISTRY, "create", "shop", "enam", "", "auto")
         await until(lambda: system.actors[REGISTRY].service not in (None, registry))

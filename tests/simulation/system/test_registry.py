@@ -23,7 +23,7 @@ from tests.simulation.system.workload import prepared
 
 from raylite.actors.platform import machine
 from raylite.actors.registry.catalogue.catalogue import Catalogue
-from raylite.actors.registry.followers.enlistment import Enlistment
+from raylite.actors.registry.followers.enlistment import LogBootstrapper
 from raylite.actors.registry.registry import Registry
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
@@ -62,13 +62,13 @@ def test_hung_followers_of_one_database_do_not_block_others() -> None:
 
     async def use(system: System, driver: Driver) -> None:
         await prepared(driver, "shop")
-        found = Enlistment.bootstrap
+        found = LogBootstrapper.bootstrap
 
-        async def hangs(self: Enlistment, entry: DatabaseEntry) -> None:
+        async def hangs(self: LogBootstrapper, entry: DatabaseEntry) -> None:
             await asyncio.sleep(1000 * (entry.name == "shop"))
             await found(self, entry)
 
-        Enlistment.bootstrap = hangs  # type: ignore[method-assign]
+        LogBootstrapper.bootstrap = hangs  # type: ignore[method-assign]
         system.kill(REGISTRY)
         await system.actors[REGISTRY].up.wait()
         async with asyncio.timeout(30):

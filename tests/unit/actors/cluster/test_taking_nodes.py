@@ -11,8 +11,8 @@ import msgspec
 import pytest
 
 from raylite.actors.cluster import nodes, ray_actors, scheduling, survey
-from raylite.actors.registry.followers.enlistment import Enlistment
-from raylite.actors.registry.followers.surveyor import Surveyor
+from raylite.actors.registry.followers.enlistment import LogBootstrapper
+from raylite.actors.registry.followers.surveyor import NodeSurveyor
 from raylite.actors.startup.data_directory import Holding, Journal
 from raylite.policies.errors import Unreachable
 from raylite.policies.limits import SPARE_SECONDS
@@ -69,7 +69,7 @@ class Cluster:
         self.restart_registry()
 
     def restart_registry(self):
-        self.surveyor = Surveyor(self, self.first, (), lambda: self.now)
+        self.surveyor = NodeSurveyor(self, self.first, (), lambda: self.now)
         self.wait()
 
     def _holdings(self, there, _path, failed, **_):
@@ -263,10 +263,11 @@ def test_substitute_and_named_region_take_a_node(monkeypatch):
     cluster = Cluster(monkeypatch, workers(7))
     members = [site.follower for site in cluster.first]
     calls = mock.Mock(responding=mock.AsyncMock(side_effect=[[], ["follower:5"], ["follower:5"]]))
-    enlistment = Enlistment(calls, cluster.surveyor, Regions())
+    bootstrapper = LogBootstrapper(calls, cluster.surveyor, Regions())
     for _ in range(2):
         assert (
-            asyncio.run(enlistment.choose_replacement("id", "enam", members[1:], members[:1])) == "follower:5"
+            asyncio.run(bootstrapper.choose_replacement("id", "enam", members[1:], members[:1]))
+            == "follower:5"
         )
     assert calls.responding.await_count == 3, "a substitute is named only once it has started"
     cluster.add("far", "weur", autoscaled=True)

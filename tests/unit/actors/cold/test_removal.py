@@ -33,7 +33,7 @@ from raylite.actors.cold.marker import Marker
 from raylite.actors.cold.names import folder, pin_name
 from raylite.actors.cold.retention import Retention, remove, strays
 from raylite.actors.core import messages as m
-from raylite.actors.registry.lifecycle.removal import ColdRemoval, Removal
+from raylite.actors.registry.lifecycle.removal import ColdRemoval, FollowerRemoval
 from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.catalogue import DatabaseEntry, Fork
@@ -302,7 +302,7 @@ class World:
         self.store = MemoryStore()
         marker.claim(self.store, Marker("system"))
         settings = Settings("system", str(path), b"", Regions(), cold="memory")
-        self.removal = Removal(self.catalogue, dropped, cold=True)
+        self.removal = FollowerRemoval(self.catalogue, dropped, cold=True)
         self.off_seconds = 0.0
         self.cold = ColdRemoval(self.catalogue, self.removal, settings, self.now_us, lambda _: self.store)
 

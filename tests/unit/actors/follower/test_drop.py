@@ -19,7 +19,7 @@ from raylite.actors.core.log_effects import StoreDropped
 from raylite.actors.core.log_index import LogIndex
 from raylite.actors.core.primary import Phase, PrimaryCore
 from raylite.actors.registry.catalogue.catalogue import Catalogue
-from raylite.actors.registry.lifecycle.removal import Removal
+from raylite.actors.registry.lifecycle.removal import FollowerRemoval
 from raylite.actors.storage.directory import Directory, UnusedDirectories, remove_database_directories
 from raylite.actors.storage.files import RealFiles
 from raylite.policies import limits
@@ -108,7 +108,7 @@ LATER_US = int(limits.DELETED_SECONDS * 1_000_000)
 
 def test_everybody_is_told_once_and_once_again_later_and_who_is_away_when_it_is_back() -> None:
     told, table = Told(), Table(MEMBERS)
-    removal = Removal(Catalogue("registry", table.ask), told.ask, cold=False)
+    removal = FollowerRemoval(Catalogue("registry", table.ask), told.ask, cold=False)
     everyone = [f"follower:{n}" for n in range(6)]
 
     async def rounds() -> None:
@@ -134,7 +134,9 @@ def test_everybody_is_told_once_and_once_again_later_and_who_is_away_when_it_is_
 
 def test_one_that_never_had_members_is_forgotten_once_all_who_are_there_were_told() -> None:
     told, table = Told(), Table(None)
-    asyncio.run(Removal(Catalogue("registry", table.ask), told.ask, cold=False).run(["follower:0"], LATER_US))
+    asyncio.run(
+        FollowerRemoval(Catalogue("registry", table.ask), told.ask, cold=False).run(["follower:0"], LATER_US)
+    )
     assert not table.rows
 
 

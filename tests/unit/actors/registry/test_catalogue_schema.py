@@ -6,7 +6,7 @@ import msgspec
 import pytest
 from tests.unit.catalogue_database import CatalogueDatabase
 
-from raylite.actors.registry.catalogue.catalogue import Deleted, Former
+from raylite.actors.registry.catalogue.catalogue import DeletedDatabase, Tombstone
 from raylite.actors.registry.catalogue.schema import MIGRATIONS, migrate
 from raylite.policies.errors import ConstraintError, OutcomeUnknown, UnsupportedVersion
 from raylite.policies.quorum import Members
@@ -89,5 +89,7 @@ def test_tombstone_without_a_placement_can_be_restored(tmp_path):
         await catalogue.migrate()
         return await catalogue.last_deleted("shop")
 
-    assert asyncio.run(case()) == Former("shop", "weur", "disabled", "auto", Deleted("id", None, 1))
+    assert asyncio.run(case()) == DeletedDatabase(
+        "shop", "weur", "disabled", "auto", Tombstone("id", None, 1)
+    )
     database.engine.close()

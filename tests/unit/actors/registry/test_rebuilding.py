@@ -13,7 +13,7 @@ from raylite.actors.cold.folder import open_store
 from raylite.actors.core import messages as m
 from raylite.actors.core.chunk import describe_all
 from raylite.actors.core.entry_writer import EntryWriter
-from raylite.actors.registry.followers.rebuilding import Rebuilding, RemainingLogs
+from raylite.actors.registry.followers.rebuilding import DatabaseRebuilder, RemainingLogs
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import NotAllowed, Unreachable
@@ -41,7 +41,7 @@ def look(noted: str, logs: dict[str, str], gone: str) -> RemainingLogs:
         return m.Holding("db", f"{follower}.1", 1, position, position, members_of(logs[follower]), 0.0)
 
     catalogue: Any = None
-    rebuilding = Rebuilding(catalogue, Settings("system", "", b"", Regions()), "registry", None, ask)
+    rebuilding = DatabaseRebuilder(catalogue, Settings("system", "", b"", Regions()), "registry", None, ask)
     entry = DatabaseEntry("db", "db", members_of(noted), "enam", (), "auto", 0)
     return asyncio.run(rebuilding.remaining_logs(entry, list(logs), list(gone)))
 
@@ -84,7 +84,7 @@ def test_the_longest_log_is_rescued_though_its_clock_was_set_back(tmp_path: Path
     catalogue: Any = None
     marker.claim(open_store(str(tmp_path)), marker.Marker("system"))
     settings = Settings("system", "", b"", Regions(), cold=str(tmp_path))
-    rebuilding = Rebuilding(catalogue, settings, "registry", None, ask)
+    rebuilding = DatabaseRebuilder(catalogue, settings, "registry", None, ask)
     entry = DatabaseEntry("db", "db", members_of("abcde"), "enam", (), "auto", 0)
     found = asyncio.run(rebuilding.choose_recovery_point(entry, ["a"], list("bcde")))
     assert found.bookmark == str(positions[-1])

@@ -15,9 +15,9 @@ from tests.unit.virtual_loop import now, run
 
 from raylite.actors.core import messages as m
 from raylite.actors.ports.cluster import Whereabouts
-from raylite.actors.registry.followers.surveyor import Surveyor
+from raylite.actors.registry.followers.surveyor import NodeSurveyor
 from raylite.actors.registry.supervision import liveness
-from raylite.actors.registry.supervision.supervisor import Supervision, registry_failure
+from raylite.actors.registry.supervision.supervisor import ActorSupervisor, registry_failure
 from raylite.policies import limits
 from raylite.policies.bookmark import origin
 from raylite.policies.catalogue import DatabaseEntry
@@ -45,7 +45,7 @@ class World:
         self.is_deleted, self.is_asleep = False, False
         self.founded: list[str] = []
         self.detector = liveness.FailureDetector(self.cluster, lambda: SITES)
-        self.supervision = Supervision(
+        self.supervision = ActorSupervisor(
             self.cluster, self._config, self._inspect, self.detector, self._unchanged, self._found
         )
 
@@ -218,7 +218,7 @@ class Looking:
 
     def __init__(self, *virtual: str) -> None:
         self.cluster, self.now = FakeCluster(FIVE), 1.0
-        self.surveyor = Surveyor(self.cluster, SITES, virtual, lambda: self.now)
+        self.surveyor = NodeSurveyor(self.cluster, SITES, virtual, lambda: self.now)
         self.look()  # a new surveyor first asks for the followers that it does not know
 
     def look(self) -> list[tuple[object, ...]]:

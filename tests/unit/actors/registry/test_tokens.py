@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from tests.unit.catalogue_database import CatalogueDatabase
 
-from raylite.actors.registry.catalogue.tokens import TokenBook
+from raylite.actors.registry.catalogue.tokens import TokenStore
 from raylite.policies import limits
 from raylite.policies.errors import DatabaseNotFound, NotAllowed, Overloaded, ParameterError, Unreachable
 from raylite.policies.tokens import Scope, Token, digest_of, parts_of, text_of, token_name
@@ -172,14 +172,14 @@ def test_a_revoked_token_ends_soon_and_others_stay_while_the_registry_is_away(so
 
 
 @pytest.fixture
-def book(tmp_path: Path) -> Iterator[TokenBook]:
+def book(tmp_path: Path) -> Iterator[TokenStore]:
     database = CatalogueDatabase(tmp_path / "catalogue")
     asyncio.run(database.catalogue.migrate())
-    yield TokenBook(database.catalogue.run)
+    yield TokenStore(database.catalogue.run)
     database.engine.close()
 
 
-def test_tokens_are_stored_listed_and_revoked(book: TokenBook) -> None:
+def test_tokens_are_stored_listed_and_revoked(book: TokenStore) -> None:
     async def case() -> None:
         first, second = made("b", Scope.ADMIN, SHOP, expires_us=7)[0], made("a")[0]
         for one in (first, second):
@@ -195,7 +195,7 @@ def test_tokens_are_stored_listed_and_revoked(book: TokenBook) -> None:
     run(case)
 
 
-def test_there_are_so_many_tokens_at_most(book: TokenBook, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_there_are_so_many_tokens_at_most(book: TokenStore, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "TOKENS", 1)
 
     async def case() -> None:
