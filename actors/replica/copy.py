@@ -1,6 +1,7 @@
-"""A replica's copy of its database: its directory, the file that one thread writes, the engine that another reads by.
+"""A replica's local database: its directory, the file that one thread writes, and the connections that read it.
 
-It is a cache: what it holds certainly is in a record beside it, and the rest comes again from the primary.
+The file is a cache. A record beside it says which log entries it certainly contains, and the primary resends
+the rest.
 """
 
 from __future__ import annotations
@@ -37,14 +38,17 @@ INLINE_BYTES: Final = 64 << 10
 """The most page data that a replica in a host applies on the event loop. That costs less than a switch to a thread."""
 
 CheckHistory = Callable[[Bookmark], Awaitable[Bookmark | None]]
-"""Returns the entry to start from instead, if the primary's log lacks this one. A clone may have uploaded it."""
+"""Returns the entry to start from instead, if the primary's log lacks the given one, which a clone may have
+uploaded.
+"""
 
 
 class ReplicaCopy:
-    """Opened once, then written and read at the same time: one thread alone writes the WAL and the WAL-index.
+    """A replica's local database, which is written and read concurrently. One thread writes the WAL and WAL-index.
 
-    full: why its disk took no more, None once it does again; closing: nothing that comes now is applied. `reads`
-    runs queries.
+    Attributes:
+        disk_full: The error with which the disk last rejected a write, or None once it accepts writes again.
+        closing: Whether the replica is stopping, so that no further changes are applied.
     """
 
     def __init__(
@@ -65,34 +69,41 @@ class ReplicaCopy:
 
     @property
     def is_open(self) -> bool:
-        """Whether it can be read and written."""
+        """Whether the database can be read and written."""
         return self._reads is not None and self._file is not None
 
     @property
     def serves(self) -> bool:
-        """Whether the copy is whole: after a crash it may hold parts of entries that are still to come.
+        """Whether the database may serve reads.
 
-        One that began empty has caught up with its primary once.
+        After a crash it must first complete any partly applied entries. If it started empty, it must first
+        catch up with its primary.
         """
         return self._reads is not None and self._file is not None and self._file.serves
 
     def must_show(self, committed: Bookmark) -> None:
-        """The primary's newest confirmed entry, when it began to send."""
+        """Record the primary's commit index at the start of its stream. See `ReplicaFile.set_catch_up_target`."""
         if self._file is not None:
             self._file.must_show(committed)
 
     @property
     def wal_bytes(self) -> int:
-        """Of its WAL, published or not."""
+        """The size of the WAL, including entries that are not yet visible."""
         return self._file.wal_bytes if self._file else 0
 
     @property
     def is_held_back(self) -> bool:
-        """Whether very much was written since readers keep its WAL from being emptied; one entry may be as large."""
+        """Whether the WAL has outgrown its limit while readers block checkpoints.
+
+        Only the growth since then counts, because a single entry can be as large as the limit.
+        """
         return self._file is not None and self._file.held_back_bytes > limits.REPLICA_WAL_BYTES
 
     async def open(self, root: Path, check: CheckHistory) -> Bookmark:
-        """Takes the directory and opens the copy in it, once the disk has room; returns what it certainly holds."""
+        """Lock the directory and open the database, waiting for free space.
+
+        Return the entry that it certainly holds.
+        """
         directory = self._directory = await Directory.acquire(root, self._settings.config.lease_seconds)
         file = self._file = await self._open(directory, check)
         self._applier = Applier(file)
@@ -128,10 +139,10 @@ class ReplicaCopy:
                 return file
 
     def _load(self, directory: Directory) -> tuple[Generation, bool]:
-        """The file that is there, with what cold storage holds beyond it; the stream brings the rest.
+        """Bring the existing file up to date from cold storage. Also return whether cold storage added anything.
 
-        Cold storage that is away, refuses or is damaged is a problem for the stream alone: it says so if followers have
-        less, too. The second result says whether cold storage added anything.
+        The primary's stream supplies the rest. Cold storage that is unreachable, denied or corrupt is
+        therefore ignored here. The stream reports a problem if the followers lack those entries too.
         """
         generation = Generation.begin(directory, self._database_id)
         settings, before = self._settings, generation.certain
@@ -160,18 +171,18 @@ class ReplicaCopy:
 
     @property
     def spool(self) -> Path:
-        """Where exports of this copy may be kept."""
+        """The directory for the replica's temporary files, such as exports."""
         assert self._directory is not None, "it is claimed first"
         return self._directory.spool
 
     @property
     def directory(self) -> Path:
-        """Of this copy."""
+        """The path of the replica's directory."""
         assert self._directory is not None, "it is claimed first"
         return self._directory.path
 
     async def snapshot(self) -> tuple[Snapshot, Bookmark]:
-        """What readers see now, on the thread that alone changes that: the bookmark is exactly the snapshot's."""
+        """Return a read snapshot and its exact bookmark. It is taken on the one thread that makes entries visible."""
         file = self._file
         if file is None or self.closing:
             raise Unreachable(f"database {self._database!r}", "the replica is stopping")
@@ -188,12 +199,12 @@ class ReplicaCopy:
 
     @property
     def reads(self) -> ReadPool:
-        """The read connections of the open copy."""
+        """The pool of read connections. The database must be open."""
         assert self._reads is not None, "an entry is shown only once the copy is open"
         return self._reads
 
     def position(self, _deadline: float) -> Bookmark:
-        """See `read_pool.Source`. The mark rises before an entry becomes visible, so it covers a finished read."""
+        """See `read_pool.Source`. The position rises before an entry is visible, so it covers a finished read."""
         assert self._file is not None, "the file is opened before the read pool"
         return self._file.mark
 
@@ -210,10 +221,11 @@ class ReplicaCopy:
         return False
 
     def apply(self, changes: Sequence[Change]) -> asyncio.Future[None] | None:
-        """Carries these changes out behind all earlier ones, and raises as `Applier.apply`.
+        """Apply changes after all earlier ones. Return None if that is done, or a future if they were queued.
 
-        That is done when it returns None; while the thread has something to do, it is one more thing for that. They are
-        never refused, for the core's log counts them already; the leader bounds what is on its way.
+        Changes are queued while the writer thread has work, and in a host unless they are small. They are
+        never rejected, because the core's log already counts them, and the primary limits the bytes in
+        flight. Raises as `ChangeApplier.apply`.
         """
         workers = self._workers
         may_run_inline = workers.resources.allows_inline or (workers.may_block_loop and _is_small(changes))
@@ -225,41 +237,41 @@ class ReplicaCopy:
         return None
 
     async def take_back(self) -> Bookmark:
-        """Forgets what readers do not see yet; returns what they see. Raises `Corrupt`."""
+        """Discard the entries that are not yet visible, and return the visible position. Raises `Corrupt`."""
         return await self._writer.run(self._applying.take_back)
 
     def resume(self) -> None:
-        """There may be room again: what is applied from now on follows what readers see."""
+        """Accept changes again after a full disk. They must continue from the visible position."""
         self._applying.resume()
         self.full = None
 
     @property
     def is_checkpoint_due(self) -> bool:
-        """Whether the WAL has grown so large, and no checkpoint is under way or has just failed."""
+        """Whether the WAL is large enough for a checkpoint, and none is running or has just ended."""
         return self.wal_bytes >= limits.WAL_CHECKPOINT_BYTES and boottime() >= self._checkpoint_at
 
     async def checkpoint(self) -> None:
-        """Without room for it the WAL grows on, and it is tried again in a while."""
+        """Checkpoint the WAL. If the disk is full, the WAL keeps growing and the checkpoint is retried later."""
         assert self._file is not None, "what was written is due"
         self._checkpoint_at, began = math.inf, boottime()
         try:
             await self._writer.run(self._file.checkpoint_if_due)
-            self._checkpoint_at = 2 * boottime() - began  # it rests as long as it took
+            self._checkpoint_at = 2 * boottime() - began  # pause for as long as the checkpoint took
         except StorageFull:
             self._checkpoint_at = boottime() + limits.FULL_RETRY_SECONDS
 
     def lives(self) -> None:
-        """To be said again within `limits.NEAR_SECONDS`, or other processes do not read this copy any more."""
+        """Tell in-process readers that the replica is alive. They stop unless this recurs within `NEAR_SECONDS`."""
         if self._file is not None and not self.closing:
             self._file.lives()
 
     def forget(self) -> None:
-        """The next process that opens this directory begins with an empty copy."""
-        if self._file is not None:  # otherwise the directory may belong to the next run already
+        """Make the next process that opens this directory start with an empty database."""
+        if self._file is not None:  # otherwise the directory may already belong to the next process
             self._file.forget()
 
     async def check(self, actor: str, region: str) -> CopyCheck:
-        """This copy, read whole; raises `Unreachable` before it is open."""
+        """Read the whole database file and check it. Raise `Unreachable` if it is not open."""
         file = self._file
         if file is None or self.closing:
             raise Unreachable(actor, "the replica has not opened its database file yet")
@@ -278,7 +290,7 @@ class ReplicaCopy:
             self._reads.stop()
 
     async def close(self) -> None:
-        """Closes the copy once the running jobs have ended, then gives the directory up."""
+        """Close the database once its running jobs have ended, and then unlock the directory."""
         self.closing = True
         if self._reads is not None:
             await self._reads.close()
@@ -306,9 +318,9 @@ def _is_small(changes: Sequence[Change]) -> bool:
 
 
 class Applier:
-    """Carries out on one file what the replica's core decides. `apply` and `take_back` belong to the file's thread.
+    """Applies the core's changes to a replica's file. Only the file's writer thread may apply or discard changes.
 
-    Once something did not fit nothing that follows it is applied, until `resume`.
+    After the disk has rejected a change, all later changes are rejected too, until `resume`.
     """
 
     def __init__(self, file: ReplicaFile) -> None:
@@ -316,7 +328,7 @@ class Applier:
         self._overflown = machine.here.event()
 
     def apply(self, changes: Sequence[Change]) -> None:
-        """Carries these out in order; raises `StorageFull` at the first for which there is no room, or `Corrupt`."""
+        """Apply changes in order. Raise `StorageFull` at the first that does not fit on the disk, or `Corrupt`."""
         if self._overflown.is_set():
             raise StorageFull(str(self._file.database), "an earlier log entry did not fit on the disk")
         try:
@@ -327,11 +339,11 @@ class Applier:
             raise
 
     def take_back(self) -> Bookmark:
-        """Forgets what readers do not see yet; returns what they see. Raises `Corrupt`."""
+        """Discard the entries that are not yet visible, and return the visible position. Raises `Corrupt`."""
         return self._file.take_back()
 
     def resume(self) -> None:
-        """What comes from now on follows what readers see."""
+        """Accept changes again after a full disk. They must continue from the visible position."""
         self._overflown.clear()
 
     def _apply(self, change: Change) -> None:
@@ -345,9 +357,11 @@ class Applier:
 
 
 class Shown:
-    """What readers of a replica are certain to see, and waiting until they see enough.
+    """Tracks the newest entry that every reader of a replica sees, and lets reads wait for a bookmark.
 
-    `position` is the newest such entry. lag_ms: its age when it was shown, if known. on_show: called after each entry.
+    Attributes:
+        lag_ms: The time from that entry's commit until it became visible, if known.
+        on_advance: Called after each entry becomes visible.
     """
 
     def __init__(self, position: Bookmark) -> None:
@@ -364,7 +378,7 @@ class Shown:
         return 0.0 if is_idle else self.lag_ms
 
     def show(self, publish: Publish) -> None:
-        """Readers see everything up to this entry."""
+        """Record that the log is visible up to the published entry, and wake the waiting reads."""
         if publish.position.sequence > self.position.sequence:
             self.position = publish.position
         if self._progress is not None:
@@ -377,7 +391,10 @@ class Shown:
             self._measured_at = boottime()
 
     async def reaches(self, bookmark: Bookmark, serves: Callable[[], bool]) -> bool:
-        """Whether readers see the bookmark's entry, and the copy serves, within a while."""
+        """Wait briefly until the bookmark's entry is visible and the replica can serve.
+
+        Return whether that happened.
+        """
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(limits.BOOKMARK_WAIT_SECONDS):
                 while not (self.covers(bookmark) and serves()):
@@ -387,5 +404,5 @@ class Shown:
         return False
 
     def covers(self, bookmark: Bookmark) -> bool:
-        """Whether readers see the bookmark's entry now."""
+        """Return whether the bookmark's entry is visible now."""
         return (bookmark.epoch, bookmark.sequence) <= (self.position.epoch, self.position.sequence)

@@ -1,4 +1,4 @@
-"""What a replica makes of its primary's stream: the core's log decides, the copy is changed, readers are shown more."""
+"""Receives the primary's log at a replica: the core decides the changes, and this module applies and publishes them."""
 
 from __future__ import annotations
 
@@ -19,11 +19,14 @@ from raylite.policies.errors import Corrupt, Error, StorageFull, Unreachable
 from raylite.policies.system import primary_name
 
 GUEST_REDIAL = Backoff(0.1, 5.0)
-"""Each attempt may ask the registry where the primary is, and hundreds of guests lose their primaries together."""
+"""The backoff of a hosted replica's dials.
+
+Each may query the registry, and hundreds of guests lose primaries at once.
+"""
 
 
 class Following:
-    """Dials the primary of a database, for ever, and takes what it sends. It begins when it is made."""
+    """A replica's subscription to its primary's log. It dials from its creation, and redials until it is closed."""
 
     def __init__(
         self, service: Service, database: str, log: core.ReplicaLog, copy: ReplicaCopy, shown: Shown
@@ -49,11 +52,11 @@ class Following:
 
     @property
     def connection(self) -> Connection | None:
-        """To the primary, if there is one now."""
+        """The connection to the primary, or None while there is none."""
         return self._link.connection
 
     def _follow(self, connection: Connection) -> None:
-        """Asks a primary for the stream; one that is not open yet refuses, and is dialled again."""
+        """Ask the primary to stream its log. A primary that is still starting refuses, and is dialled again."""
         log, service = self.log, self._service
         message = m.Follow(log.database, service.name, service.region, log.published, log.epoch)
         connection.post(message, lambda reply: self._followed(connection, reply))
@@ -63,9 +66,10 @@ class Following:
             connection.close("the actor is not the primary, or is still starting")
 
     def _stream(self, connection: Connection, payload: Payload) -> Answering:
-        """One message of a leader; carried out in order, answered when it is.
+        """Handle one message from the primary. Messages are applied in order, and acknowledged once applied.
 
-        While the disk is full appends are not answered, and come again; that the copy has diverged is said once.
+        While the disk is full, appends are not acknowledged, so the primary resends them. `Diverged` is still
+        handled, because the primary sends it only once.
         """
         if self._service.is_fenced:
             raise Unreachable(self._service.name, "the replica has stopped")
@@ -87,7 +91,7 @@ class Following:
         return self._carry_out(effects)
 
     def _carry_out(self, effects: Sequence[core.Effect]) -> Answering:
-        """Changes the file, in order; the answer, or that to come if the file's thread has other things to do first."""
+        """Apply the core's effects in order. Return the reply, or a future of it if the changes were queued."""
         changes, answer = list[Change](), None
         for effect in effects:
             if isinstance(effect, core.ReplyToLeader):
@@ -125,7 +129,9 @@ class Following:
     def _applied(
         self, changes: Sequence[Change], answer: Payload | None, error: BaseException | None
     ) -> Payload | None:
-        """The file has it: readers see what was published. Without room nothing is answered."""
+        """Handle the result of applying changes: advance the visible position, and return the reply unless
+        they failed.
+        """
         if self._service.is_fenced:
             return None
         if isinstance(error, StorageFull):
@@ -145,7 +151,7 @@ class Following:
         return answer
 
     async def _wait_for_space(self, error: StorageFull) -> None:
-        """Goes back to what readers see, and takes nothing for a while; the leader then asks where to go on from."""
+        """Discard the entries that are not visible, and pause. The primary then asks where to resume its stream."""
         if self._copy.full is not None:
             return
         self._copy.full = error
@@ -160,11 +166,11 @@ class Following:
             self.connection.close("the replica asks for the log again after its disk was full")
 
     def _lose(self, error: BaseException) -> None:
-        """The log counts as written what the file does not hold: only a new start is true."""
+        """Crash the replica, because its log counts entries that the file lacks. Only a restart reconciles them."""
         self._service.around.crash(error)
 
     def _rebuild(self, reason: str) -> None:
-        """A copy that cannot go on is forgotten; the next process of this actor begins with an empty one."""
+        """Discard an unusable database file and crash the replica, whose next process starts with an empty file."""
         self._copy.forget()
         self._service.around.crash(
             Unreachable(
@@ -173,7 +179,7 @@ class Following:
         )
 
     async def _keep_watch(self) -> None:
-        """Tells readers on this node that the replica lives, and the registry of a primary that falls silent."""
+        """Send heartbeats to in-process readers, and report a silent primary to the registry."""
         while True:
             self._copy.lives()
             await asyncio.sleep(limits.LEASE_SECONDS / 4)

@@ -32,7 +32,7 @@ class PendingReads:
             pool.admission.in_flight -= 1
 
     def read_finished(self, request: Request, execution: Execution, position: Bookmark) -> None:
-        """Deliver the result at once, because a replica shows only entries that have a quorum."""
+        """Deliver the result at once, because only committed entries are visible at a replica."""
         request.apply(Transition.FINISH)
         request.apply(Transition.RESPOND)
         if not (result := self._results.pop(request)).done():

@@ -1,4 +1,4 @@
-"""A read replica of one database: applies what the primary sends, answers reads (docs/internals/architecture.md)."""
+"""The replica actor, which applies the primary's log and serves reads. See docs/internals/architecture.md."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ from raylite.policies.system import ReplicaConfig, Settings, primary_name, repli
 
 
 class Replica(Service):
-    """One copy in one region. `_following` is there once the copy is open."""
+    """A read replica of one database in one region. `_subscription` is set once its database file is open."""
 
     def __init__(
         self, config: ReplicaConfig, settings: Settings, around: Surroundings, hosting: Hosting | None = None
@@ -87,7 +87,7 @@ class Replica(Service):
         self.hold(self._start())
 
     async def up(self) -> None:
-        """Return once a guest's copy is open or has failed, or after a while. A host paces its guests by this."""
+        """Wait, for a limited time, until a guest's file has opened or failed. A host paces its guests by this."""
         if self.is_guest:
             with suppress(TimeoutError):
                 async with asyncio.timeout(limits.START_SECONDS):
@@ -110,7 +110,7 @@ class Replica(Service):
         self._open_finished.set()
 
     async def _check_history(self, position: Bookmark) -> Bookmark | None:
-        """See `CheckHistory`. Without an answer the replica trusts cold storage, so that a cut-off region can read."""
+        """See `CheckHistory`. Without a response, trust cold storage, so that a partitioned region can still read."""
         request = m.Read(self.config.database_id, "", position, 0)
         with suppress(TimeoutError):
             async with asyncio.timeout(limits.COLD_CHECK_SECONDS):
@@ -126,7 +126,10 @@ class Replica(Service):
     def handle(
         self, connection: Connection | None, payload: Payload
     ) -> Payload | Awaitable[Payload | None] | None:
-        """Queries; the stream arrives over the connection that this replica dialled."""
+        """Handle a client's request.
+
+        The primary's log arrives separately, on the connection that the replica dialled.
+        """
         self._check_running()
         self.idleness.end()
         if isinstance(payload, Query) and payload.database == self.config.database_id:
@@ -160,9 +163,9 @@ class Replica(Service):
     def _try_read(
         self, query: Query, waited: float = 0.0
     ) -> Answer | Failure | Coroutine[object, object, Payload | None] | None:
-        """The answer, or that to come, if this copy shows what the query must see; None if not yet, or never.
+        """Start a read if the replica can serve it now, and return its response or an awaitable. Otherwise return None.
 
-        waited: seconds since the query came.
+        `waited` is the time in seconds since the query arrived.
         """
         self._check_running()
         following = self._following
@@ -182,7 +185,7 @@ class Replica(Service):
         return self._respond(Request(query, arrived, seconds), found)
 
     async def _respond(self, request: Request, found: Found | None) -> Payload | None:
-        """Run a read in the pool unless it has run inline. Forward a query that this copy cannot serve."""
+        """Run a read in the pool unless it has run inline. Forward a query that the replica cannot serve."""
         query, request.cursor = request.query, self._cursor(request.query)
         try:
             with self.idleness.ended(query):
@@ -197,7 +200,7 @@ class Replica(Service):
         return self.served.answer(query, execution, position, request.arrived)
 
     async def _wait_or_forward(self, query: Query) -> Payload | None:
-        """What must wait first, is of the past, or is the primary's."""
+        """Serve a query that must wait for its bookmark, reads a past state, or must be forwarded to the primary."""
         with self.idleness.ended(query):
             began = boottime()
             deadline = began + min(query.seconds, self.settings.config.max_query_seconds)
@@ -215,7 +218,7 @@ class Replica(Service):
                 return self.served.fail(failed)
 
     async def _forward_and_rebuild(self, query: Query, deadline: float, error: Corrupt) -> Payload | None:
-        """The primary's answer; unless that is damaged as well, this actor's next process begins with an empty copy."""
+        """Forward a query that found corruption. Unless the primary finds it too, restart with an empty database."""
         answer = await self._forward(query, deadline)
         if not self.is_fenced and not (isinstance(answer, Failure) and answer.error == Corrupt.__name__):
             self._copy.forget()
@@ -226,13 +229,13 @@ class Replica(Service):
         return self._cursors.prepare(query) if self._cursors else None
 
     def _on_corrupt_cursor(self, error: Corrupt) -> None:
-        """Restart with an empty copy. The statement that found the damage has sent rows, so it cannot be forwarded."""
+        """Restart with an empty database. The cursor that found corruption has sent rows, so it cannot be forwarded."""
         if not self.is_fenced:
             self._copy.forget()
             self.crash_soon(error)
 
     async def _snapshot(self, request: OpenExport) -> Taken:
-        """What this copy shows; the bookmark is exactly the snapshot's."""
+        """Take a read snapshot for an export, with its exact bookmark, once the request's bookmark is visible."""
         if request.database != self.config.database_id or not await self._has_reached(request.bookmark):
             raise Unreachable(
                 self.name, f"the replica has not caught up with {request.bookmark or 'the primary'} yet"
@@ -241,7 +244,7 @@ class Replica(Service):
         return Taken(*await self._copy.snapshot())
 
     async def _has_reached(self, bookmark_text: str) -> bool:
-        """Whether this copy shows the bookmark, waiting for it a while; raises `BookmarkError` if it never can."""
+        """Wait briefly for a bookmark, and return whether it is visible. Raise `BookmarkError` if it never can be."""
         if self._following is None:
             return False
         if not bookmark_text:
@@ -254,7 +257,7 @@ class Replica(Service):
         return True
 
     async def _forward(self, query: Query, deadline: float) -> Payload | None:
-        """What the primary answers."""
+        """Forward a query to the primary, and return its response."""
         connection = self._following.connection if self._following else None
         if connection is None:
             raise Unreachable(
@@ -271,7 +274,7 @@ class Replica(Service):
                 raise Unreachable(self.name, f"a forwarded read got no response: {error.summary}") from error
             raise
 
-    # The actor
+    # Lifecycle and status
 
     @property
     def position(self) -> Bookmark | None:
@@ -297,7 +300,7 @@ class Replica(Service):
         super().fence()
 
     async def stop(self) -> None:
-        """Fence the replica, close its copy and unlock its directory, in that order."""
+        """Fence the replica, close its database and unlock its directory, in that order."""
         self.fence()
         await self._shutdown.run(self._close)
 
@@ -311,7 +314,7 @@ class Replica(Service):
         await self.hosting.release()
 
     async def check(self) -> CopyCheck:
-        """This copy, read whole; raises `Unreachable` before it can serve."""
+        """Read the whole database file and check it. Raise `Unreachable` if it is not open yet."""
         return await self._copy.check(self.name, self.region)
 
     async def count_reads(self, database_id: str, counts: ReadCounts) -> None:
@@ -324,7 +327,7 @@ class Replica(Service):
         return (*self.idleness.queries.values(), *(self._cursors.running if self._cursors else ()))
 
     async def status(self) -> ActorStatus:
-        """How this replica is."""
+        """Return the replica's state, position, lag and problems."""
         following, copy = self._following, self._copy
         connected = following is not None and following.connection is not None
         problems = self.port_problems() + (() if connected else ("no connection to the primary",))
@@ -347,11 +350,12 @@ _FORWARDED_ERRORS = (BookmarkError, Corrupt, ForeignDirectory, StorageFull, Unre
 
 
 class ReplicaTimeTravel:
-    """Earlier states of a replica's database, which it builds on its own node from cold storage alone.
+    """Serves a replica's time-travel queries from files that it restores from cold storage on its own node.
 
-    So many readers of one state need not all ask the primary. Only what is confirmed comes to cold storage, so what is
-    found there under a bookmark is that state; where it is not, the primary judges. Each state is built once, however
-    many queries ask for it. directory: where all copies on this node have such states.
+    This spares the primary when many clients read one past state. Cold storage holds only committed entries,
+    so a state that is found there under a bookmark is correct. If it is not found, the primary decides.
+    Concurrent queries of one state share one restore. `directory` is the cache that all primaries and
+    replicas on the node share.
     """
 
     def __init__(self, settings: Settings, database_id: str, directory: Path) -> None:
@@ -362,7 +366,7 @@ class ReplicaTimeTravel:
     async def read(
         self, query: Query, deadline: float, cursor: Cursor | None = None
     ) -> tuple[Execution, Bookmark] | None:
-        """What the query finds at `query.at`; None if this node cannot tell, or the query is not read-only."""
+        """Run a query as of `query.at`. Return None if this node cannot restore that state, or the query writes."""
         goal, building = Bookmark.parse(query.at), self._builds.get(query.at)
         if building is None:
             if len(self._builds) >= limits.READ_CONNECTIONS:
@@ -371,7 +375,7 @@ class ReplicaTimeTravel:
             building.add_done_callback(partial(self._built, query.at))
         try:
             async with asyncio.timeout(deadline - boottime()):
-                path = await asyncio.shield(building)  # it is of use also to who asks again
+                path = await asyncio.shield(building)  # a retry of the query can still use the file
         except (TimeoutError, *_FORWARDED_ERRORS):
             return None
         try:
@@ -380,7 +384,7 @@ class ReplicaTimeTravel:
                     path, query, deadline - boottime(), self._settings.config, READER_EXTENSIONS, cursor
                 )
             )
-        except Unreachable:  # others needed its room
+        except Unreachable:  # the file was evicted from the cache
             return None
         return None if execution.forward else (execution, goal)
 
@@ -391,7 +395,7 @@ class ReplicaTimeTravel:
     def _built(self, at: str, building: asyncio.Task[Path]) -> None:
         del self._builds[at]
         if not building.cancelled():
-            building.exception()  # nobody may wait for it any more
+            building.exception()  # retrieve the error, because all waiters may have left
 
     def _file(self, goal: Bookmark) -> Path:
         settings = self._settings
