@@ -356,7 +356,7 @@ class LogStore:
             self._crash(error)
             return
         for reply, message in replies:
-            reply.give(message)
+            reply.resolve(message)
         self._cork.flush()
 
     # Reading

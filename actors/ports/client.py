@@ -153,7 +153,7 @@ class ReplicaReader(Protocol):
     """Reads the database file of a replica on this node, in the client's process. Any thread may use it."""
 
     @property
-    def lives(self) -> bool:
+    def is_alive(self) -> bool:
         """Whether the file is open, and its replica was running a moment ago."""
 
     @property

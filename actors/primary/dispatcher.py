@@ -279,7 +279,7 @@ class Dispatcher:
             self.transactions.step_ended(request.transaction, error)
         self._dismiss()
         if request in self._queries:
-            self._queries.pop(request).give(self._served.fail(error))
+            self._queries.pop(request).resolve(self._served.fail(error))
         elif not (result := self._jobs.pop(request)).done():
             result.set_exception(error)
 
@@ -307,12 +307,12 @@ class Dispatcher:
             if not (result := self._jobs.pop(request)).done():
                 result.set_result((ran, bookmark))
         elif ran.execution.forward:
-            self._queries.pop(request).give(NEEDS_WRITER)
+            self._queries.pop(request).resolve(NEEDS_WRITER)
         else:
             answer = self._served.answer(request.query, ran.execution, bookmark, request.arrived, ran_at)
             if type(answer) is Failure and isinstance(request, WriteJob):
                 answer = request.add_details(answer, ran.execution)
-            self._queries.pop(request).give(answer)
+            self._queries.pop(request).resolve(answer)
 
     # The state of the primary, for the writer and the read pool
 

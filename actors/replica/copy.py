@@ -38,12 +38,10 @@ INLINE_BYTES: Final = 64 << 10
 """The most page data that a replica in a host applies on the event loop. That costs less than a switch to a thread."""
 
 CheckHistory = Callable[[Bookmark], Awaitable[Bookmark | None]]
-"""Returns the entry to start from instead, if the primary's log lacks the given one, which a clone may have
-uploaded.
-"""
+"""Returns another entry to start from if the primary's log lacks this one, which a clone may have uploaded."""
 
 
-class ReplicaCopy:
+class ReplicaDatabase:
     """A replica's local database, which is written and read concurrently. One thread writes the WAL and WAL-index.
 
     Attributes:
@@ -55,14 +53,14 @@ class ReplicaCopy:
         self, database_id: str, database: str, settings: Settings, workers: Workers, sink: Sink
     ) -> None:
         self._workers, self._sink = workers, sink
-        self.full: StorageFull | None = None
+        self.disk_full: StorageFull | None = None
         self.closing = False
         self._database_id, self._database, self._settings = database_id, database, settings
         self._writer = JobQueue(workers)
         self._checks = JobQueue(workers)
         self._directory: Directory | None = None
         self._file: ReplicaFile | None = None
-        self._applier: Applier | None = None
+        self._applier: ChangeApplier | None = None
         self._snapshots = Snapshots()
         self._reads: ReadPool | None = None
         self._checkpoint_at = 0.0
@@ -73,18 +71,18 @@ class ReplicaCopy:
         return self._reads is not None and self._file is not None
 
     @property
-    def serves(self) -> bool:
+    def can_serve(self) -> bool:
         """Whether the database may serve reads.
 
         After a crash it must first complete any partly applied entries. If it started empty, it must first
         catch up with its primary.
         """
-        return self._reads is not None and self._file is not None and self._file.serves
+        return self._reads is not None and self._file is not None and self._file.can_serve
 
-    def must_show(self, committed: Bookmark) -> None:
+    def set_catch_up_target(self, committed: Bookmark) -> None:
         """Record the primary's commit index at the start of its stream. See `ReplicaFile.set_catch_up_target`."""
         if self._file is not None:
-            self._file.must_show(committed)
+            self._file.set_catch_up_target(committed)
 
     @property
     def wal_bytes(self) -> int:
@@ -92,12 +90,12 @@ class ReplicaCopy:
         return self._file.wal_bytes if self._file else 0
 
     @property
-    def is_held_back(self) -> bool:
+    def is_wal_over_limit(self) -> bool:
         """Whether the WAL has outgrown its limit while readers block checkpoints.
 
         Only the growth since then counts, because a single entry can be as large as the limit.
         """
-        return self._file is not None and self._file.held_back_bytes > limits.REPLICA_WAL_BYTES
+        return self._file is not None and self._file.blocked_wal_bytes > limits.REPLICA_WAL_BYTES
 
     async def open(self, root: Path, check: CheckHistory) -> Bookmark:
         """Lock the directory and open the database, waiting for free space.
@@ -106,7 +104,7 @@ class ReplicaCopy:
         """
         directory = self._directory = await Directory.acquire(root, self._settings.config.lease_seconds)
         file = self._file = await self._open(directory, check)
-        self._applier = Applier(file)
+        self._applier = ChangeApplier(file)
         path, config = str(file.database), self._settings.config
         self._reads = ReadPool(
             self._database,
@@ -132,10 +130,10 @@ class ReplicaCopy:
                 opening = self._writer.run(partial(ReplicaFile, generation, catches_up=is_empty))
                 file = await threads.join(opening, discard=ReplicaFile.close)
             except StorageFull as error:
-                self.full = error
+                self.disk_full = error
                 await asyncio.sleep(limits.FULL_RETRY_SECONDS)
             else:
-                self.full = None
+                self.disk_full = None
                 return file
 
     def _load(self, directory: Directory) -> tuple[Generation, bool]:
@@ -190,10 +188,10 @@ class ReplicaCopy:
         def taken() -> tuple[Snapshot, Bookmark]:
             snapshot = Snapshot(
                 file.database,
-                wal_bytes=lambda: file.held_back_bytes,
+                wal_bytes=lambda: file.blocked_wal_bytes,
                 most_wal_bytes=limits.REPLICA_WAL_BYTES // 2,
             )
-            return self._snapshots.add(snapshot), file.mark
+            return self._snapshots.add(snapshot), file.max_visible
 
         return await threads.join(self._writer.run(taken), discard=lambda found: found[0].close())
 
@@ -206,7 +204,7 @@ class ReplicaCopy:
     def position(self, _deadline: float) -> Bookmark:
         """See `read_pool.Source`. The position rises before an entry is visible, so it covers a finished read."""
         assert self._file is not None, "the file is opened before the read pool"
-        return self._file.mark
+        return self._file.max_visible
 
     def counters(self) -> Counters:
         """See `read_pool.Source`. A replica forwards the queries that use these values."""
@@ -230,20 +228,20 @@ class ReplicaCopy:
         workers = self._workers
         may_run_inline = workers.resources.allows_inline or (workers.may_block_loop and _is_small(changes))
         if self._writer or not may_run_inline:
-            return self._writer.run(partial(self._applying.apply, changes))
+            return self._writer.run(partial(self._open_applier.apply, changes))
         began = boottime()
-        self._applying.apply(changes)
+        self._open_applier.apply(changes)
         workers.blocked_loop(boottime() - began)
         return None
 
-    async def take_back(self) -> Bookmark:
+    async def discard_unpublished(self) -> Bookmark:
         """Discard the entries that are not yet visible, and return the visible position. Raises `Corrupt`."""
-        return await self._writer.run(self._applying.take_back)
+        return await self._writer.run(self._open_applier.discard_unpublished)
 
     def resume(self) -> None:
         """Accept changes again after a full disk. They must continue from the visible position."""
-        self._applying.resume()
-        self.full = None
+        self._open_applier.resume()
+        self.disk_full = None
 
     @property
     def is_checkpoint_due(self) -> bool:
@@ -260,15 +258,15 @@ class ReplicaCopy:
         except StorageFull:
             self._checkpoint_at = boottime() + limits.FULL_RETRY_SECONDS
 
-    def lives(self) -> None:
+    def heartbeat(self) -> None:
         """Tell in-process readers that the replica is alive. They stop unless this recurs within `NEAR_SECONDS`."""
         if self._file is not None and not self.closing:
-            self._file.lives()
+            self._file.heartbeat()
 
-    def forget(self) -> None:
+    def discard(self) -> None:
         """Make the next process that opens this directory start with an empty database."""
         if self._file is not None:  # otherwise the directory may already belong to the next process
-            self._file.forget()
+            self._file.discard()
 
     async def check(self, actor: str, region: str) -> CopyCheck:
         """Read the whole database file and check it. Raise `Unreachable` if it is not open."""
@@ -280,7 +278,7 @@ class ReplicaCopy:
             with contextlib.closing(
                 Engine.reader(str(file.database), self._settings.config, READER_EXTENSIONS)
             ) as engine:
-                return checked(engine, actor, region, file.mark)
+                return checked(engine, actor, region, file.max_visible)
 
         return await self._checks.run(check)
 
@@ -304,7 +302,7 @@ class ReplicaCopy:
             self._directory.release()
 
     @property
-    def _applying(self) -> Applier:
+    def _open_applier(self) -> ChangeApplier:
         assert self._applier is not None, "the stream begins once the file is open"
         return self._applier
 
@@ -317,7 +315,7 @@ def _is_small(changes: Sequence[Change]) -> bool:
     return sum(one.size for write in writes for one in write.chunks) <= INLINE_BYTES
 
 
-class Applier:
+class ChangeApplier:
     """Applies the core's changes to a replica's file. Only the file's writer thread may apply or discard changes.
 
     After the disk has rejected a change, all later changes are rejected too, until `resume`.
@@ -325,38 +323,38 @@ class Applier:
 
     def __init__(self, file: ReplicaFile) -> None:
         self._file = file
-        self._overflown = machine.here.event()
+        self._disk_full = machine.here.event()
 
     def apply(self, changes: Sequence[Change]) -> None:
         """Apply changes in order. Raise `StorageFull` at the first that does not fit on the disk, or `Corrupt`."""
-        if self._overflown.is_set():
+        if self._disk_full.is_set():
             raise StorageFull(str(self._file.database), "an earlier log entry did not fit on the disk")
         try:
             for change in changes:
                 self._apply(change)
         except StorageFull:
-            self._overflown.set()
+            self._disk_full.set()
             raise
 
-    def take_back(self) -> Bookmark:
+    def discard_unpublished(self) -> Bookmark:
         """Discard the entries that are not yet visible, and return the visible position. Raises `Corrupt`."""
-        return self._file.take_back()
+        return self._file.discard_unpublished()
 
     def resume(self) -> None:
         """Accept changes again after a full disk. They must continue from the visible position."""
-        self._overflown.clear()
+        self._disk_full.clear()
 
     def _apply(self, change: Change) -> None:
         match change:
             case core.WriteChunks():
                 self._file.append(change.chunks, change.encoded)
             case core.TruncateChunks():
-                self._file.cut(change.position)
+                self._file.truncate(change.position)
             case core.Publish():
                 self._file.publish(change.position)
 
 
-class Shown:
+class VisiblePosition:
     """Tracks the newest entry that every reader of a replica sees, and lets reads wait for a bookmark.
 
     Attributes:
@@ -367,7 +365,7 @@ class Shown:
     def __init__(self, position: Bookmark) -> None:
         self.position = position
         self.lag_ms: float | None = None
-        self.on_show: Callable[[], None] | None = None
+        self.on_advance: Callable[[], None] | None = None
         self._measured_at = 0.0
         self._progress: asyncio.Future[None] | None = None
 
@@ -377,27 +375,27 @@ class Shown:
         is_idle = self.lag_ms is not None and boottime() - self._measured_at > limits.METRICS_SECONDS
         return 0.0 if is_idle else self.lag_ms
 
-    def show(self, publish: Publish) -> None:
+    def advance(self, publish: Publish) -> None:
         """Record that the log is visible up to the published entry, and wake the waiting reads."""
         if publish.position.sequence > self.position.sequence:
             self.position = publish.position
         if self._progress is not None:
             self._progress.set_result(None)
             self._progress = None
-        if self.on_show is not None:
-            self.on_show()
+        if self.on_advance is not None:
+            self.on_advance()
         if publish.committed_us:
             self.lag_ms = max(0, wall_us() - publish.committed_us) / 1000
             self._measured_at = boottime()
 
-    async def reaches(self, bookmark: Bookmark, serves: Callable[[], bool]) -> bool:
+    async def wait_for(self, bookmark: Bookmark, can_serve: Callable[[], bool]) -> bool:
         """Wait briefly until the bookmark's entry is visible and the replica can serve.
 
         Return whether that happened.
         """
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(limits.BOOKMARK_WAIT_SECONDS):
-                while not (self.covers(bookmark) and serves()):
+                while not (self.covers(bookmark) and can_serve()):
                     self._progress = self._progress or asyncio.get_running_loop().create_future()
                     await asyncio.shield(self._progress)
                 return True

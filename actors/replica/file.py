@@ -27,7 +27,7 @@ import msgspec
 from raylite.actors.core.chunk import Chunk, ChunkHeader, ChunkPages, decode_pages
 from raylite.actors.platform import machine
 from raylite.actors.platform.machine import boottime
-from raylite.actors.replica.in_process import Marks
+from raylite.actors.replica.in_process import MarksWriter
 from raylite.actors.replica.wal_appender import AppendedFrames, WalAppender, WalPosition
 from raylite.actors.replica.wal_index import WalIndex
 from raylite.actors.sqlite.apsw_types import Connection
@@ -43,8 +43,8 @@ from raylite.policies.errors import Corrupt, Error, StorageFull
 _RETRY_BYTES: Final = limits.WAL_CHECKPOINT_BYTES // 4
 
 
-class Held(msgspec.Struct, frozen=True):
-    """A log chunk that is in the WAL but not yet visible. `frames` is None if it has no pages."""
+class PendingChunk(msgspec.Struct, frozen=True):
+    """A log chunk that is in the WAL but not yet visible. `written` is None if it has no pages."""
 
     position: Bookmark
     last: bool
@@ -80,29 +80,29 @@ class ReplicaFile:
         """
         self._generation = generation
         self.database = generation.database
-        self.published = self.mark = generation.certain
+        self.published = self.max_visible = generation.certain
         self.goal = generation.goal
-        self._held: list[Held] = []
-        self._hidden = 0
+        self._pending: list[PendingChunk] = []
+        self._hidden_committed = 0
         self._due_bytes = limits.WAL_CHECKPOINT_BYTES
-        self._held_from: int | None = None
-        self._broken = ""
+        self._blocked_at_bytes: int | None = None
+        self._failure = ""
         self._catches_up = catches_up
-        self._needed: Bookmark | None = None
+        self._catch_up_target: Bookmark | None = None
         medium = medium or RealWalMedium()
-        self._marks = Marks(generation.path, medium)
+        self._marks = MarksWriter(generation.path, medium)
         self._guard = WriteLockGuard(self.database)
         try:
-            self._index = WalIndex(_beside(self.database, "shm"), medium)
-            self._wal = WalAppender(_beside(self.database, "wal"), self._index, medium)
+            self._index = WalIndex(_sibling_path(self.database, "shm"), medium)
+            self._wal = WalAppender(_sibling_path(self.database, "wal"), self._index, medium)
         except (
             BaseException
         ):  # a stored traceback would keep the guard alive, and the next attempt needs its lock
             self._guard.close()
             raise
-        self._marks.may_be_seen(self.mark)
-        if self.serves:
-            self._marks.is_shown(self.published)
+        self._marks.set_max_visible(self.max_visible)
+        if self.can_serve:
+            self._marks.set_visible(self.published)
 
     @classmethod
     def open(cls, directory: Directory, database_id: str) -> ReplicaFile:
@@ -120,18 +120,18 @@ class ReplicaFile:
         return self.goal is None
 
     @property
-    def serves(self) -> bool:
+    def can_serve(self) -> bool:
         """Whether reads may start: the file is consistent and has caught up."""
         return self.goal is None and not self._catches_up
 
-    def must_show(self, position: Bookmark) -> None:
+    def set_catch_up_target(self, position: Bookmark) -> None:
         """Record the primary's commit index at the start of its stream, which a new file must reach. Thread-safe."""
-        self._needed = position
+        self._catch_up_target = position
 
     @property
     def tail(self) -> Bookmark:
         """The position of the last appended log chunk."""
-        return self._held[-1].position if self._held else self.published
+        return self._pending[-1].position if self._pending else self.published
 
     @property
     def wal_bytes(self) -> int:
@@ -145,13 +145,13 @@ class ReplicaFile:
         `StorageFull`, or `Corrupt` if a chunk cannot be applied. The chunks before the failed one stay
         appended.
         """
-        self._check()
+        self._check_usable()
         for chunk, one in zip(chunks, encoded, strict=True):
             try:
                 header, pages = decode_pages(one)
             except Corrupt as error:
-                raise self._break(error.reason) from error
-            self._put(chunk.position, header, pages)
+                raise self._fail(error.reason) from error
+            self._append_chunk(chunk.position, header, pages)
 
     def publish(self, position: Bookmark) -> None:
         """Make the log visible up to a complete, committed entry. Every later read snapshot includes it.
@@ -159,36 +159,36 @@ class ReplicaFile:
         `max_visible` is raised first. Until the file has passed `goal`, this only records the position.
         Raises `Corrupt` if the entry is not pending, or `goal` is not in this log.
         """
-        self._check()
+        self._check_usable()
         count = self._count_to(position)
-        if count and not self._held[count - 1].last:
-            raise self._break(f"bookmark {position} is not the end of a log entry")
-        self.mark = position
-        self._marks.may_be_seen(position)
-        self._hidden = count
+        if count and not self._pending[count - 1].last:
+            raise self._fail(f"bookmark {position} is not the end of a log entry")
+        self.max_visible = position
+        self._marks.set_max_visible(position)
+        self._hidden_committed = count
         if self._passes_goal(count):
-            self._show(count)
-            needed = self._needed
-            if self._catches_up and needed is not None:
-                self._catches_up = (position.epoch, position.sequence) < (needed.epoch, needed.sequence)
+            self._make_visible(count)
+            target = self._catch_up_target
+            if self._catches_up and target is not None:
+                self._catches_up = (position.epoch, position.sequence) < (target.epoch, target.sequence)
             if not self._catches_up:
-                self._marks.is_shown(position)
+                self._marks.set_visible(position)
 
-    def cut(self, position: Bookmark) -> None:
+    def truncate(self, position: Bookmark) -> None:
         """Discard the log chunks after `position`. Raise `Corrupt` if any of them has been published."""
-        self._check()
+        self._check_usable()
         count = self._count_to(position)
-        if count < self._hidden:
-            raise self._break(f"cannot roll back to {position}, because later entries are committed")
-        if count < len(self._held):
-            self._wal.cut(self._held[count - 1].end if count else self._wal.published)
-            del self._held[count:]
+        if count < self._hidden_committed:
+            raise self._fail(f"cannot roll back to {position}, because later entries are committed")
+        if count < len(self._pending):
+            self._wal.truncate(self._pending[count - 1].end if count else self._wal.published)
+            del self._pending[count:]
 
-    def take_back(self) -> Bookmark:
+    def discard_unpublished(self) -> Bookmark:
         """Discard every entry that no reader sees, and return the visible position. The primary resends the rest."""
         if not self.is_consistent:
-            self._hidden, self.mark = 0, self.published
-        self.cut(self.published)
+            self._hidden_committed, self.max_visible = 0, self.published
+        self.truncate(self.published)
         return self.published
 
     def checkpoint(self) -> bool:
@@ -197,7 +197,7 @@ class ReplicaFile:
         Waits up to `limits.CHECKPOINT_WAIT_SECONDS` for readers whose snapshots need the WAL. Raises
         `StorageFull`.
         """
-        self._check()
+        self._check_usable()
         if not self.is_consistent:
             return False
         if not self._wal.published.frames:
@@ -205,41 +205,39 @@ class ReplicaFile:
             return True
         self._generation.set_goal(self.published)
         path = self._generation.path
-        with full_as_error(path), tempfile.TemporaryFile(dir=path) as spare:
+        with full_as_error(path), tempfile.TemporaryFile(dir=path) as saved:
             try:
                 with self._guard.unlocked():
                     if not self._guard.copy_wal():
                         return False
                     self._generation.set_certain(self.published)
-                    self._set_aside(spare)
+                    self._save_pending(saved)
                     self._guard.restart_wal()
             finally:
-                self._broken = (
+                self._failure = (
                     "" if self._guard.holds_lock else "another SQLite connection took the write lock"
                 )
-            return self._take_up(spare)
+            return self._restore_pending(saved)
 
     def checkpoint_if_due(self) -> None:
-        """Checkpoint if the WAL has grown enough since the last checkpoint, or since readers blocked the last
-        attempt.
-        """
+        """Checkpoint if the WAL has grown enough since the last checkpoint or blocked attempt."""
         if self.wal_bytes >= self._due_bytes:
             done = self.checkpoint()
-            if done or self._held_from is None:
-                self._held_from = None if done or not self.is_consistent else self.wal_bytes
+            if done or self._blocked_at_bytes is None:
+                self._blocked_at_bytes = None if done or not self.is_consistent else self.wal_bytes
             self._due_bytes = limits.WAL_CHECKPOINT_BYTES if done else self.wal_bytes + _RETRY_BYTES
 
     @property
-    def held_back_bytes(self) -> int:
+    def blocked_wal_bytes(self) -> int:
         """The growth of the WAL since readers began to block checkpoints, or 0 if they do not."""
-        since = self._held_from
+        since = self._blocked_at_bytes
         return 0 if since is None else self.wal_bytes - since
 
-    def lives(self) -> None:
+    def heartbeat(self) -> None:
         """Tell in-process readers that the replica is alive. Thread-safe."""
-        self._marks.lives()
+        self._marks.heartbeat()
 
-    def forget(self) -> None:
+    def discard(self) -> None:
         """Make the next generation in this directory start with an empty database."""
         self._generation.forget()
 
@@ -248,7 +246,7 @@ class ReplicaFile:
 
         Close all readers in this process first, because closing this descriptor of `-shm` drops their locks.
         """
-        self._broken = self._broken or "the file is closed"
+        self._failure = self._failure or "the file is closed"
         self._guard.close()
         self._wal.close()
         self._index.close()
@@ -256,23 +254,25 @@ class ReplicaFile:
 
     # Appending
 
-    def _put(self, position: Bookmark, header: ChunkHeader, pages: ChunkPages) -> None:
-        inside = bool(self._held) and not self._held[-1].last
-        if position.sequence != self.tail.sequence + (not inside):
-            raise self._break(f"log entry {position} cannot follow {self.tail}")
+    def _append_chunk(self, position: Bookmark, header: ChunkHeader, pages: ChunkPages) -> None:
+        continues_entry = bool(self._pending) and not self._pending[-1].last
+        if position.sequence != self.tail.sequence + (not continues_entry):
+            raise self._fail(f"log entry {position} cannot follow {self.tail}")
         if pages.numbers:
-            frames = self._frames(position, header, pages)
-            written = self._wal.append(frames, starts_entry=not inside)
-        elif inside:
-            raise self._break(f"log entry {position} continues with a part that has no pages")
+            frames = self._encode_frames(position, header, pages)
+            written = self._wal.append(frames, starts_entry=not continues_entry)
+        elif continues_entry:
+            raise self._fail(f"log entry {position} continues with a part that has no pages")
         else:
             written = None
-        self._held.append(Held(position, header.last, header.database_pages, self._wal.end, written))
+        self._pending.append(
+            PendingChunk(position, header.last, header.database_pages, self._wal.end, written)
+        )
 
-    def _frames(self, position: Bookmark, header: ChunkHeader, pages: ChunkPages) -> bytearray:
+    def _encode_frames(self, position: Bookmark, header: ChunkHeader, pages: ChunkPages) -> bytearray:
         count = len(pages.numbers)
         if header.page_size != PAGE_SIZE:
-            raise self._break(f"log entry {position} has an unexpected page size ({header.page_size})")
+            raise self._fail(f"log entry {position} has an unexpected page size ({header.page_size})")
         frames = bytearray(count * FRAME_BYTES)
         for index, (number, content) in enumerate(zip(pages.numbers, pages.contents, strict=True)):
             commits = header.last and index == count - 1
@@ -285,10 +285,10 @@ class ReplicaFile:
         """Return the number of pending log chunks up to `position`. Raise `Corrupt` if it is not among them."""
         if position.digest == self.published.digest:
             return 0
-        for count, held in enumerate(self._held, 1):
-            if held.position.digest == position.digest:
+        for count, pending in enumerate(self._pending, 1):
+            if pending.position.digest == position.digest:
                 return count
-        raise self._break(
+        raise self._fail(
             f"log entry {position} is not among the entries that the replica received after {self.published}"
         )
 
@@ -296,73 +296,73 @@ class ReplicaFile:
         """Return whether the file is consistent once the first `count` pending log chunks are visible."""
         goal = self.goal
         if goal is None or any(
-            held.last and held.position.digest == goal.digest for held in self._held[:count]
+            pending.last and pending.position.digest == goal.digest for pending in self._pending[:count]
         ):
             return True
-        if self.mark.sequence >= goal.sequence or self.mark.epoch > goal.epoch:
-            raise self._break(
-                f"file may contain parts of entry {goal}, which is not in the log up to {self.mark}"
+        if self.max_visible.sequence >= goal.sequence or self.max_visible.epoch > goal.epoch:
+            raise self._fail(
+                f"file may contain parts of entry {goal}, which is not in the log up to {self.max_visible}"
             )
         return False
 
-    def _show(self, count: int) -> None:
-        shown = self._held[:count]
+    def _make_visible(self, count: int) -> None:
+        visible = self._pending[:count]
         # the first header goes last, so WAL recovery finds all of the entries or none
-        for held in reversed(shown):
-            if held.written:
-                self._wal.write_withheld_header(held.written)
-        commits = [held for held in shown if held.written and held.last]
+        for pending in reversed(visible):
+            if pending.written:
+                self._wal.write_withheld_header(pending.written)
+        commits = [pending for pending in visible if pending.written and pending.last]
         if commits:
             self._wal.publish(commits[-1].end, commits[-1].database_pages)
-        self.published, self.goal, self._hidden = self.mark, None, 0
-        del self._held[:count]
+        self.published, self.goal, self._hidden_committed = self.max_visible, None, 0
+        del self._pending[:count]
 
     # Checkpoints
 
-    def _set_aside(self, spare: IO[bytes]) -> None:
-        for held in self._held:
-            if held.written:
-                spare.write(self._wal.read(held.written))
-        spare.seek(0)
+    def _save_pending(self, saved: IO[bytes]) -> None:
+        for pending in self._pending:
+            if pending.written:
+                saved.write(self._wal.read(pending.written))
+        saved.seek(0)
 
-    def _take_up(self, spare: IO[bytes]) -> bool:
+    def _restore_pending(self, saved: IO[bytes]) -> bool:
         """Append the saved pending chunks to the restarted WAL. Return False if SQLite did not restart the WAL."""
-        waiting = self._held
+        waiting = self._pending
         try:
             if not self._wal.check_restart():
                 return False
-            self._held = []
-            for held in waiting:
-                self._held.append(self._again(held, spare))
+            self._pending = []
+            for pending in waiting:
+                self._pending.append(self._append_saved(pending, saved))
         except BaseException as error:
-            self._break(
+            self._fail(
                 "uncommitted log entries were lost during a checkpoint: "
                 f"{error.summary if isinstance(error, Error) else error}"
             )
             raise
         return True
 
-    def _again(self, held: Held, spare: IO[bytes]) -> Held:
-        written = held.written
+    def _append_saved(self, pending: PendingChunk, saved: IO[bytes]) -> PendingChunk:
+        written = pending.written
         if written:
             size = (written.end.frames - written.start.frames) * FRAME_BYTES
             written = self._wal.append(
-                bytearray(spare.read(size)), starts_entry=bool(written.withheld_header)
+                bytearray(saved.read(size)), starts_entry=bool(written.withheld_header)
             )
-        return msgspec.structs.replace(held, end=self._wal.end, written=written)
+        return msgspec.structs.replace(pending, end=self._wal.end, written=written)
 
     # Errors
 
-    def _check(self) -> None:
-        if self._broken:
-            raise Corrupt("a replica's database file", str(self.database), self._broken)
+    def _check_usable(self) -> None:
+        if self._failure:
+            raise Corrupt("a replica's database file", str(self.database), self._failure)
 
-    def _break(self, reason: str) -> Corrupt:
-        self._broken = reason
+    def _fail(self, reason: str) -> Corrupt:
+        self._failure = reason
         return Corrupt("a replica's database file", str(self.database), reason)
 
 
-def _beside(database: Path, suffix: str) -> Path:
+def _sibling_path(database: Path, suffix: str) -> Path:
     return database.with_name(f"{database.name}-{suffix}")
 
 
@@ -435,8 +435,8 @@ def sqlite_errors(database: Path, connection: Connection | None = None) -> Gener
     except OSError as error:
         raise full_or(error, str(database)) from error
     except apsw.Error as error:
-        told = OSError(connection.system_errno if connection else 0, str(error))
-        if isinstance(error, apsw.FullError) or (isinstance(error, apsw.IOError) and is_full(told)):
+        os_error = OSError(connection.system_errno if connection else 0, str(error))
+        if isinstance(error, apsw.FullError) or (isinstance(error, apsw.IOError) and is_full(os_error)):
             raise StorageFull(str(database), f"SQLite has no space to write the file ({error})") from error
         if isinstance(error, apsw.BusyError):
             reason = "another SQLite connection has locked the file and may have changed it"

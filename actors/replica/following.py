@@ -8,11 +8,11 @@ from collections.abc import Sequence
 from raylite.actors.core import messages as m
 from raylite.actors.core import replica as core
 from raylite.actors.platform.machine import boottime
-from raylite.actors.replica.copy import Change, ReplicaCopy, Shown
+from raylite.actors.replica.copy import Change, ReplicaDatabase, VisiblePosition
 from raylite.actors.service.links import Link
 from raylite.actors.service.service import Service
 from raylite.actors.stream.codec import Payload
-from raylite.actors.stream.connection import Answering, Connection
+from raylite.actors.stream.connection import Connection, HandlerResult
 from raylite.policies import limits
 from raylite.policies.backoff import Backoff
 from raylite.policies.errors import Corrupt, Error, StorageFull, Unreachable
@@ -25,26 +25,31 @@ Each may query the registry, and hundreds of guests lose primaries at once.
 """
 
 
-class Following:
+class LogSubscription:
     """A replica's subscription to its primary's log. It dials from its creation, and redials until it is closed."""
 
     def __init__(
-        self, service: Service, database: str, log: core.ReplicaLog, copy: ReplicaCopy, shown: Shown
+        self,
+        service: Service,
+        database: str,
+        log: core.ReplicaLog,
+        copy: ReplicaDatabase,
+        visible: VisiblePosition,
     ) -> None:
         self.log = log
-        self._service, self._database, self._copy, self._shown = service, database, copy, shown
+        self._service, self._database, self._copy, self._visible = service, database, copy, visible
         self._heard_at: float | None = None
         self._on_demand = False
         self._link = Link(
             service,
             primary_name(database),
-            on_up=self._follow,
+            on_up=self._subscribe,
             on_down=lambda: None,
-            handler=self._stream,
+            handler=self._handle_message,
             backoff=GUEST_REDIAL if service.is_guest else None,
         )
         if not service.is_guest:  # clients never read a guest's file, and the registry supervises hosts
-            service.hold(self._keep_watch())
+            service.hold(self._send_heartbeats())
 
     def close(self) -> None:
         """End the stream and stop dialling."""
@@ -55,17 +60,17 @@ class Following:
         """The connection to the primary, or None while there is none."""
         return self._link.connection
 
-    def _follow(self, connection: Connection) -> None:
+    def _subscribe(self, connection: Connection) -> None:
         """Ask the primary to stream its log. A primary that is still starting refuses, and is dialled again."""
         log, service = self.log, self._service
         message = m.Follow(log.database, service.name, service.region, log.published, log.epoch)
-        connection.post(message, lambda reply: self._followed(connection, reply))
+        connection.post(message, lambda reply: self._on_subscribed(connection, reply))
 
-    def _followed(self, connection: Connection, reply: Payload | Error | None) -> None:
+    def _on_subscribed(self, connection: Connection, reply: Payload | Error | None) -> None:
         if isinstance(reply, Error):
             connection.close("the actor is not the primary, or is still starting")
 
-    def _stream(self, connection: Connection, payload: Payload) -> Answering:
+    def _handle_message(self, connection: Connection, payload: Payload) -> HandlerResult:
         """Handle one message from the primary. Messages are applied in order, and acknowledged once applied.
 
         While the disk is full, appends are not acknowledged, so the primary resends them. `Diverged` is still
@@ -78,8 +83,8 @@ class Following:
             case m.Append():
                 self._on_demand = payload.on_demand
                 if payload.newest is not None:
-                    self._copy.must_show(payload.newest)
-                if self._copy.full is not None:
+                    self._copy.set_catch_up_target(payload.newest)
+                if self._copy.disk_full is not None:
                     return None
                 effects = self.log.receive(payload)
             case m.Diverged():
@@ -88,50 +93,50 @@ class Following:
                 raise Unreachable(
                     self._service.name, f"unexpected {type(payload).__name__} message from the primary"
                 )
-        return self._carry_out(effects)
+        return self._apply_effects(effects)
 
-    def _carry_out(self, effects: Sequence[core.Effect]) -> Answering:
+    def _apply_effects(self, effects: Sequence[core.Effect]) -> HandlerResult:
         """Apply the core's effects in order. Return the reply, or a future of it if the changes were queued."""
-        changes, answer = list[Change](), None
+        changes, reply = list[Change](), None
         for effect in effects:
             if isinstance(effect, core.ReplyToLeader):
-                answer = effect.message
+                reply = effect.message
             elif isinstance(effect, core.Rebuild):
                 self._rebuild(effect.reason)
                 return None
             else:
                 changes.append(effect)
         if not changes:
-            return answer
+            return reply
         try:
             applied = self._copy.apply(changes)
         except Exception as error:  # noqa: BLE001 - it is judged as if the thread had met it
-            return self._applied(changes, answer, error)
+            return self._applied(changes, reply, error)
         return (
-            self._applied(changes, answer, None) if applied is None else self._later(changes, answer, applied)
+            self._applied(changes, reply, None)
+            if applied is None
+            else self._reply_when_applied(changes, reply, applied)
         )
 
-    def _later(
-        self, changes: Sequence[Change], answer: Payload | None, applied: asyncio.Future[None]
+    def _reply_when_applied(
+        self, changes: Sequence[Change], reply: Payload | None, applied: asyncio.Future[None]
     ) -> asyncio.Future[Payload | None]:
-        answered: asyncio.Future[Payload | None] = asyncio.get_running_loop().create_future()
+        deferred: asyncio.Future[Payload | None] = asyncio.get_running_loop().create_future()
 
         def end(applied: asyncio.Future[None]) -> None:
             stopped = Unreachable(self._service.name, "the thread that applies log entries was stopped")
             error = stopped if applied.cancelled() else applied.exception()
-            told = self._applied(changes, answer, error)
-            if not answered.done():
-                answered.set_result(told)
+            result = self._applied(changes, reply, error)
+            if not deferred.done():
+                deferred.set_result(result)
 
         applied.add_done_callback(end)
-        return answered
+        return deferred
 
     def _applied(
-        self, changes: Sequence[Change], answer: Payload | None, error: BaseException | None
+        self, changes: Sequence[Change], reply: Payload | None, error: BaseException | None
     ) -> Payload | None:
-        """Handle the result of applying changes: advance the visible position, and return the reply unless
-        they failed.
-        """
+        """Advance the visible position after changes were applied. Return the reply, or None if they failed."""
         if self._service.is_fenced:
             return None
         if isinstance(error, StorageFull):
@@ -139,49 +144,49 @@ class Following:
             return None
         if error is not None:
             if not self._copy.closing:
-                self._lose(error)
+                self._crash(error)
             return None
         for change in changes:
             if isinstance(change, core.Publish):
-                self._shown.show(change)
-        if self._copy.is_held_back:
+                self._visible.advance(change)
+        if self._copy.is_wal_over_limit:
             self._rebuild("a long-running read blocked checkpoints until the WAL reached its size limit")
         elif self._copy.is_checkpoint_due:
             self._service.hold(self._copy.checkpoint())
-        return answer
+        return reply
 
     async def _wait_for_space(self, error: StorageFull) -> None:
         """Discard the entries that are not visible, and pause. The primary then asks where to resume its stream."""
-        if self._copy.full is not None:
+        if self._copy.disk_full is not None:
             return
-        self._copy.full = error
+        self._copy.disk_full = error
         try:
-            self.log.roll_back(await self._copy.take_back())
-        except Corrupt as damage:
-            self._lose(damage)
+            self.log.roll_back(await self._copy.discard_unpublished())
+        except Corrupt as corruption:
+            self._crash(corruption)
             return
         await asyncio.sleep(limits.FULL_RETRY_SECONDS)
         self._copy.resume()
         if self._on_demand and self.connection is not None:  # such a primary stops probing a silent replica
             self.connection.close("the replica asks for the log again after its disk was full")
 
-    def _lose(self, error: BaseException) -> None:
+    def _crash(self, error: BaseException) -> None:
         """Crash the replica, because its log counts entries that the file lacks. Only a restart reconciles them."""
         self._service.around.crash(error)
 
     def _rebuild(self, reason: str) -> None:
         """Discard an unusable database file and crash the replica, whose next process starts with an empty file."""
-        self._copy.forget()
+        self._copy.discard()
         self._service.around.crash(
             Unreachable(
                 self._service.name, reason, "The replica restarts and rebuilds its copy automatically."
             )
         )
 
-    async def _keep_watch(self) -> None:
+    async def _send_heartbeats(self) -> None:
         """Send heartbeats to in-process readers, and report a silent primary to the registry."""
         while True:
-            self._copy.lives()
+            self._copy.heartbeat()
             await asyncio.sleep(limits.LEASE_SECONDS / 4)
             if self._on_demand or self._heard_at is None:
                 continue

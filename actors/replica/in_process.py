@@ -30,25 +30,27 @@ from raylite.policies.config import DEFAULT_CONFIG, Config
 from raylite.policies.errors import Error
 from raylite.policies.query import Query
 
-_SEEN: Final = 0
-_SHOWN: Final = 2 * PACKED_BYTES
-_ALIVE: Final = 4 * PACKED_BYTES
+_MAX_VISIBLE_OFFSET: Final = 0
+_VISIBLE_OFFSET: Final = 2 * PACKED_BYTES
+_HEARTBEAT_OFFSET: Final = 4 * PACKED_BYTES
 _TIME = struct.Struct("=d")
-_BOOT: Final = _ALIVE + _TIME.size
-_BYTES: Final = _BOOT + 36
-_LOOKS: Final = 100
+_BOOT_ID_OFFSET: Final = _HEARTBEAT_OFFSET + _TIME.size
+_MARKS_BYTES: Final = _BOOT_ID_OFFSET + 36
+_READ_ATTEMPTS: Final = 100
 _Reader = tuple[int, Engine | None]
 """A descriptor of the `marks` file, which owns the shared lock, and a SQLite connection that is opened on demand."""
-_FINDING: Final = threading.Lock()
-_FOUND: Final[dict[Path, InProcessReplica]] = {}
+_OPEN_LOCK: Final = threading.Lock()
+_OPEN_REPLICAS: Final[dict[Path, InProcessReplica]] = {}
 
 
-def this_boot() -> bytes:
+def current_boot_id() -> bytes:
     """Return the kernel's boot id, padded to the size of its field in the `marks` file."""
-    return machine.here.boot().encode()[: _BYTES - _BOOT].ljust(_BYTES - _BOOT)
+    return (
+        machine.here.boot().encode()[: _MARKS_BYTES - _BOOT_ID_OFFSET].ljust(_MARKS_BYTES - _BOOT_ID_OFFSET)
+    )
 
 
-class Marks:
+class MarksWriter:
     """The replica's side of the `marks` file. Each position is stored twice, so that a reader can detect a torn write.
 
     The file is valid only until a reboot, because database files are not fsynced and the heartbeat's clock
@@ -59,32 +61,32 @@ class Marks:
         """Create and map the file. Raises `StorageFull`."""
         path = folder / MARKS
         try:
-            path.write_bytes(bytes(_BOOT) + this_boot())
+            path.write_bytes(bytes(_BOOT_ID_OFFSET) + current_boot_id())
         except OSError as error:
             raise full_or(error, str(path)) from error
         with path.open("r+b") as file:
-            self._map = mmap.mmap(file.fileno(), _BYTES)
+            self._map = mmap.mmap(file.fileno(), _MARKS_BYTES)
         self._memory, self._medium = memoryview(self._map), medium
 
-    def may_be_seen(self, place: Bookmark) -> None:
+    def set_max_visible(self, position: Bookmark) -> None:
         """Publish the newest entry that a reader may see from now on."""
-        self._put(_SEEN, place)
+        self._write_position(_MAX_VISIBLE_OFFSET, position)
 
-    def is_shown(self, place: Bookmark) -> None:
+    def set_visible(self, position: Bookmark) -> None:
         """Publish the entry that every new reader is certain to see."""
-        self._put(_SHOWN, place)
+        self._write_position(_VISIBLE_OFFSET, position)
 
-    def lives(self) -> None:
+    def heartbeat(self) -> None:
         """Record that the replica is alive. This must recur within `limits.NEAR_SECONDS`."""
-        _TIME.pack_into(self._memory, _ALIVE, boottime())
+        _TIME.pack_into(self._memory, _HEARTBEAT_OFFSET, boottime())
 
     def close(self) -> None:
         """Unmap the file."""
         self._memory.release()
         self._map.close()
 
-    def _put(self, at: int, place: Bookmark) -> None:
-        packed = place.pack()
+    def _write_position(self, at: int, position: Bookmark) -> None:
+        packed = position.pack()
         self._medium.copy(self._memory, at + PACKED_BYTES, packed)
         self._medium.barrier()
         self._medium.copy(self._memory, at, packed)
@@ -101,63 +103,67 @@ class InProcessReplica:
 
     def __init__(self, folder: Path, config: Config = DEFAULT_CONFIG) -> None:
         """Map a generation's `marks` file; use `find`. Raise OSError or ValueError if it is missing or unusable."""
-        self._folder, self._process, self._config = folder, os.getpid(), config
+        self._folder, self._pid, self._config = folder, os.getpid(), config
         with (folder / MARKS).open("rb") as file:
-            self._map = mmap.mmap(file.fileno(), _BYTES, access=mmap.ACCESS_READ)
-        if self._map[_BOOT:] != this_boot():
+            self._map = mmap.mmap(file.fileno(), _MARKS_BYTES, access=mmap.ACCESS_READ)
+        if self._map[_BOOT_ID_OFFSET:] != current_boot_id():
             raise ValueError("the replica's copy was written before the last reboot")
         self._idle: deque[_Reader] = deque()
         self._engines: list[Engine] = []
         self._closed = False
         self.counter = ReadCounter()
-        self._place_of = lru_cache(_LOOKS)(Bookmark.unpack)
+        self._unpack_position = lru_cache(_READ_ATTEMPTS)(Bookmark.unpack)
 
     @classmethod
-    def find(cls, place: Path, config: Config = DEFAULT_CONFIG) -> InProcessReplica | None:
+    def find(cls, directory: Path, config: Config = DEFAULT_CONFIG) -> InProcessReplica | None:
         """Return the live replica in `directory` or in a fallback directory beside it, or None if there is none."""
-        if not _FINDING.acquire(blocking=False):  # held by another thread, or by one that was lost in a fork
+        if not _OPEN_LOCK.acquire(
+            blocking=False
+        ):  # held by another thread, or by one that was lost in a fork
             return None
         try:
-            last = _FOUND.get(place)
+            last = _OPEN_REPLICAS.get(directory)
             if last is not None:
-                if last.lives:
+                if last.is_alive:
                     return last
                 last.close()
-                if last.is_read:  # a read is finishing, or this is a forked child, where they never close
+                if (
+                    last.has_connections
+                ):  # a read is finishing, or this is a forked child, where they never close
                     return None
-            for folder in generations_at(place):
+            for folder in generations_at(directory):
                 with contextlib.suppress(OSError, ValueError):
-                    _FOUND[place] = found = cls(folder, config)
-                    if found.lives:
+                    _OPEN_REPLICAS[directory] = found = cls(folder, config)
+                    if found.is_alive:
                         return found
             return None
         finally:
-            _FINDING.release()
+            _OPEN_LOCK.release()
 
     @staticmethod
     def close_dead() -> None:
         """Close the files of replicas that have stopped, which frees their disk space."""
-        if not _FINDING.acquire(blocking=False):
+        if not _OPEN_LOCK.acquire(blocking=False):
             return
         try:
-            for one, found in [*_FOUND.items()]:
-                if not found.lives:
+            for one, found in [*_OPEN_REPLICAS.items()]:
+                if not found.is_alive:
                     found.close()
-                    if not found.is_read:
-                        del _FOUND[one]
+                    if not found.has_connections:
+                        del _OPEN_REPLICAS[one]
         finally:
-            _FINDING.release()
+            _OPEN_LOCK.release()
 
     @property
-    def is_read(self) -> bool:
+    def has_connections(self) -> bool:
         """Whether any SQLite connection to the file is open."""
         return bool(self._engines)
 
     @property
-    def lives(self) -> bool:
+    def is_alive(self) -> bool:
         """Whether this process has the file open, and the replica's heartbeat is recent."""
-        (alive,) = _TIME.unpack_from(self._map, _ALIVE)
-        return not self._closed and boottime() - alive < limits.NEAR_SECONDS and os.getpid() == self._process
+        (alive,) = _TIME.unpack_from(self._map, _HEARTBEAT_OFFSET)
+        return not self._closed and boottime() - alive < limits.NEAR_SECONDS and os.getpid() == self._pid
 
     def read(
         self, query: Query, seen: Bookmark | None, seconds: float = limits.NEAR_QUERY_SECONDS
@@ -167,17 +173,18 @@ class InProcessReplica:
         Returns None if the file may lack the entry `seen`, or if the replica must handle the query. Only the
         replica can tell whether a bookmark of an earlier epoch is still valid.
         """
-        reader = self._reader()
+        reader = self._acquire_reader()
         if reader is None:
             return None
         marks, engine = reader
         try:
             machine.here.share_file(marks)
-            shown = self._place(_SHOWN)
-            if shown is None:
+            visible = self._read_position(_VISIBLE_OFFSET)
+            if visible is None:
                 return None
             if seen is not None and (
-                (shown.history, shown.epoch) != (seen.history, seen.epoch) or shown.sequence < seen.sequence
+                (visible.history, visible.epoch) != (seen.history, seen.epoch)
+                or visible.sequence < seen.sequence
             ):
                 return None
             if engine is None:
@@ -188,7 +195,7 @@ class InProcessReplica:
             execution = engine.execute(query, seconds)
             # a position that was loaded before the query's snapshot might not cover it
             machine.here.memory_barrier()
-            mark = self._place(_SEEN)
+            max_visible = self._read_position(_MAX_VISIBLE_OFFSET)
         except (BlockingIOError, Error):
             return None
         # a signal may leave the statement open, and later reads would see its old snapshot
@@ -203,10 +210,10 @@ class InProcessReplica:
             self._idle.append((marks, engine))
             if self._closed or len(self._idle) > limits.NEAR_CONNECTIONS:
                 self.release(0 if self._closed else limits.NEAR_CONNECTIONS)
-        if mark is None or execution.wrote or execution.forward or execution.error is not None:
+        if max_visible is None or execution.wrote or execution.forward or execution.error is not None:
             return None
         self.counter.add(query.statements, execution.results)
-        return execution, mark
+        return execution, max_visible
 
     def close(self) -> None:
         """Stop serving reads and close the idle connections. A forked child leaves SQLite's connections alone."""
@@ -215,7 +222,7 @@ class InProcessReplica:
 
     def release(self, kept: int = 0) -> None:
         """Close all but `kept` of the idle connections."""
-        while len(self._idle) > kept and os.getpid() == self._process:
+        while len(self._idle) > kept and os.getpid() == self._pid:
             try:
                 marks, engine = self._idle.pop()
             except IndexError:
@@ -225,7 +232,7 @@ class InProcessReplica:
                 engine.close()
                 self._engines.remove(engine)
 
-    def _reader(self) -> _Reader | None:
+    def _acquire_reader(self) -> _Reader | None:
         """Return an idle reader or a new one, or None if the replica's files are gone."""
         try:
             return self._idle.pop()
@@ -236,12 +243,12 @@ class InProcessReplica:
         except OSError:
             return None
 
-    def _place(self, at: int) -> Bookmark | None:
+    def _read_position(self, at: int) -> Bookmark | None:
         """Read a position from the `marks` file. Return None if it is unset, or was torn in every attempt."""
-        for _ in range(_LOOKS):
+        for _ in range(_READ_ATTEMPTS):
             first = self._map[at : at + PACKED_BYTES]
             # The writer stores the first copy last. This load must precede those of the second copy and the WAL-index.
             machine.here.memory_barrier()
             if first == self._map[at + PACKED_BYTES : at + 2 * PACKED_BYTES]:
-                return self._place_of(first) if any(first) else None
+                return self._unpack_position(first) if any(first) else None
         return None

@@ -24,8 +24,8 @@ from raylite.actors.platform import threads
 from raylite.actors.platform.machine import boottime, wall
 from raylite.actors.platform.shutdown import Shutdown
 from raylite.actors.ports.cluster import Surroundings
-from raylite.actors.replica.copy import ReplicaCopy, Shown
-from raylite.actors.replica.following import Following
+from raylite.actors.replica.copy import ReplicaDatabase, VisiblePosition
+from raylite.actors.replica.following import LogSubscription
 from raylite.actors.replica.reads import PendingReads
 from raylite.actors.scheduler.cursors import Cursor, Cursors
 from raylite.actors.scheduler.past_read import read_past
@@ -75,9 +75,9 @@ class Replica(Service):
         )
         self._reads = PendingReads(self.crash_soon)
         workers = Workers(config.database, around.crash, self.hosting.resources)
-        self._copy = ReplicaCopy(config.database_id, config.database, settings, workers, self._reads)
-        self._shown = Shown(origin(config.database_id))
-        self._following: Following | None = None
+        self._copy = ReplicaDatabase(config.database_id, config.database, settings, workers, self._reads)
+        self._visible = VisiblePosition(origin(config.database_id))
+        self._subscription: LogSubscription | None = None
         self._exports: Exports | None = None
         self._cursors: Cursors | None = None
         self._past: ReplicaTimeTravel | None = None
@@ -96,7 +96,7 @@ class Replica(Service):
     async def _start(self) -> None:
         config = self.config
         certain = await self._copy.open(self.path(config.directory), self._check_history)
-        self._shown.position = certain
+        self._visible.position = certain
         log = core.ReplicaLog(config.database_id, certain)
         if self.settings.cold:
             self._past = ReplicaTimeTravel(self.settings, config.database_id, self.path("past"))
@@ -106,7 +106,7 @@ class Replica(Service):
         )
         self.idleness.holds += self._exports.any_open, self._cursors.any_open
         if not self.is_fenced:
-            self._following = Following(self, config.database, log, self._copy, self._shown)
+            self._subscription = LogSubscription(self, config.database, log, self._copy, self._visible)
         self._open_finished.set()
 
     async def _check_history(self, position: Bookmark) -> Bookmark | None:
@@ -147,14 +147,14 @@ class Replica(Service):
             self.watchers = Watchers(
                 self, self.hosting.watch_budget, self._progress, self.idleness, primary=False
             )
-            self._shown.on_show = self.watchers.committed
+            self._visible.on_advance = self.watchers.committed
         return self.watchers.submit(query, watch)
 
     def _progress(self) -> tuple[Bookmark, History]:
         """See `watchers.Progress`."""
-        if self._following is None or not self._copy.serves:
+        if self._subscription is None or not self._copy.can_serve:
             raise Unreachable(self.name, "the replica has not caught up with the primary yet")
-        return self._shown.position, self._following.log.history
+        return self._visible.position, self._subscription.log.history
 
     def _check_running(self) -> None:
         if self.is_fenced:
@@ -168,13 +168,13 @@ class Replica(Service):
         `waited` is the time in seconds since the query arrived.
         """
         self._check_running()
-        following = self._following
-        if following is None or not self._copy.serves or query.primary or query.at or query.transaction:
+        subscription = self._subscription
+        if subscription is None or not self._copy.can_serve or query.primary or query.at or query.transaction:
             return None
         if query.bookmark:
-            bookmark, history = Bookmark.parse(query.bookmark), following.log.history
+            bookmark, history = Bookmark.parse(query.bookmark), subscription.log.history
             history.check_database(bookmark)
-            if not self._shown.covers(bookmark):
+            if not self._visible.covers(bookmark):
                 return None
             history.check(bookmark)
         seconds = min(query.seconds, self.settings.config.max_query_seconds)
@@ -221,7 +221,7 @@ class Replica(Service):
         """Forward a query that found corruption. Unless the primary finds it too, restart with an empty database."""
         answer = await self._forward(query, deadline)
         if not self.is_fenced and not (isinstance(answer, Failure) and answer.error == Corrupt.__name__):
-            self._copy.forget()
+            self._copy.discard()
             self.around.crash(error)
         return answer
 
@@ -231,7 +231,7 @@ class Replica(Service):
     def _on_corrupt_cursor(self, error: Corrupt) -> None:
         """Restart with an empty database. The cursor that found corruption has sent rows, so it cannot be forwarded."""
         if not self.is_fenced:
-            self._copy.forget()
+            self._copy.discard()
             self.crash_soon(error)
 
     async def _snapshot(self, request: OpenExport) -> Taken:
@@ -245,20 +245,20 @@ class Replica(Service):
 
     async def _has_reached(self, bookmark_text: str) -> bool:
         """Wait briefly for a bookmark, and return whether it is visible. Raise `BookmarkError` if it never can be."""
-        if self._following is None:
+        if self._subscription is None:
             return False
         if not bookmark_text:
-            return self._copy.serves
-        bookmark, history = Bookmark.parse(bookmark_text), self._following.log.history
+            return self._copy.can_serve
+        bookmark, history = Bookmark.parse(bookmark_text), self._subscription.log.history
         history.check_database(bookmark)
-        if not await self._shown.reaches(bookmark, lambda: self._copy.serves):
+        if not await self._visible.wait_for(bookmark, lambda: self._copy.can_serve):
             return False
         history.check(bookmark)
         return True
 
     async def _forward(self, query: Query, deadline: float) -> Payload | None:
         """Forward a query to the primary, and return its response."""
-        connection = self._following.connection if self._following else None
+        connection = self._subscription.connection if self._subscription else None
         if connection is None:
             raise Unreachable(
                 primary_name(self.config.database),
@@ -268,7 +268,7 @@ class Replica(Service):
         try:
             # The grace lets the primary's own timeout error arrive first.
             forwarded = msgspec.structs.replace(query, seconds=remaining)
-            return await connection.ask(forwarded, remaining + limits.ANSWER_GRACE_SECONDS / 2)
+            return await connection.request(forwarded, remaining + limits.ANSWER_GRACE_SECONDS / 2)
         except NoReply as error:
             if query.expect_read or query.only_reads:
                 raise Unreachable(self.name, f"a forwarded read got no response: {error.summary}") from error
@@ -279,12 +279,12 @@ class Replica(Service):
     @property
     def position(self) -> Bookmark | None:
         """The newest entry that readers see, or None while the replica cannot serve reads."""
-        return self._shown.position if self._copy.serves else None
+        return self._visible.position if self._copy.can_serve else None
 
     @property
     def memory_bytes(self) -> int:
         """An estimate of the memory of the history. A replica keeps no window and no idempotency keys."""
-        return self._following.log.history.memory_bytes if self._following else 0
+        return self._subscription.log.history.memory_bytes if self._subscription else 0
 
     def fence(self) -> None:
         """See `Service.fence`. The replica serves no more reads and applies no more entries."""
@@ -295,8 +295,8 @@ class Replica(Service):
         if self.watchers is not None:
             self.watchers.stop()
         self._open_finished.set()
-        if self._following is not None:
-            self._following.close()
+        if self._subscription is not None:
+            self._subscription.close()
         super().fence()
 
     async def stop(self) -> None:
@@ -328,21 +328,21 @@ class Replica(Service):
 
     async def status(self) -> ActorStatus:
         """Return the replica's state, position, lag and problems."""
-        following, copy = self._following, self._copy
-        connected = following is not None and following.connection is not None
+        subscription, copy = self._subscription, self._copy
+        connected = subscription is not None and subscription.connection is not None
         problems = self.port_problems() + (() if connected else ("no connection to the primary",))
-        if copy.full is not None:
+        if copy.disk_full is not None:
             problems = (
                 *problems,
-                f"the replica cannot apply writes because its disk is full: {copy.full.summary}. Free space "
+                f"the replica cannot apply writes because its disk is full: {copy.disk_full.summary}. Free space "
                 "on that disk. The replica then resumes automatically",
             )
-        lag_ms = self._shown.recent_lag_ms if connected and copy.full is None else None
+        lag_ms = self._visible.recent_lag_ms if connected and copy.disk_full is None else None
         return ActorStatus(
-            self.name, "replica", self.region, os.getpid(), "serving" if copy.serves else "catching up",
-            following.log.epoch if following else 0, str(self._shown.position), lag_ms, copy.wal_bytes,
+            self.name, "replica", self.region, os.getpid(), "serving" if copy.can_serve else "catching up",
+            subscription.log.epoch if subscription else 0, str(self._visible.position), lag_ms, copy.wal_bytes,
             problems=problems, idle_seconds=self.idleness.seconds, work=self.served.work,
-            under_way=len(self.under_way()), confirm_lag_ms=self._shown.lag_ms,
+            under_way=len(self.under_way()), confirm_lag_ms=self._visible.lag_ms,
         )  # fmt: skip
 
 

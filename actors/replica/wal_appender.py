@@ -113,10 +113,10 @@ class WalAppender:
         self._published_header = header
         self.published = end
 
-    def cut(self, end: WalPosition) -> None:
+    def truncate(self, end: WalPosition) -> None:
         """Discard the frames after `end`. None of them may be published."""
         assert end.frames >= self.published.frames, "readers may use what is published"
-        self._index.cut(end.frames)
+        self._index.truncate(end.frames)
         self.end = end
 
     def read(self, written: AppendedFrames) -> bytearray:

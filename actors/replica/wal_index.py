@@ -171,7 +171,7 @@ class WalIndex:
         self._medium.put(block.pages, index_in_block - 1, page)
         self._medium.put(slots, slot, index_in_block)
 
-    def cut(self, frames: int) -> None:
+    def truncate(self, frames: int) -> None:
         """Remove the frames after the first `frames` from the index, like `walCleanupHash`. None may be published.
 
         Later blocks are left alone, because a block is zeroed when its first frame is added. Clearing the

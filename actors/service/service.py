@@ -19,7 +19,7 @@ from raylite.actors.service.metrics import Metric, measured
 from raylite.actors.service.responses import Responder
 from raylite.actors.stream.codec import Payload, decode_payload, encode_payload
 from raylite.actors.stream.connection import Connection, Cork, Handler, stopped_before_reply
-from raylite.actors.stream.group import Party
+from raylite.actors.stream.group import LocalActor
 from raylite.actors.stream.hello import STOPPED, Endpoint, Identity, Tls, tls_from_environment
 from raylite.actors.stream.server import Server, connect, distance_of
 from raylite.actors.stream.server import answers_nothing as answers_nothing  # noqa: PLC0414
@@ -65,7 +65,7 @@ class Service:
         self.identity = Identity(name, region, settings.key)
         self.distance = distance_of(settings)
         around.keep_log(self.path("logs"), name)
-        self._party = Party(self.identity, self.handle, around.crash)
+        self._party = LocalActor(self.identity, self.handle, around.crash)
         self._tasks: dict[asyncio.Task[Any], None] = {}
         self._is_stopping = self._has_stopped = self._has_failed_dial = False
         if host is None:
@@ -283,7 +283,7 @@ class Service:
             ports=parse_port_range(self.settings.config.actor_ports),
         )
 
-    def _party_of_guest(self, actor: str) -> Party | None:
+    def _party_of_guest(self, actor: str) -> LocalActor | None:
         guest = self.find_guest(actor)
         return None if guest is None else guest._party
 

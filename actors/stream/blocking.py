@@ -13,13 +13,13 @@ from raylite.actors.stream.codec import (
     REPLY,
     REQUEST,
     Frame,
-    Frames,
-    Violation,
+    FrameParser,
+    ProtocolViolation,
     append_payload,
     decode_payload,
 )
-from raylite.actors.stream.hello import Dialling, Endpoint, Identity, Tls
-from raylite.actors.stream.server import Distance, set_silence_timeout
+from raylite.actors.stream.hello import DiallerHandshake, Endpoint, Identity, Tls
+from raylite.actors.stream.server import RegionDelay, set_silence_timeout
 from raylite.policies import limits
 from raylite.policies.errors import LimitExceeded, NoReply, Unreachable
 from raylite.policies.query import Answer, Failure, Query
@@ -38,13 +38,13 @@ class BlockingConnection:
         identity: Identity,
         endpoint: Endpoint,
         tls: Tls | None,
-        distance: Distance | None,
+        distance: RegionDelay | None,
         seconds: float,
     ) -> None:
         """Connect within `seconds`. Raises as `server.connect`."""
         self._actor, self._pid, self._last_request = endpoint.actor, os.getpid(), 0
         self._delay = distance(identity.region, endpoint.region) if distance else 0.0
-        self._frames = Frames(limits.HELLO_BYTES)
+        self._frames = FrameParser(limits.HELLO_BYTES)
         self._deadline = boottime() + seconds
         try:
             unix_socket = machine.here.dial_beside(endpoint.host, endpoint.port) if tls is None else None
@@ -60,16 +60,16 @@ class BlockingConnection:
                     self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 if tls is not None:
                     self._socket = tls.client.wrap_socket(self._socket, server_hostname=endpoint.host)
-                handshake = Dialling(identity, endpoint)
+                handshake = DiallerHandshake(identity, endpoint)
                 self._socket.sendall(handshake.hello())
-                _, proof = handshake.take(self._read_frame())
+                _, proof = handshake.receive(self._read_frame())
                 self._socket.sendall(proof)
-            except (OSError, Violation) as error:
+            except (OSError, ProtocolViolation) as error:
                 raise Unreachable(str(endpoint), f"could not connect: {describe_cause(error)}") from error
             undo.pop_all()
         self._frames.limit = limits.FRAME_BYTES
 
-    def ask(self, query: Query, seconds: float) -> Answer | Failure:
+    def request(self, query: Query, seconds: float) -> Answer | Failure:
         """Send a query and return its response. Raise `NoReply` after `seconds`, and as `append_payload`."""
         if os.getpid() != self._pid:
             raise Unreachable(
@@ -93,10 +93,10 @@ class BlockingConnection:
                 if (frame.kind, frame.number) != (REPLY, self._last_request) or not isinstance(
                     response, Answer | Failure
                 ):
-                    raise Violation(
+                    raise ProtocolViolation(
                         f"expected the response to the query, received a frame of kind {frame.kind}"
                     )
-            except (OSError, Violation) as error:
+            except (OSError, ProtocolViolation) as error:
                 raise NoReply(
                     self._actor, f"no reply to the query arrived ({describe_cause(error)})"
                 ) from error

@@ -6,9 +6,16 @@ import asyncio
 from collections import deque
 from typing import TYPE_CHECKING, Final
 
-from raylite.actors.stream.codec import Violation
+from raylite.actors.stream.codec import ProtocolViolation
 from raylite.actors.stream.connection import Connection
-from raylite.actors.stream.trunk_codec import CHUNK_BYTES, CLOSE, CREDIT, DATA, encode_credit, encode_reason
+from raylite.actors.stream.trunk_codec import (
+    CLOSE,
+    CREDIT,
+    DATA,
+    MAX_DATA_BYTES,
+    encode_credit,
+    encode_reason,
+)
 from raylite.policies import limits
 
 if TYPE_CHECKING:
@@ -64,7 +71,7 @@ class Channel(asyncio.Transport):
             return
         size, trunk = len(data), self._trunk
         if self._backlog is None:
-            if size <= CHUNK_BYTES and size <= self._credit and not trunk.is_full:
+            if size <= MAX_DATA_BYTES and size <= self._credit and not trunk.is_full:
                 self._credit -= size
                 trunk.send(DATA, self.number, data)
                 return
@@ -112,10 +119,10 @@ class Channel(asyncio.Transport):
     # Called by the trunk
 
     def receive(self, data: memoryview) -> None:
-        """Pass bytes to the connection. Raise `Violation` if the peer had no credit for them."""
+        """Pass bytes to the connection. Raise `ProtocolViolation` if the peer had no credit for them."""
         self._owed_credit += len(data)
         if self._owed_credit > WINDOW_BYTES:
-            raise Violation("the peer sent more than the channel's window")
+            raise ProtocolViolation("the peer sent more than the channel's window")
         if self._is_closing:
             return
         if self._is_reading:
@@ -126,10 +133,10 @@ class Channel(asyncio.Transport):
         self.connection.data_received(bytes(data))
 
     def add_credit(self, size: int) -> None:
-        """Allow more bytes to be sent. Raise `Violation` if that exceeds the window."""
+        """Allow more bytes to be sent. Raise `ProtocolViolation` if that exceeds the window."""
         self._credit += size
         if self._credit > WINDOW_BYTES:
-            raise Violation("the peer returned more credit than the channel has used")
+            raise ProtocolViolation("the peer returned more credit than the channel has used")
         if self._backlog is not None:
             self._trunk.schedule(self)
 
@@ -138,10 +145,10 @@ class Channel(asyncio.Transport):
         if self._backlog is None or not self._credit:
             return 0
         first = self._backlog[0]
-        chunk = first[self._offset : self._offset + min(CHUNK_BYTES, self._credit)]
-        self._credit -= len(chunk)
-        self._offset += len(chunk)
-        self._trunk.send(DATA, self.number, chunk)
+        data = first[self._offset : self._offset + min(MAX_DATA_BYTES, self._credit)]
+        self._credit -= len(data)
+        self._offset += len(data)
+        self._trunk.send(DATA, self.number, data)
         if self._offset == len(first):
             self._backlog.popleft()
             self._offset = 0
@@ -155,7 +162,7 @@ class Channel(asyncio.Transport):
         elif self._is_full and self.get_write_buffer_size() <= limits.WRITE_BUFFER_BYTES // 4:
             self._is_full = False
             self.connection.resume_writing()
-        return len(chunk)
+        return len(data)
 
     def reset(self, reason: str) -> None:
         """End the channel on both sides. An orderly close has no reason."""

@@ -42,7 +42,7 @@ _BLANK_HEADER: Final = bytes(HEADER.size)
 _MIN_FRAME_LENGTH: Final = HEADER.size - _LENGTH_BYTES
 
 
-class Violation(Exception):
+class ProtocolViolation(Exception):
     """The peer sent bytes that the protocol does not allow, so the connection must end. It is never sent to a peer."""
 
 
@@ -54,7 +54,7 @@ class Frame(NamedTuple):
     payload: memoryview
 
 
-class Frames:
+class FrameParser:
     """Splits a byte stream into frames.
 
     It buffers only the bytes that were fed and not yet returned. A length outside 9 to `limit` bytes raises
@@ -87,7 +87,7 @@ class Frames:
             return None
         (length,) = _LENGTH.unpack_from(data, at)
         if not _MIN_FRAME_LENGTH <= length <= self.limit:
-            raise Violation(
+            raise ProtocolViolation(
                 f"invalid frame length: {length} bytes (allowed: {_MIN_FRAME_LENGTH} to {self.limit})"
             )
         if available < _LENGTH_BYTES + length:
@@ -154,7 +154,7 @@ def decode_payload(encoded: bytes | memoryview) -> Payload:
         if isinstance(payload, Query | OpenExport | RunImport) and math.isnan(payload.seconds):
             raise ValueError("timeout is NaN")
     except (ValueError, TypeError, RecursionError) as error:
-        raise Violation(f"invalid message: {error}") from error
+        raise ProtocolViolation(f"invalid message: {error}") from error
     return payload
 
 

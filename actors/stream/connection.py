@@ -32,9 +32,9 @@ from raylite.actors.stream.codec import (
     PONG,
     REPLY,
     REQUEST,
-    Frames,
+    FrameParser,
     Payload,
-    Violation,
+    ProtocolViolation,
     append_frame,
     append_payload,
     decode_payload,
@@ -45,8 +45,8 @@ from raylite.policies.errors import Error, LimitExceeded, NoReply, OutcomeUnknow
 from raylite.policies.query import Failure, from_failure, to_failure
 
 _T = TypeVar("_T")
-Answering = Awaitable[Payload | None] | Payload | None
-Handler = Callable[["Connection", Payload], Answering]
+HandlerResult = Awaitable[Payload | None] | Payload | None
+Handler = Callable[["Connection", Payload], HandlerResult]
 """Handles one request without blocking, and returns the reply, an awaitable of it, or None for an empty reply.
 
 A raylite error that it raises becomes the reply. Any other exception ends the connection and goes to
@@ -224,7 +224,7 @@ class Later(asyncio.Future[_T]):
 
     send: Callable[[_T], None] | None = None
 
-    def give(self, reply: _T) -> None:
+    def resolve(self, reply: _T) -> None:
         """Set the reply and send it, unless the future is already done."""
         if not self.done():
             self.set_result(reply)
@@ -250,7 +250,7 @@ class Connection(asyncio.Protocol):
     """
 
     def __init__(
-        self, transport: asyncio.Transport, frames: Frames, peer: Peer, handler: Handler, on_crash: OnCrash,
+        self, transport: asyncio.Transport, frames: FrameParser, peer: Peer, handler: Handler, on_crash: OnCrash,
         *, cork: Cork, delay: float = 0.0,
     ) -> None:  # fmt: skip
         self.peer, self.unanswered_requests, self.lingers = peer, 0, False
@@ -289,7 +289,7 @@ class Connection(asyncio.Protocol):
                 return
         self._loop.call_soon(self._deliver_error, on_reply, refusal)
 
-    def start(self, message: Payload) -> asyncio.Future[Payload | None]:
+    def start_request(self, message: Payload) -> asyncio.Future[Payload | None]:
         """Send a request, and return a future of its reply with no timeout. Cancelling it does not stop the request."""
         waiting: asyncio.Future[Payload | None] = self._loop.create_future()
         self.post(message, waiting)
@@ -297,14 +297,14 @@ class Connection(asyncio.Protocol):
 
     async def call(self, message: Payload, seconds: float = limits.CALL_SECONDS) -> Payload | None:
         """Send a request and return its reply, or None if that is empty. Raise its error, or `NoReply` on timeout."""
-        reply = await self.ask(message, seconds)
+        reply = await self.request(message, seconds)
         if isinstance(reply, Failure):
             raise from_failure(reply)
         return reply
 
-    async def ask(self, message: Payload, seconds: float = limits.CALL_SECONDS) -> Payload | None:
+    async def request(self, message: Payload, seconds: float = limits.CALL_SECONDS) -> Payload | None:
         """Like `call`, but return a `Failure`, with its bookmark, instead of raising it."""
-        return await self._wait_with_timeout(self.start(message), seconds)
+        return await self._wait_with_timeout(self.start_request(message), seconds)
 
     async def ping(self, seconds: float = limits.CALL_SECONDS) -> float:
         """Return the round-trip time to the peer's event loop, in seconds. Raise `NoReply` after `seconds`."""
@@ -477,11 +477,11 @@ class Connection(asyncio.Protocol):
                     self.abort(STOPPED)
                     break
                 else:
-                    raise Violation(f"unexpected frame kind {kind}")
+                    raise ProtocolViolation(f"unexpected frame kind {kind}")
                 if self.unanswered_requests > limits.CONNECTION_REQUESTS:
                     self._reading = False
                     self._transport.pause_reading()
-        except Violation as violation:
+        except ProtocolViolation as violation:
             self.abort(f"protocol violation: {violation}")
         except Exception as error:  # noqa: BLE001 - a handler's bug goes to on_crash, not into the event loop
             self._crash(error)
@@ -515,7 +515,7 @@ class Connection(asyncio.Protocol):
     ) -> None:
         """Pass a reply or an error to the request's callback or future. A callback's exception propagates."""
         if waiting is None:
-            raise Violation("received a response that matches no pending request")
+            raise ProtocolViolation("received a response that matches no pending request")
         if not isinstance(waiting, asyncio.Future):
             waiting(from_failure(result) if isinstance(result, Failure) else result)
         elif waiting.done():
@@ -615,7 +615,7 @@ class Connection(asyncio.Protocol):
     def _end(self, reason: str) -> None:
         """Fail every pending request: with `Unreachable` if the peer cannot have run it, and otherwise `NoReply`."""
         self._close_reason, last_sent = reason, self._outgoing.last_sent
-        self._frames = Frames(0)
+        self._frames = FrameParser(0)
         self._outgoing.stop()
         self._unsent.clear()
         lost: dict[int, _ReplyReceiver | asyncio.Future[None]] = {**self._replies, **self._pongs}

@@ -43,7 +43,7 @@ class ConnectionGroup:
 
 
 @dataclass(frozen=True, slots=True)
-class Party:
+class LocalActor:
     """One actor's side of its connections. A host's process has one for the host and one for each guest."""
 
     identity: Identity

@@ -25,7 +25,7 @@ import msgspec
 
 from raylite.actors.platform import machine
 from raylite.actors.platform.machine import token_hex
-from raylite.actors.stream.codec import HELLO, PROOF, REFUSAL, WELCOME, Frame, Violation, append_frame
+from raylite.actors.stream.codec import HELLO, PROOF, REFUSAL, WELCOME, Frame, ProtocolViolation, append_frame
 from raylite.policies.errors import Error, Unauthorized, Unreachable
 from raylite.policies.versions import PROTOCOL
 
@@ -120,9 +120,9 @@ def _decode_greeting(encoded: bytes) -> _Greeting:
     try:
         greeting = _GREETING.decode(encoded)
     except (ValueError, RecursionError) as error:
-        raise Violation(f"invalid handshake message: {error}") from error
+        raise ProtocolViolation(f"invalid handshake message: {error}") from error
     if len(greeting.nonce) != _NONCE_BYTES:
-        raise Violation(f"handshake nonce has {len(greeting.nonce)} bytes, expected {_NONCE_BYTES}")
+        raise ProtocolViolation(f"handshake nonce has {len(greeting.nonce)} bytes, expected {_NONCE_BYTES}")
     return greeting
 
 
@@ -140,7 +140,7 @@ def _frame(kind: int, payload: bytes) -> bytes:
 def _version(frame: Frame) -> int:
     protocol, version = divmod(frame.number, 256)
     if protocol != _MAGIC:
-        raise Violation("the peer does not use the raylite protocol")
+        raise ProtocolViolation("the peer does not use the raylite protocol")
     return version
 
 
@@ -149,7 +149,7 @@ def _version_mismatch(listener: int, dialler: int) -> str:
     return f"the peer uses protocol version {listener}, but this process uses version {dialler}"
 
 
-class Dialling:
+class DiallerHandshake:
     """The connecting side of one handshake."""
 
     def __init__(self, identity: Identity, endpoint: Endpoint, *, is_trunk: bool = False) -> None:
@@ -160,7 +160,7 @@ class Dialling:
         """Return the HELLO frame, which starts the handshake."""
         return _frame(HELLO, self._hello)
 
-    def take(self, frame: Frame) -> tuple[Peer, bytes]:
+    def receive(self, frame: Frame) -> tuple[Peer, bytes]:
         """Check the listener's first frame, and return the authenticated peer and the PROOF frame to send.
 
         Raises `Unauthorized` for a wrong key, `Unreachable` for a refusal or a wrong actor or version, and
@@ -173,7 +173,7 @@ class Dialling:
         if version != PROTOCOL:
             raise self._unreachable(_version_mismatch(version, PROTOCOL), advice)
         if frame.kind != WELCOME:
-            raise Violation(f"handshake failed: expected WELCOME, received frame kind {frame.kind}")
+            raise ProtocolViolation(f"handshake failed: expected WELCOME, received frame kind {frame.kind}")
         mac, welcome = bytes(frame.payload[:_MAC_BYTES]), bytes(frame.payload[_MAC_BYTES:])
         greeting = _decode_greeting(welcome)
         key = self._identity.key
@@ -187,15 +187,15 @@ class Dialling:
         return Unreachable(str(self._endpoint), reason, advice)
 
 
-class Refused(Exception):
+class HandshakeRefused(Exception):
     """The listener rejects a handshake. `response` holds the bytes, if any, to send before closing the socket."""
 
-    def __init__(self, reason: str, answer: bytes = b"") -> None:
+    def __init__(self, reason: str, response: bytes = b"") -> None:
         super().__init__(reason)
-        self.answer = answer
+        self.response = response
 
 
-class Listening:
+class ListenerHandshake:
     """The listening side of one handshake. `find` returns the identity of each actor that this listener serves.
 
     Attributes:
@@ -210,7 +210,7 @@ class Listening:
         self._welcome = b""
         self._peer = Peer("", "", "")
 
-    def take(self, frame: Frame) -> bytes | Peer:
+    def receive(self, frame: Frame) -> bytes | Peer:
         """Return the next bytes of the handshake, or the peer once it is authenticated.
 
         Raises `HandshakeRefused` or `ProtocolViolation`.
@@ -222,7 +222,7 @@ class Listening:
         if version != PROTOCOL:
             raise _refusal(_version_mismatch(PROTOCOL, version))
         if frame.kind != HELLO:
-            raise Violation(f"handshake failed: expected HELLO, received frame kind {frame.kind}")
+            raise ProtocolViolation(f"handshake failed: expected HELLO, received frame kind {frame.kind}")
         hello = bytes(frame.payload)
         greeting = _decode_greeting(hello)
         self.expected, self.is_trunk = greeting.expects, greeting.is_trunk
@@ -236,17 +236,17 @@ class Listening:
 
     def _handle_proof(self, frame: Frame) -> Peer:
         if frame.kind != PROOF or frame.number != _PROTOCOL_NUMBER:
-            raise Violation(f"handshake failed: expected PROOF, received frame kind {frame.kind}")
+            raise ProtocolViolation(f"handshake failed: expected PROOF, received frame kind {frame.kind}")
         if not hmac.compare_digest(bytes(frame.payload), self._own_mac(b"dialler")):
-            raise Refused(f"{self._peer.actor} failed authentication")
+            raise HandshakeRefused(f"{self._peer.actor} failed authentication")
         return self._peer
 
     def _own_mac(self, role: bytes) -> bytes:
         return _mac(self._identity.key, role, self._hello, self._welcome)
 
 
-def _refusal(reason: str) -> Refused:
-    return Refused(reason, _frame(REFUSAL, reason.encode()))
+def _refusal(reason: str) -> HandshakeRefused:
+    return HandshakeRefused(reason, _frame(REFUSAL, reason.encode()))
 
 
 class Tls(NamedTuple):

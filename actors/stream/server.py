@@ -19,16 +19,16 @@ from typing import Any, Generic, TypeVar, cast
 
 from raylite.actors.platform import machine
 from raylite.actors.platform.machine import describe_cause
-from raylite.actors.stream.codec import Frame, Frames, Payload, Violation
+from raylite.actors.stream.codec import Frame, FrameParser, Payload, ProtocolViolation
 from raylite.actors.stream.connection import Connection, Cork, Handler, OnCrash, OnReply
-from raylite.actors.stream.group import ConnectionGroup, Party
+from raylite.actors.stream.group import ConnectionGroup, LocalActor
 from raylite.actors.stream.hello import (
-    Dialling,
+    DiallerHandshake,
     Endpoint,
+    HandshakeRefused,
     Identity,
-    Listening,
+    ListenerHandshake,
     Peer,
-    Refused,
     Tls,
     derive_key,
     new_process_id,  # fmt: skip
@@ -43,18 +43,33 @@ from raylite.policies.query import from_failure, to_failure
 from raylite.policies.system import Settings
 
 __all__ = [
-    "Connection", "Distance", "Endpoint", "Handler", "Identity", "OnCrash", "OnReply", "Payload", "Peer",
-    "Server", "Tls", "connect", "derive_key", "from_failure", "new_process_id", "report_crash", "tls_from_environment",
+    "Connection",
+    "Endpoint",
+    "Handler",
+    "Identity",
+    "OnCrash",
+    "OnReply",
+    "Payload",
+    "Peer",
+    "RegionDelay",
+    "Server",
+    "Tls",
+    "connect",
+    "derive_key",
+    "from_failure",
+    "new_process_id",
+    "report_crash",
+    "tls_from_environment",
     "to_failure",
 ]  # fmt: skip
 
 _PORT_RETRY = Backoff(0.1, 5.0)
 _ProtocolT = TypeVar("_ProtocolT", Connection, Trunk)
-Distance = Callable[[str, str], float]
+RegionDelay = Callable[[str, str], float]
 """Returns the simulated one-way delay between two regions, in seconds. Each write of a connection is delayed by it."""
 
 
-def distance_of(settings: Settings) -> Distance | None:
+def distance_of(settings: Settings) -> RegionDelay | None:
     """Return a function for the one-way delay between two regions in seconds, or None if none is simulated."""
     regions = settings.regions
     return (lambda one, other: (regions.round_trip_ms(one, other) or 0.0) / 2000) if settings.wan else None
@@ -77,11 +92,11 @@ class _ConnectionFactory:
     """Turns a socket that has completed its handshake into a `Connection` or a `Trunk`."""
 
     region: str
-    distance: Distance | None
+    distance: RegionDelay | None
     cork: Cork
 
     def open(
-        self, local_actor: Party, transport: asyncio.Transport, frames: Frames, peer: Peer
+        self, local_actor: LocalActor, transport: asyncio.Transport, frames: FrameParser, peer: Peer
     ) -> Connection:
         """Create a connection. Once it has an owner, the caller must `read` any bytes that followed the handshake."""
         connection = Connection(
@@ -100,7 +115,7 @@ class _ConnectionFactory:
         return connection
 
     def open_trunk(
-        self, find: FindActor | None, transport: asyncio.Transport, frames: Frames, peer: Peer
+        self, find: FindActor | None, transport: asyncio.Transport, frames: FrameParser, peer: Peer
     ) -> Trunk:
         """Create a trunk, as `open` creates a connection."""
         trunk = Trunk(transport, frames, peer, cork=self.cork, delay=self._delay(peer), find=find)
@@ -118,7 +133,7 @@ class Server:
     `failed_handshakes` counts the sockets that closed before they were authenticated.
     """
 
-    def __init__(self, local_actor: Party, factory: _ConnectionFactory, find_guest: FindActor) -> None:
+    def __init__(self, local_actor: LocalActor, factory: _ConnectionFactory, find_guest: FindActor) -> None:
         self._endpoint = Endpoint("", 0, local_actor.identity.actor, local_actor.identity.region)
         self._port_error: Unreachable | None = None
         self._port_wait: asyncio.Task[None] | None = None
@@ -132,7 +147,7 @@ class Server:
     @classmethod
     async def start(
         cls, identity: Identity, handler: Handler, host: str, port: int = 0, *, on_crash: OnCrash = report_crash,
-        tls: Tls | None = None, distance: Distance | None = None, cork: Cork | None = None,
+        tls: Tls | None = None, distance: RegionDelay | None = None, cork: Cork | None = None,
         connections: ConnectionGroup | None = None, find_guest: FindActor = lambda name: None,
         ports: range | None = None,
     ) -> Server:  # fmt: skip
@@ -145,7 +160,7 @@ class Server:
         background, because a restart of the actor would not free one.
         """
         loop = asyncio.get_running_loop()
-        local_actor = Party(identity, handler, on_crash, connections or ConnectionGroup())
+        local_actor = LocalActor(identity, handler, on_crash, connections or ConnectionGroup())
         server = cls(
             local_actor, _ConnectionFactory(identity.region, distance, cork or Cork(loop)), find_guest
         )
@@ -248,9 +263,9 @@ class Server:
     def handshake_completed(
         self,
         accepted: _AcceptedSocket,
-        handshake: Listening,
+        handshake: ListenerHandshake,
         transport: asyncio.Transport,
-        frames: Frames,
+        frames: FrameParser,
         peer: Peer,
     ) -> None:
         """Turn an authenticated socket into a connection or a trunk of the actor that it asked for."""
@@ -269,7 +284,7 @@ class Server:
             connection.lingers = True
             connection.read()
 
-    def find(self, actor: str) -> Party | None:
+    def find(self, actor: str) -> LocalActor | None:
         """Return the server's own actor or one of its guests, unless it is fenced."""
         own = self._local_actor
         if own.connections.is_fenced:
@@ -295,8 +310,8 @@ class _AcceptedSocket(asyncio.Protocol):
 
     def __init__(self, server: Server, identity: Identity) -> None:
         self._server = server
-        self._frames = Frames(limits.HELLO_BYTES)
-        self._handshake = Listening(identity, server.identity_of)
+        self._frames = FrameParser(limits.HELLO_BYTES)
+        self._handshake = ListenerHandshake(identity, server.identity_of)
         self._transport: asyncio.Transport | None = None
         self._timer: asyncio.TimerHandle | None = None
 
@@ -309,8 +324,8 @@ class _AcceptedSocket(asyncio.Protocol):
         self._frames.feed(data)
         try:
             self._handle_frames()
-        except (Violation, Refused) as refusal:
-            self.close(refusal.answer if isinstance(refusal, Refused) else b"")
+        except (ProtocolViolation, HandshakeRefused) as refusal:
+            self.close(refusal.response if isinstance(refusal, HandshakeRefused) else b"")
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._cancel_timer()
@@ -331,7 +346,7 @@ class _AcceptedSocket(asyncio.Protocol):
             frame = self._frames.next()
             if frame is None:
                 return
-            result = self._handshake.take(frame)
+            result = self._handshake.receive(frame)
             if isinstance(result, Peer):
                 self._cancel_timer()
                 self._server.handshake_completed(self, self._handshake, self._transport, self._frames, result)
@@ -345,7 +360,7 @@ class _AcceptedSocket(asyncio.Protocol):
 
 async def connect(
     identity: Identity, endpoint: Endpoint, handler: Handler, *, on_crash: OnCrash = report_crash,
-    tls: Tls | None = None, distance: Distance | None = None, cork: Cork | None = None,
+    tls: Tls | None = None, distance: RegionDelay | None = None, cork: Cork | None = None,
     seconds: float = limits.CONNECT_SECONDS, connections: ConnectionGroup | None = None,
 ) -> Connection:  # fmt: skip
     """Return an authenticated connection to the endpoint's actor within `seconds`. It joins `connections`.
@@ -354,9 +369,9 @@ async def connect(
     address, another actor listens there, or the peer uses another protocol version.
     """
     factory = _ConnectionFactory(identity.region, distance, cork or Cork(asyncio.get_running_loop()))
-    local_actor = Party(identity, handler, on_crash, connections or ConnectionGroup())
+    local_actor = LocalActor(identity, handler, on_crash, connections or ConnectionGroup())
     return await _dial(
-        Dialling(identity, endpoint), endpoint, partial(factory.open, local_actor), tls, seconds
+        DiallerHandshake(identity, endpoint), endpoint, partial(factory.open, local_actor), tls, seconds
     )
 
 
@@ -366,16 +381,17 @@ async def connect_trunk(
     *,
     cork: Cork,
     tls: Tls | None = None,
-    distance: Distance | None = None,
+    distance: RegionDelay | None = None,
 ) -> Trunk:
     """Return an authenticated trunk to the process that listens at an endpoint. Raise as `connect`."""
     opened = partial(_ConnectionFactory(identity.region, distance, cork).open_trunk, None)
-    handshake = Dialling(identity, endpoint, is_trunk=True)
+    handshake = DiallerHandshake(identity, endpoint, is_trunk=True)
     return await _dial(handshake, endpoint, opened, tls, limits.CONNECT_SECONDS)
 
 
 async def _dial(
-    handshake: Dialling, endpoint: Endpoint, opened: Callable[[asyncio.Transport, Frames, Peer], _ProtocolT],
+    handshake: DiallerHandshake, endpoint: Endpoint,
+    opened: Callable[[asyncio.Transport, FrameParser, Peer], _ProtocolT],
     tls: Tls | None, seconds: float,
 ) -> _ProtocolT:  # fmt: skip
     loop = asyncio.get_running_loop()
@@ -406,13 +422,14 @@ class _DialledSocket(asyncio.Protocol, Generic[_ProtocolT]):
     """The protocol of a dialled socket until the listener's WELCOME has been verified."""
 
     def __init__(
-        self, handshake: Dialling, endpoint: Endpoint, opened: Callable[[asyncio.Transport, Frames, Peer], _ProtocolT],
+        self, handshake: DiallerHandshake, endpoint: Endpoint,
+        opened: Callable[[asyncio.Transport, FrameParser, Peer], _ProtocolT],
         ready: asyncio.Future[_ProtocolT],
     ) -> None:  # fmt: skip
         self._handshake, self._endpoint = handshake, endpoint
-        self._opened: Callable[[asyncio.Transport, Frames, Peer], _ProtocolT] = opened
+        self._opened: Callable[[asyncio.Transport, FrameParser, Peer], _ProtocolT] = opened
         self._ready: asyncio.Future[_ProtocolT] = ready
-        self._frames = Frames(limits.HELLO_BYTES)
+        self._frames = FrameParser(limits.HELLO_BYTES)
         self._transport: asyncio.Transport | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -425,7 +442,7 @@ class _DialledSocket(asyncio.Protocol, Generic[_ProtocolT]):
             frame = self._frames.next()
             if frame is not None:
                 self._handle_frame(frame)
-        except Violation as violation:
+        except ProtocolViolation as violation:
             self._fail(
                 Unreachable(
                     str(self._endpoint),
@@ -447,7 +464,7 @@ class _DialledSocket(asyncio.Protocol, Generic[_ProtocolT]):
         transport = self._transport
         if transport is None or self._ready.done():
             return
-        peer, proof = self._handshake.take(frame)
+        peer, proof = self._handshake.receive(frame)
         transport.write(proof)
         connection = self._opened(transport, self._frames, peer)
         self._ready.set_result(connection)

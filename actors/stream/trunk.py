@@ -16,15 +16,15 @@ from typing import Final, TypeVar
 from raylite.actors.platform.machine import boottime, describe_cause
 from raylite.actors.stream import trunk_codec as wire
 from raylite.actors.stream.channel import Channel
-from raylite.actors.stream.codec import PING, PONG, Frames, Violation
+from raylite.actors.stream.codec import PING, PONG, FrameParser, ProtocolViolation
 from raylite.actors.stream.connection import Buffer, Connection, Cork, SendBuffer
-from raylite.actors.stream.group import Party
+from raylite.actors.stream.group import LocalActor
 from raylite.actors.stream.hello import Peer
 from raylite.policies import limits
 from raylite.policies.errors import Unreachable
 
 C = TypeVar("C", bound=Connection)
-FindActor = Callable[[str], Party | None]
+FindActor = Callable[[str], LocalActor | None]
 """Returns the actor of this process that has the name, if it accepts connections."""
 
 TRUNK_CHANNELS: Final = 16_384
@@ -43,7 +43,7 @@ class Trunk(asyncio.Protocol):
     """One side of a trunk. The dialler opens the channels, and the listener has `find` to accept them."""
 
     def __init__(
-        self, transport: asyncio.Transport, frames: Frames, peer: Peer, *, cork: Cork, delay: float = 0.0,
+        self, transport: asyncio.Transport, frames: FrameParser, peer: Peer, *, cork: Cork, delay: float = 0.0,
         find: FindActor | None = None,
     ) -> None:  # fmt: skip
         self.peer = peer
@@ -76,7 +76,7 @@ class Trunk(asyncio.Protocol):
         """The number of open channels."""
         return len(self._channels)
 
-    async def open(self, actor: str, caller: Party, kind: type[C]) -> C:
+    async def open(self, actor: str, caller: LocalActor, kind: type[C]) -> C:
         """Return a connection of the class `kind` to an actor in the peer's process, or raise `Unreachable`.
 
         A connection to a guest takes one round trip. A connection to the peer itself takes none.
@@ -86,7 +86,7 @@ class Trunk(asyncio.Protocol):
         if len(self._channels) >= TRUNK_CHANNELS:
             raise Unreachable(actor, _too_many_channels())
         number = self._last_channel = self._last_channel + 1
-        request = wire.Open(actor, caller.identity.actor, caller.identity.region)
+        request = wire.OpenChannel(actor, caller.identity.actor, caller.identity.region)
         self.send(wire.OPEN, number, wire.encode_open(request))
         connection = self._attach(number, caller, Peer(actor, self.peer.region, self.peer.process), kind)
         if actor == self.peer.actor:
@@ -210,8 +210,8 @@ class Trunk(asyncio.Protocol):
             while self._close_reason is None and (frame := self._frames.next()) is not None:
                 self._handle_frame(*frame)
             if self._outgoing.paused and self._outgoing.unsent_bytes > TRUNK_BYTES:
-                raise Violation("the peer keeps sending, but does not read")
-        except Violation as violation:
+                raise ProtocolViolation("the peer keeps sending, but does not read")
+        except ProtocolViolation as violation:
             self.abort(f"protocol violation: {violation}")
         finally:
             self._cork.holds_trunks = False
@@ -224,7 +224,7 @@ class Trunk(asyncio.Protocol):
             if (channel := self._channels.get(number)) is not None:
                 try:
                     self._handle_channel_frame(channel, kind, payload)
-                except Violation as violation:
+                except ProtocolViolation as violation:
                     channel.reset(f"protocol violation: {violation}")
         elif kind == wire.OPEN and self._find is not None and number > self._last_channel:
             self._last_channel = number
@@ -236,7 +236,7 @@ class Trunk(asyncio.Protocol):
             if self._on_round_trip is not None:
                 self._on_round_trip(1000 * (boottime() - began))
         else:
-            raise Violation(f"unexpected frame of kind {kind} for channel {number}")
+            raise ProtocolViolation(f"unexpected frame of kind {kind} for channel {number}")
 
     def _handle_channel_frame(self, channel: Channel, kind: int, payload: memoryview) -> None:
         if kind == wire.DATA:
@@ -246,7 +246,7 @@ class Trunk(asyncio.Protocol):
         elif kind == wire.CLOSE:
             channel.end(wire.decode_reason(payload))
         elif self._find is not None:
-            raise Violation("only the listener accepts or refuses a channel")
+            raise ProtocolViolation("only the listener accepts or refuses a channel")
         elif kind == wire.ACCEPT:
             self._finish_open(channel.number, "")
         else:
@@ -257,7 +257,7 @@ class Trunk(asyncio.Protocol):
     def _accept(self, number: int, payload: memoryview, find: FindActor) -> None:
         try:
             request = wire.decode_open(payload)
-        except Violation as violation:
+        except ProtocolViolation as violation:
             self.send(wire.REFUSE, number, wire.encode_reason(f"protocol violation: {violation}"))
             return
         if len(self._channels) >= TRUNK_CHANNELS:
@@ -268,9 +268,9 @@ class Trunk(asyncio.Protocol):
             self._attach(number, target, Peer(request.caller, request.region, self.peer.process), Connection)
             self.send(wire.ACCEPT, number)
 
-    def _attach(self, number: int, local_actor: Party, peer: Peer, kind: type[C]) -> C:
+    def _attach(self, number: int, local_actor: LocalActor, peer: Peer, kind: type[C]) -> C:
         channel = self._channels[number] = Channel(self, number)
-        frames = Frames(limits.FRAME_BYTES)
+        frames = FrameParser(limits.FRAME_BYTES)
         connection = kind(channel, frames, peer, local_actor.handler, local_actor.on_crash, cork=self._cork)
         channel.connection = connection
         local_actor.connections.add(connection)
@@ -302,7 +302,7 @@ class Trunk(asyncio.Protocol):
     def _end(self, reason: str) -> None:
         if self._close_reason is None:
             self._close_reason = reason
-            self._frames = Frames(0)
+            self._frames = FrameParser(0)
             self._outgoing.stop()
             if self._timer is not None:
                 self._timer.cancel()

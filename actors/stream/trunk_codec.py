@@ -3,7 +3,7 @@
     OPEN    dialler   the target actor, and the caller's name and region; numbers only increase
     ACCEPT  listener  the target exists; the dialler waits for this only if the target is a guest
     REFUSE  listener  a reason; the target has received nothing, and never will
-    DATA    both      at most CHUNK_BYTES of the channel's byte stream
+    DATA    both      at most MAX_DATA_BYTES of the channel's byte stream
     CREDIT  both      u32: the peer may send this many more bytes
     CLOSE   both      a reason, or nothing for an orderly close; ends both directions
 
@@ -17,7 +17,7 @@ from typing import Final
 
 import msgspec
 
-from raylite.actors.stream.codec import HEADER, Violation
+from raylite.actors.stream.codec import HEADER, ProtocolViolation
 
 OPEN: Final = 32
 ACCEPT: Final = 33
@@ -26,14 +26,14 @@ DATA: Final = 35
 CREDIT: Final = 36
 CLOSE: Final = 37
 
-CHUNK_BYTES: Final = 64 << 10
+MAX_DATA_BYTES: Final = 64 << 10
 """The largest payload of a DATA frame, which is what one channel may send before the next has its turn."""
-TRUNK_FRAME_BYTES: Final = CHUNK_BYTES + HEADER.size
+TRUNK_FRAME_BYTES: Final = MAX_DATA_BYTES + HEADER.size
 _REASON_BYTES: Final = 1024
 _CREDIT: Final = struct.Struct(">I")
 
 
-class Open(msgspec.Struct, frozen=True, array_like=True):
+class OpenChannel(msgspec.Struct, frozen=True, array_like=True):
     """The payload of OPEN."""
 
     target: str
@@ -41,20 +41,20 @@ class Open(msgspec.Struct, frozen=True, array_like=True):
     region: str
 
 
-_OPEN: Final = msgspec.msgpack.Decoder(Open)
+_OPEN: Final = msgspec.msgpack.Decoder(OpenChannel)
 
 
-def encode_open(request: Open) -> bytes:
+def encode_open(request: OpenChannel) -> bytes:
     """Return the payload of OPEN."""
     return msgspec.msgpack.encode(request)
 
 
-def decode_open(payload: bytes | memoryview) -> Open:
-    """Decode the payload of OPEN, or raise `Violation`."""
+def decode_open(payload: bytes | memoryview) -> OpenChannel:
+    """Decode the payload of OPEN, or raise `ProtocolViolation`."""
     try:
         return _OPEN.decode(payload)
     except (ValueError, RecursionError) as error:
-        raise Violation(f"invalid request to open a channel: {error}") from error
+        raise ProtocolViolation(f"invalid request to open a channel: {error}") from error
 
 
 def encode_credit(size: int) -> bytes:
@@ -63,9 +63,9 @@ def encode_credit(size: int) -> bytes:
 
 
 def decode_credit(payload: bytes | memoryview) -> int:
-    """Decode the payload of CREDIT, or raise `Violation`."""
+    """Decode the payload of CREDIT, or raise `ProtocolViolation`."""
     if len(payload) != _CREDIT.size:
-        raise Violation(f"a credit has {len(payload)} bytes, expected {_CREDIT.size}")
+        raise ProtocolViolation(f"a credit has {len(payload)} bytes, expected {_CREDIT.size}")
     return int(_CREDIT.unpack(payload)[0])
 
 

@@ -10,7 +10,7 @@ from typing import Final, Protocol
 
 from raylite.actors.stream.connection import Cork
 from raylite.actors.stream.hello import Endpoint, Identity, Tls
-from raylite.actors.stream.server import Distance, connect_trunk
+from raylite.actors.stream.server import RegionDelay, connect_trunk
 from raylite.actors.stream.trunk import Trunk
 from raylite.policies.errors import Error, Unreachable
 
@@ -43,7 +43,7 @@ class TrunkPool:
 
     def __init__(
         self, identity: Identity, locate: Callable[[str], Awaitable[Endpoint]], cork: Cork, *,
-        tls: Tls | None = None, distance: Distance | None = None, round_trips: RoundTripLog | None = None,
+        tls: Tls | None = None, distance: RegionDelay | None = None, round_trips: RoundTripLog | None = None,
     ) -> None:  # fmt: skip
         self._locate, self._round_trips = locate, round_trips
         self._connect = partial(connect_trunk, identity, tls=tls, distance=distance, cork=cork)

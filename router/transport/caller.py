@@ -60,7 +60,7 @@ class Caller:
     async def ask(self, actor: str, query: Query, seconds: float) -> Answer | Failure:
         """Send a query and return the actor's response."""
         if self._streams:
-            answer = await (await self._pool.acquire(actor, seconds)).ask(query, seconds)
+            answer = await (await self._pool.acquire(actor, seconds)).request(query, seconds)
         else:
             answer = await self._send_as_call(actor, query, seconds)
         assert isinstance(answer, Answer | Failure), "a query is answered by nothing else"
@@ -95,7 +95,9 @@ class Caller:
     def start(self, actor: str, query: Query) -> asyncio.Future[Answer | Failure] | None:
         """Send a query if a connection is already open, and return the future response."""
         connection = self._pool.get(actor)
-        return cast("asyncio.Future[Answer | Failure]", connection.start(query)) if connection else None
+        return (
+            cast("asyncio.Future[Answer | Failure]", connection.start_request(query)) if connection else None
+        )
 
     async def connection(self, actor: str) -> Connection:
         """See `ConnectionPool.connection`."""

@@ -12,7 +12,7 @@ from raylite.actors.platform.machine import boottime
 from raylite.actors.ports.peers import Peers
 from raylite.actors.stream.blocking import BlockingConnection
 from raylite.actors.stream.connection import Connection, Cork
-from raylite.actors.stream.group import Party
+from raylite.actors.stream.group import LocalActor
 from raylite.actors.stream.hello import Endpoint, Identity, tls_from_environment
 from raylite.actors.stream.server import answers_nothing, connect, distance_of, report_crash
 from raylite.actors.stream.trunk import Trunk
@@ -40,7 +40,7 @@ class ConnectionPool:
         self._open: dict[str, Connection] = {}
         self._watches: set[asyncio.Task[None]] = set()
         self._blocking: dict[str, tuple[Endpoint, deque[BlockingConnection]]] = {}
-        self._party = Party(self._identity, answers_nothing, report_crash)
+        self._party = LocalActor(self._identity, answers_nothing, report_crash)
         self._channels = ChannelCache(settings.config.transaction_seconds)
 
     @cached_property
@@ -145,7 +145,7 @@ class ConnectionPool:
                 connection = idle.pop()
             except IndexError:
                 connection = BlockingConnection(self._identity, endpoint, self._tls, self._distance, seconds)
-            answer = connection.ask(query, max(0.001, deadline - boottime()))
+            answer = connection.request(query, max(0.001, deadline - boottime()))
         except Error:  # the caller retries on the event loop, which handles failures
             _close_all(idle)
             return None

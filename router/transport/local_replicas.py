@@ -56,7 +56,7 @@ class LocalReplicas:
             found.called_at = now
             return None
         if found is not None and found.actor == actor:
-            if found.copy is not None and found.copy.lives:
+            if found.copy is not None and found.copy.is_alive:
                 if found.copy not in self._reporter.watched:
                     self._reporter.watch(found.copy, actor, route.database_id)
                 return found.copy

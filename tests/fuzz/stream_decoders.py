@@ -14,13 +14,19 @@ from raylite.actors.stream import trunk_codec
 from raylite.actors.stream.codec import (
     REQUEST,
     Frame,
-    Frames,
-    Violation,
+    FrameParser,
+    ProtocolViolation,
     append_frame,
     decode_payload,
     encode_payload,
 )
-from raylite.actors.stream.hello import Dialling, Endpoint, Identity, Listening, Refused
+from raylite.actors.stream.hello import (
+    DiallerHandshake,
+    Endpoint,
+    HandshakeRefused,
+    Identity,
+    ListenerHandshake,
+)
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Unauthorized, Unreachable
 from raylite.policies.features.transfer import Kind, TransferReply, TransferRequest
@@ -75,7 +81,7 @@ def _framed(*payloads: bytes) -> bytes:
 
 def _frames(data: bytes) -> bytes:
     """The whole frames at the beginning, however they arrive."""
-    frames, found = Frames(FRAME_LIMIT), bytearray()
+    frames, found = FrameParser(FRAME_LIMIT), bytearray()
     for first in range(0, len(data), 700):
         frames.feed(data[first : first + 700])
         while (frame := frames.next()) is not None:
@@ -85,11 +91,11 @@ def _frames(data: bytes) -> bytes:
 
 
 def _taken(data: bytes) -> Frame:
-    frames = Frames(FRAME_LIMIT)
+    frames = FrameParser(FRAME_LIMIT)
     frames.feed(data)
     frame = frames.next()
     if frame is None:
-        raise Violation("no whole frame")
+        raise ProtocolViolation("no whole frame")
     return frame
 
 
@@ -97,27 +103,27 @@ _DIALLER = Identity("replica:1", "weur", KEY)
 _LISTENER = Identity("follower:1", "enam", KEY)
 _STRANGER = Identity("follower:1", "enam", b"other key")
 _ENDPOINT = Endpoint("127.0.0.1", 1, "follower:1", "enam")
-_DIALLING = Dialling(_DIALLER, _ENDPOINT)
-_LISTENING = Listening(_LISTENER)
-_WELCOME = _LISTENING.take(_taken(_DIALLING.hello()))
-_REFUSED = Listening(_STRANGER).take(_taken(_DIALLING.hello()))
+_DIALLING = DiallerHandshake(_DIALLER, _ENDPOINT)
+_LISTENING = ListenerHandshake(_LISTENER)
+_WELCOME = _LISTENING.receive(_taken(_DIALLING.hello()))
+_REFUSED = ListenerHandshake(_STRANGER).receive(_taken(_DIALLING.hello()))
 assert isinstance(_WELCOME, bytes)
 assert isinstance(_REFUSED, bytes)
-_PEER, _PROOF = _DIALLING.take(_taken(_WELCOME))
+_PEER, _PROOF = _DIALLING.receive(_taken(_WELCOME))
 
 
 def _hello(data: bytes) -> None:
-    assert isinstance(Listening(_LISTENER).take(_taken(data)), bytes), "nobody is believed at once"
+    assert isinstance(ListenerHandshake(_LISTENER).receive(_taken(data)), bytes), "nobody is believed at once"
 
 
 def _welcome(data: bytes) -> bytes:
-    peer, proof = _DIALLING.take(_taken(data))
+    peer, proof = _DIALLING.receive(_taken(data))
     assert (peer, proof) == (_PEER, _PROOF)
     return _WELCOME if isinstance(_WELCOME, bytes) else b""
 
 
 def _proof(data: bytes) -> bytes:
-    assert not isinstance(_LISTENING.take(_taken(data)), bytes)
+    assert not isinstance(_LISTENING.receive(_taken(data)), bytes)
     return _PROOF
 
 
@@ -130,24 +136,36 @@ def _credit(data: bytes) -> bytes:
 
 
 def _reason(data: bytes) -> None:
-    assert len(trunk_codec.encode_reason(trunk_codec.decode_reason(data))) < trunk_codec.CHUNK_BYTES
+    assert len(trunk_codec.encode_reason(trunk_codec.decode_reason(data))) < trunk_codec.MAX_DATA_BYTES
 
 
-_OPENS = (trunk_codec.Open("follower:1", "primary:shop", "weur"), trunk_codec.Open("", "", ""))
-_TRUNK_HELLO = Dialling(_DIALLER, _ENDPOINT, is_trunk=True).hello()
+_OPENS = (trunk_codec.OpenChannel("follower:1", "primary:shop", "weur"), trunk_codec.OpenChannel("", "", ""))
+_TRUNK_HELLO = DiallerHandshake(_DIALLER, _ENDPOINT, is_trunk=True).hello()
 
 DECODERS = (
-    Decoder("a channel's opening", tuple(map(trunk_codec.encode_open, _OPENS)), _open, (Violation,)),
-    Decoder("a channel's credit", tuple(map(trunk_codec.encode_credit, (0, 1 << 20))), _credit, (Violation,)),
+    Decoder("a channel's opening", tuple(map(trunk_codec.encode_open, _OPENS)), _open, (ProtocolViolation,)),
+    Decoder(
+        "a channel's credit",
+        tuple(map(trunk_codec.encode_credit, (0, 1 << 20))),
+        _credit,
+        (ProtocolViolation,),
+    ),
     Decoder("a channel's reason", (b"the channel was reset", "caf\u00e9".encode()), _reason, ()),
-    Decoder("a payload", _payloads(), _payload, (Violation,)),
-    Decoder("frames", (_framed(b"", b"payload", WRITE), _framed(*_payloads()[:3])), _frames, (Violation,)),
-    Decoder("a hello", (_DIALLING.hello(), _TRUNK_HELLO, _framed(b"x")), _hello, (Violation, Refused)),
+    Decoder("a payload", _payloads(), _payload, (ProtocolViolation,)),
+    Decoder(
+        "frames", (_framed(b"", b"payload", WRITE), _framed(*_payloads()[:3])), _frames, (ProtocolViolation,)
+    ),
+    Decoder(
+        "a hello",
+        (_DIALLING.hello(), _TRUNK_HELLO, _framed(b"x")),
+        _hello,
+        (ProtocolViolation, HandshakeRefused),
+    ),
     Decoder(
         "a welcome",
         (_WELCOME, _REFUSED),
         _welcome,
-        (Violation, Unauthorized, Unreachable),
+        (ProtocolViolation, Unauthorized, Unreachable),
     ),
-    Decoder("a proof", (_PROOF, _framed(b"x")), _proof, (Violation, Refused)),
+    Decoder("a proof", (_PROOF, _framed(b"x")), _proof, (ProtocolViolation, HandshakeRefused)),
 )

@@ -112,7 +112,7 @@ def race_near(position: Path, database_id: str, positions: int) -> None:
     while positions:
         if boottime() > deadline:
             raise OSError(f"{positions} places are left, the last read was at {seen}")
-        if copy is None or not copy.lives:
+        if copy is None or not copy.is_alive:
             copy = InProcessReplica.find(position)
         found = copy.read(newest, seen, 1.0) if copy else None
         if found is None:
@@ -181,7 +181,7 @@ def play(scenario: Scenario, fatal: int, said: int, go: int) -> None:
                 file.publish(position)
                 counter.say(said, f"published {position}\n")
             case Step(op="cut", position=Bookmark() as position):
-                file.cut(position)
+                file.truncate(position)
             case Step(op="checkpoint"):
                 file.checkpoint()
             case Step(op="arm"):

@@ -144,7 +144,7 @@ class Watchers:
         if (
             is_due and not query.statements
         ):  # the timer of a short wait could fire before the group's task runs
-            waiter.response.give(self._no_rows(str(position), str(position)))
+            waiter.response.resolve(self._no_rows(str(position), str(position)))
             return waiter.response
         self._check_room()
         shared = Query(
@@ -329,7 +329,7 @@ class Watchers:
         self._budget.waiters -= 1
         if not group.waiters:
             self._linger(group)
-        waiter.response.give(answer)
+        waiter.response.resolve(answer)
 
     def _linger(self, group: _Group) -> None:
         group.linger = self._loop.call_later(LINGER_SECONDS, self._end_linger, group)

@@ -19,7 +19,7 @@ from tests.services.local_system import LocalSystem
 from raylite.actors.features.calls.pool import FunctionPool
 from raylite.actors.hosting import Hosting
 from raylite.actors.primary.primary import Primary
-from raylite.actors.replica.copy import Applier
+from raylite.actors.replica.copy import ChangeApplier
 from raylite.actors.scheduler import memory
 from raylite.actors.scheduler import resources as shared
 from raylite.actors.scheduler.resources import Resources
@@ -108,19 +108,19 @@ def has_numpy(pid: int) -> bool:
 
 
 def test_no_sql_and_no_large_entry_runs_on_the_loop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    threads, execute, apply = set[int](), Engine.execute, Applier.apply
+    threads, execute, apply = set[int](), Engine.execute, ChangeApplier.apply
 
     def traced_execute(*arguments: Any, **options: Any) -> Any:
         threads.add(threading.get_ident())
         return execute(*arguments, **options)
 
-    def traced_apply(applier: Applier, changes: Any) -> None:
+    def traced_apply(applier: ChangeApplier, changes: Any) -> None:
         if sum(chunk.size for one in changes for chunk in getattr(one, "chunks", ())) > 200_000:
             threads.add(threading.get_ident())
         apply(applier, changes)
 
     monkeypatch.setattr(Engine, "execute", traced_execute)
-    monkeypatch.setattr(Applier, "apply", traced_apply)
+    monkeypatch.setattr(ChangeApplier, "apply", traced_apply)
 
     async def main() -> None:
         async with tenants(tmp_path, monkeypatch) as host:

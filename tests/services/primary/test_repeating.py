@@ -71,7 +71,7 @@ def test_a_replica_forwards_it_with_its_key(tmp_path: Path) -> None:
 def test_a_replica_that_has_waited_leaves_the_primary_the_rest_of_the_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    waited, left, ask = 0.05, list[float](), Connection.ask
+    waited, left, ask = 0.05, list[float](), Connection.request
 
     async def never_reached(_replica: Replica, _bookmark: str) -> bool:
         await asyncio.sleep(waited)
@@ -89,9 +89,9 @@ def test_a_replica_that_has_waited_leaves_the_primary_the_rest_of_the_time(
         await begin(system)
         replica = system.start_replica("weur")
         await system.query(replica.name, "SELECT 1")
-        monkeypatch.setattr(Connection, "ask", note)
+        monkeypatch.setattr(Connection, "request", note)
         monkeypatch.setattr(Replica, "_has_reached", never_reached)
-        monkeypatch.setattr(Replica, "_read", not_yet)
+        monkeypatch.setattr(Replica, "_try_read", not_yet)
         await send(system, actor=replica.name)
 
     run(tmp_path, case)

@@ -117,7 +117,7 @@ def _play(seed: int, scenario: Scenario, log: Path | None, options: dict[str, An
         limits.HANDOFF_SECONDS = SHORT_HANDOFF_SECONDS
     if seed % 5 == 2:
         options = {"config": Config(lease_seconds=LONG_LEASE_SECONDS), **options}
-    in_process.this_boot = lambda: bytes(36)
+    in_process.current_boot_id = lambda: bytes(36)
     function_process.start = SimulatedChild
     InProcessReplica.find = _found  # type: ignore[method-assign]
     InProcessReplica.read = _read_and_released  # type: ignore[assignment, method-assign]

@@ -8,7 +8,7 @@ from tests.simulation.system.helpers import insert, played, rows, until, used
 from tests.simulation.system.test_watch import PRIMARY, REPLICA, near_session
 from tests.simulation.system.workload import Ledger, prepared
 
-from raylite.actors.replica.following import Following
+from raylite.actors.replica.following import LogSubscription
 from raylite.policies.errors import DatabaseNotFound
 from raylite.policies.system import REGISTRY
 
@@ -33,7 +33,7 @@ def test_replica_serves_the_feed_and_accepts_a_cursor_that_it_has_not_reached():
         change, _ = await asyncio.gather(anext(changes), insert(database, 1))
         assert (change.new["n"], changes.served_by) == (1, REPLICA)
 
-        Following._carry_out = lambda self, effects: None  # from now on the replica applies nothing
+        LogSubscription._apply_effects = lambda self, effects: None  # from now on the replica applies nothing
         await insert(database, 2)
         cursor = (await database.change_feed()).cursor
         await insert(database, 3)

@@ -120,7 +120,7 @@ def test_live_query_leaves_a_replica_that_gets_no_commits_and_never_returns_to_i
         consumer = Consumer(session.prepare(ALL))
         await consumer.reaches([])
         await until(lambda: system.service(REPLICA).watchers)
-        system.service(REPLICA)._following.close()
+        system.service(REPLICA)._subscription.close()
         await insert(db, 1)
         result = await consumer.reaches([1], 20)
         assert result.meta.served_by != REPLICA
@@ -242,7 +242,7 @@ def test_idle_timeout_does_not_drop_a_committed_change():
         for live in lives:
             await anext(live)
         starts = delay_reads(ALL, 0.2)
-        system.service(REPLICA)._following.close()
+        system.service(REPLICA)._subscription.close()
         await insert(session, 1)
         for live in lives:
             assert [result.rows async for result in live] == [[(1,)]]

@@ -35,7 +35,7 @@ def copy(tmp_path: Path, primary: Primary, process: Process) -> Iterator[Copy]:
 
 
 def test_an_empty_copy_can_be_read_at_once(copy: Copy) -> None:
-    assert copy.file.published == copy.file.tail == copy.file.mark == origin(DATABASE)
+    assert copy.file.published == copy.file.tail == copy.file.max_visible == origin(DATABASE)
     assert copy.file.is_consistent
     copy.check(whole=True)
 
@@ -47,7 +47,7 @@ def test_appended_entries_show_only_once_they_are_published(copy: Copy, primary:
     copy.check(whole=True)
     for entry in primary.entries:
         copy.file.publish(entry.position)
-        assert copy.file.published == copy.file.mark == entry.position
+        assert copy.file.published == copy.file.max_visible == entry.position
         copy.check(whole=True)
 
 
@@ -97,13 +97,13 @@ def test_entries_that_were_cut_away_leave_nothing(copy: Copy, primary: Primary) 
         position = copy.file.tail
         wrong = doomed(position, 10 + number)
         copy.append(wrong, doomed(wrong.position, 3))
-        copy.file.cut(position)
+        copy.file.truncate(position)
         copy.append(entry)
         copy.append(doomed(entry.position, 5))
         copy.check()
         copy.file.publish(entry.position)
         copy.check(whole=True)
-        copy.file.cut(entry.position)
+        copy.file.truncate(entry.position)
     assert copy.file.checkpoint()
     copy.check(whole=True)
 
@@ -113,7 +113,7 @@ def test_a_cut_may_keep_a_part_of_what_waits(copy: Copy, primary: Primary) -> No
     large = primary.entries[2]
     copy.file.append(large.chunks[:2], large.encoded[:2])
     copy.append(doomed(large.chunks[1].position, 4, inside=True))
-    copy.file.cut(large.chunks[1].position)
+    copy.file.truncate(large.chunks[1].position)
     assert copy.file.tail == large.chunks[1].position
     copy.file.append(large.chunks[2:], large.encoded[2:])
     copy.file.publish(large.position)
@@ -126,7 +126,7 @@ def test_what_is_published_cannot_be_cut_nor_what_is_unknown_be_published(
     copy.apply(*primary.entries[:3])
     copy.append(primary.entries[3])
     with pytest.raises(Corrupt):
-        copy.file.cut(primary.entries[1].position)
+        copy.file.truncate(primary.entries[1].position)
     with pytest.raises(Corrupt, match="not among the entries that the replica received"):
         copy.file.publish(primary.entries[3].position)
     copy.check(whole=True)
@@ -209,7 +209,7 @@ def test_uncommitted_entries_outlive_a_checkpoint(copy: Copy, primary: Primary) 
     copy.check(whole=True)
     assert copy.file.checkpoint()
     copy.check(whole=True)
-    copy.file.cut(primary.tail)
+    copy.file.truncate(primary.tail)
     copy.file.publish(primary.tail)
     copy.check(whole=True)
 
@@ -320,7 +320,7 @@ def test_a_closed_copy_takes_nothing(copy: Copy, primary: Primary, tmp_path: Pat
     with pytest.raises(Corrupt, match="closed"):
         file.publish(primary.entries[0].position)
     with pytest.raises(Corrupt, match="closed"):
-        file.cut(origin(DATABASE))
+        file.truncate(origin(DATABASE))
     with pytest.raises(Corrupt, match="closed"):
         file.checkpoint()
     directory.release()
@@ -336,11 +336,11 @@ def test_readers_hold_a_copy_back_and_its_largest_entry_does_not(copy: Copy, pri
     for _ in range(2):
         copy.apply(primary.run(large))
         copy.file.checkpoint_if_due()
-        held.append(copy.file.held_back_bytes)
+        held.append(copy.file.blocked_wal_bytes)
     assert held[0] == 0
     assert held[1] > limits.WAL_CHECKPOINT_BYTES
     near.execute("COMMIT")
     copy.apply(primary.run(large))
     copy.file.checkpoint_if_due()
-    assert copy.file.held_back_bytes == 0
+    assert copy.file.blocked_wal_bytes == 0
     copy.check(whole=True)

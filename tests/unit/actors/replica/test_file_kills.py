@@ -264,7 +264,7 @@ def test_a_reader_sees_a_committed_state_before_any_store_and_waits_where_the_he
                 watched.allowed = [primary.state(position)]
                 published += 1
             case Step(op="cut", position=Bookmark() as position):
-                copy.file.cut(position)
+                copy.file.truncate(position)
             case _:
                 assert copy.file.checkpoint()
         copy.check(whole=True)

@@ -121,7 +121,7 @@ class Run:
         self.copy.check()
         self.taken = self.shown + (self.taken - self.shown) // 2
         kept = self.primary.entries[self.taken - 1].position if self.taken > self.shown else file.published
-        file.cut(kept)
+        file.truncate(kept)
 
     def checkpoint(self, _: int) -> None:
         done = self.copy.file.checkpoint()
@@ -234,11 +234,11 @@ def test_cuts_and_entries_of_all_sizes_meet_the_boundary_of_a_hash_block(
         for pages in (1, 2, 30):
             position = copy.file.tail
             copy.append(doomed(position, list(range(1, pages + 1))))
-            copy.file.cut(position)
+            copy.file.truncate(position)
         copy.apply(primary.run("INSERT INTO t (x) VALUES (randomblob(20))"))
         copy.append(doomed(copy.file.tail, [1, 2, 3]))
         copy.check()
-        copy.file.cut(copy.file.published)
+        copy.file.truncate(copy.file.published)
         frames += frames_of(primary.entries[-1])
     copy.check(whole=True)
     assert same_index(copy)

@@ -72,7 +72,7 @@ def test_a_full_disk_leaves_the_copy_as_it_was(full: tuple[Copy, Full], primary:
         disk.room = room
         with pytest.raises(StorageFull):
             copy.append(primary.entries[2])
-        copy.file.cut(primary.entries[1].position)
+        copy.file.truncate(primary.entries[1].position)
         copy.check(whole=True)
         disk.room = None
     copy.apply(*primary.entries[2:])
@@ -149,7 +149,7 @@ def test_without_room_to_set_aside_what_is_not_committed_a_checkpoint_says_so(
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
     copy.check(whole=True)
-    assert copy.file.take_back() == primary.entries[2].position
+    assert copy.file.discard_unpublished() == primary.entries[2].position
     copy.apply(*primary.entries[3:])
     copy.check(whole=True)
 
@@ -177,7 +177,7 @@ def test_a_copy_whose_write_lock_another_took_in_a_checkpoint_takes_nothing_more
     with pytest.raises(Corrupt):
         file.checkpoint()
     with pytest.raises(Corrupt, match="write lock"):
-        file.cut(first.position)
+        file.truncate(first.position)
     directory.thief.close()
     file.close()
     directory.release()
@@ -239,7 +239,7 @@ def test_a_goal_that_is_not_in_the_log_makes_the_copy_unusable(copy: Copy, prima
     copy.open()
     with pytest.raises(Corrupt, match="not in the log"):
         copy.apply(*primary.entries)
-    copy.file.forget()
+    copy.file.discard()
     copy.close()
     copy.open()
     assert copy.file.published == origin(DATABASE)
@@ -250,9 +250,9 @@ def test_what_a_checkpoint_hid_cannot_be_cut(copy: Copy, primary: Primary) -> No
     half_copied(copy, primary)
     copy.append(*primary.entries[2:4])
     copy.file.publish(primary.entries[2].position)
-    copy.file.cut(primary.entries[2].position)
+    copy.file.truncate(primary.entries[2].position)
     with pytest.raises(Corrupt, match="later entries are committed"):
-        copy.file.cut(primary.entries[1].position)
+        copy.file.truncate(primary.entries[1].position)
     copy.close()
 
 
@@ -261,7 +261,7 @@ def test_what_is_taken_back_of_a_copy_that_is_not_whole_comes_again(copy: Copy, 
     half_copied(copy, primary)
     copy.append(*primary.entries[2:4])
     copy.file.publish(primary.entries[3].position)
-    assert copy.file.take_back() == primary.entries[1].position
+    assert copy.file.discard_unpublished() == primary.entries[1].position
     copy.append(*primary.entries[2:6])
     copy.file.publish(primary.entries[5].position)
     assert copy.file.is_consistent

@@ -16,7 +16,7 @@ import pytest
 from tests.unit.replica_world import DATABASE, Copy, Primary, Process, doomed
 
 from raylite.actors.platform import machine
-from raylite.actors.replica.copy import ReplicaCopy
+from raylite.actors.replica.copy import ReplicaDatabase
 from raylite.actors.replica.file import ReplicaFile
 from raylite.actors.replica.in_process import InProcessReplica
 from raylite.actors.replica.reads import PendingReads
@@ -56,7 +56,7 @@ def primary(tmp_path: Path) -> Iterator[Primary]:
 def copy(tmp_path: Path, primary: Primary, process: Process) -> Iterator[Copy]:
     with closing(Copy(tmp_path / "replica", primary, process)) as made:
         made.apply(*primary.entries[:3])
-        made.file.lives()
+        made.file.heartbeat()
         yield made
 
 
@@ -142,9 +142,9 @@ def test_a_mark_that_is_torn_is_not_believed(copy: Copy, reader: InProcessReplic
 def test_a_replica_that_does_not_say_that_it_lives_is_not_read(
     tmp_path: Path, copy: Copy, reader: InProcessReplica, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert reader.lives
+    assert reader.is_alive
     monkeypatch.setattr(limits, "NEAR_SECONDS", 0.0)
-    assert not reader.lives
+    assert not reader.is_alive
     assert InProcessReplica.find(tmp_path / "replica") is None
 
 
@@ -162,13 +162,13 @@ def test_a_copy_that_began_empty_is_read_once_it_has_what_was_committed_then(
     """A new session was told that there is no such table."""
     directory = Directory.claim(tmp_path / "new", 0)
     with closing(ReplicaFile(Generation.begin(directory, DATABASE), catches_up=True)) as file:
-        file.lives()
+        file.heartbeat()
         found = InProcessReplica.find(tmp_path / "new")
         assert found
         with closing(found):
-            file.must_show(primary.entries[2].position)
+            file.set_catch_up_target(primary.entries[2].position)
             for number, entry in enumerate(primary.entries[:5]):
-                assert (file.serves, count(found) is not None) == (number > 2, number > 2)
+                assert (file.can_serve, count(found) is not None) == (number > 2, number > 2)
                 file.append(entry.chunks, entry.encoded)
                 file.publish(entry.position)
     directory.release()
@@ -206,7 +206,7 @@ def test_a_fork_reads_nothing_and_leaves_its_parents_connections_alone(
     child = os.fork()
     if not child:
         try:
-            os._exit(reader.lives or InProcessReplica.find(tmp_path / "replica") is not None)
+            os._exit(reader.is_alive or InProcessReplica.find(tmp_path / "replica") is not None)
         finally:
             os._exit(2)
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
@@ -232,7 +232,7 @@ def test_the_next_process_of_a_copy_waits_for_readers_and_dismisses_them(
     successor.join(10)
     assert begun
     assert not begun[0].is_new
-    assert not reader.lives
+    assert not reader.is_alive
     assert count(reader) is None
 
 
@@ -263,7 +263,7 @@ def test_bookmark_of_a_read_covers_an_entry_that_became_visible_after_the_query_
         return execute(engine, *arguments, **options)
 
     async def read() -> Any:
-        source: Any = object.__new__(ReplicaCopy)
+        source: Any = object.__new__(ReplicaDatabase)
         source._file = copy.file
         resources = Resources.dedicated("test", Config(), pytest.fail)
         workers, reads = Workers("test", pytest.fail, resources), PendingReads(pytest.fail)
@@ -291,8 +291,8 @@ def test_of_a_copy_that_is_being_removed_nobody_reads_what_is_left(
     """Without its WAL the database is as it was at the last checkpoint, and was told to be the newest state."""
     assert copy.file.checkpoint()
     copy.apply(*primary.entries[3:])
-    copy.file.lives()
-    copy.file.forget()
+    copy.file.heartbeat()
+    copy.file.discard()
     copy.close()
     found: list[object] = []
     remove = shutil.rmtree
@@ -331,7 +331,7 @@ def test_another_process_never_goes_back_while_entries_and_restarts_go_on(
     while not process.answers_within(0):  # it gives up after a minute
         primary.run("INSERT INTO t VALUES (?)", primary.tail.sequence + 1)
         copy.apply(*primary.entries[copy.file.tail.sequence :])
-        copy.file.lives()
+        copy.file.heartbeat()
         if primary.tail.sequence % 100 == 0:
             copy.close()
             copy.open()
@@ -346,7 +346,7 @@ def test_an_entry_that_is_taken_back_was_never_there(
     wrong = doomed(primary.entries[2].position, 6)
     copy.append(wrong)
     assert count(reader) == (2, primary.entries[2].position)
-    copy.file.cut(primary.entries[2].position)
+    copy.file.truncate(primary.entries[2].position)
     copy.apply(primary.entries[3])
     assert count(reader) == (3, primary.entries[3].position)
 

@@ -79,9 +79,9 @@ def test_idle_replica_reports_no_lag(monkeypatch):
     now = [100.0]
     monkeypatch.setattr(copy, "boottime", lambda: now[0])
     monkeypatch.setattr(copy, "wall_us", lambda: 7_000_000)
-    shown = copy.Shown(origin("id"))
+    shown = copy.VisiblePosition(origin("id"))
     assert shown.recent_lag_ms is None
-    shown.show(Publish(origin("id"), 1_000_000))
+    shown.advance(Publish(origin("id"), 1_000_000))
     assert shown.recent_lag_ms == 6000
     now[0] += limits.METRICS_SECONDS + 1
     assert (shown.recent_lag_ms, shown.lag_ms) == (0, 6000)

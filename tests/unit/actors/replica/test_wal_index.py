@@ -64,7 +64,7 @@ class Indexed:
             self.index.add(len(self.frames), page)
 
     def cut(self, frames: int) -> None:
-        self.index.cut(frames)
+        self.index.truncate(frames)
         del self.frames[frames:]
 
     def check(self, pages: range, last: int) -> None:
@@ -93,7 +93,7 @@ def test_frames_are_found_after_any_appends_and_cuts_at_block_boundaries(
             if isinstance(step, list):
                 indexed.add(step)
             else:
-                indexed.cut(max(before, len(indexed.frames) - step))
+                indexed.truncate(max(before, len(indexed.frames) - step))
         for last in {before, len(indexed.frames)} - {0}:
             indexed.check(range(1, 30), last)
         indexed.index.close()
@@ -104,7 +104,7 @@ def test_a_hash_table_survives_being_filled_and_cut_for_ever(tmp_path: Path) -> 
     indexed.add([1, 2, 3])
     for _ in range(5):
         indexed.add(list(range(100, 100 + FIRST_BLOCK_FRAMES - 3)))
-        indexed.cut(3)
+        indexed.truncate(3)
     indexed.check(range(1, 120), 3)
     indexed.index.close()
 
@@ -114,7 +114,7 @@ def test_a_cut_changes_nothing_of_the_frames_that_stay(tmp_path: Path) -> None:
     indexed.add([page % 97 + 1 for page in range(200)])
     before = indexed.path.read_bytes()
     indexed.add([7, 8, 9] * 50)
-    indexed.cut(200)
+    indexed.truncate(200)
     assert indexed.path.read_bytes() == before
     indexed.index.close()
 

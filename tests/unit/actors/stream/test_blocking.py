@@ -57,9 +57,9 @@ def test_each_question_gets_its_answer_of_any_size(tmp_path: Path, encrypted: bo
     def use(endpoint: Endpoint) -> None:
         with closing(dial(endpoint, tls)) as connection:
             for size in (1, 10, 1 << 22, 0, 100_000):
-                assert value(connection.ask(asked(bytes(size)), 5.0)) == bytes(size)
+                assert value(connection.request(asked(bytes(size)), 5.0)) == bytes(size)
             with pytest.raises(ParameterError):
-                connection.ask(asked({}), 5.0)
+                connection.request(asked({}), 5.0)
 
     async def body() -> None:
         server = await Server.start(LISTENER, echo, "127.0.0.1", tls=tls)
@@ -73,14 +73,14 @@ def test_after_a_silence_or_an_end_it_is_closed_so_that_no_late_answer_is_taken_
     def hear_nothing(endpoint: Endpoint) -> BlockingConnection:
         connection = dial(endpoint)
         with pytest.raises(NoReply):
-            connection.ask(asked("silence"), 0.05)
+            connection.request(asked("silence"), 0.05)
         with pytest.raises(NoReply):
-            connection.ask(asked(1), 5.0)
+            connection.request(asked(1), 5.0)
         return dial(endpoint)
 
     def hear_the_end(connection: BlockingConnection) -> None:
         with pytest.raises(NoReply):
-            connection.ask(asked(1), 5.0)
+            connection.request(asked(1), 5.0)
 
     async def body() -> None:
         server = await Server.start(LISTENER, echo, "127.0.0.1")

@@ -13,14 +13,14 @@ from raylite.actors.stream.codec import (
     REPLY,
     REQUEST,
     Frame,
-    Frames,
+    FrameParser,
     Payload,
     append_frame,
     append_payload,
     decode_payload,
 )
 from raylite.actors.stream.connection import Connection
-from raylite.actors.stream.hello import Dialling, Endpoint, Listening
+from raylite.actors.stream.hello import DiallerHandshake, Endpoint, ListenerHandshake
 from raylite.actors.stream.server import Server, connect
 from raylite.policies import limits
 from raylite.policies.errors import NoReply, Overloaded
@@ -39,7 +39,7 @@ class Raw:
     """A peer made by hand: sends and reads bytes as a test says."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self.reader, self.writer, self.frames = reader, writer, Frames(limits.FRAME_BYTES)
+        self.reader, self.writer, self.frames = reader, writer, FrameParser(limits.FRAME_BYTES)
 
     @classmethod
     async def dial(cls, server: Server) -> Raw:
@@ -49,9 +49,9 @@ class Raw:
     async def member(cls, server: Server) -> Raw:
         """One that has completed the hello."""
         raw = await cls.dial(server)
-        dialling = Dialling(DIALLER, server.endpoint)
+        dialling = DiallerHandshake(DIALLER, server.endpoint)
         raw.writer.write(dialling.hello())
-        raw.writer.write(dialling.take(await raw.frame())[1])
+        raw.writer.write(dialling.receive(await raw.frame())[1])
         return raw
 
     async def frame(self) -> Frame:
@@ -87,7 +87,7 @@ class Raw:
 
 def test_strangers_are_dropped_at_once_whatever_they_send(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "HELLO_SECONDS", 3600.0)
-    hello = Dialling(DIALLER, Endpoint("127.0.0.1", 1, "follower:1", "enam")).hello()
+    hello = DiallerHandshake(DIALLER, Endpoint("127.0.0.1", 1, "follower:1", "enam")).hello()
     greetings = [
         b"GET / HTTP/1.1\r\nHost: x\r\n\r\n",
         bytes(64),
@@ -169,7 +169,7 @@ def test_requests_before_the_proof_are_not_heard(run: Run) -> None:
     async def body() -> None:
         server = await Server.start(LISTENER, no_handler, "127.0.0.1")
         raw = await Raw.dial(server)
-        raw.writer.write(Dialling(DIALLER, server.endpoint).hello())
+        raw.writer.write(DiallerHandshake(DIALLER, server.endpoint).hello())
         raw.send(REQUEST, 1, Inspect("db"))
         assert await raw.was_dropped()
         assert not server.connections
@@ -182,9 +182,9 @@ def test_requests_before_the_proof_are_not_heard(run: Run) -> None:
 def test_a_recorded_hello_opens_nothing(run: Run) -> None:
     async def body() -> None:
         server = await Server.start(LISTENER, no_handler, "127.0.0.1")
-        first, dialling = await Raw.dial(server), Dialling(DIALLER, server.endpoint)
+        first, dialling = await Raw.dial(server), DiallerHandshake(DIALLER, server.endpoint)
         first.writer.write(dialling.hello())
-        proof = dialling.take(await first.frame())[1]
+        proof = dialling.receive(await first.frame())[1]
         first.writer.write(proof)
         await until(lambda: len(server.connections) == 1)
         second = await Raw.dial(server)
@@ -202,9 +202,9 @@ def test_a_recorded_hello_opens_nothing(run: Run) -> None:
 def test_requests_sent_along_with_the_proof_are_heard(run: Run) -> None:
     async def body() -> None:
         server = await Server.start(LISTENER, lambda _, message: message, "127.0.0.1")
-        raw, dialling = await Raw.dial(server), Dialling(DIALLER, server.endpoint)
+        raw, dialling = await Raw.dial(server), DiallerHandshake(DIALLER, server.endpoint)
         raw.writer.write(dialling.hello())
-        buffer = bytearray(dialling.take(await raw.frame())[1])
+        buffer = bytearray(dialling.receive(await raw.frame())[1])
         append_payload(buffer, REQUEST, 9, Inspect("db"))
         raw.writer.write(bytes(buffer))
         frame = await raw.frame()
@@ -320,8 +320,8 @@ def test_a_peer_that_does_not_read_holds_up_only_itself(run: Run, monkeypatch: p
         wake = asyncio.Event()
 
         async def sleeper(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            raw, listening = Raw(reader, writer), Listening(LISTENER)
-            welcome = listening.take(await raw.frame())
+            raw, listening = Raw(reader, writer), ListenerHandshake(LISTENER)
+            welcome = listening.receive(await raw.frame())
             assert isinstance(welcome, bytes)
             writer.write(welcome)
             await wake.wait()

@@ -17,9 +17,9 @@ from raylite.actors.stream.codec import (
     PING,
     REPLY,
     REQUEST,
-    Frames,
+    FrameParser,
     Payload,
-    Violation,
+    ProtocolViolation,
     append_frame,
     append_payload,
     decode_payload,
@@ -96,7 +96,7 @@ FRAMES = st.lists(
 Taken = list[tuple[int, int, bytes]]
 
 
-def taken(frames: Frames) -> Taken:
+def taken(frames: FrameParser) -> Taken:
     found: Taken = []
     while (frame := frames.next()) is not None:
         found.append((frame.kind, frame.number, bytes(frame.payload)))
@@ -126,7 +126,7 @@ def slow_parse(data: bytes, limit: int) -> tuple[Taken, bool]:
 
 @given(FRAMES, st.lists(st.integers(1, 40), min_size=1))
 def test_frames_come_out_as_they_went_in_however_they_are_cut(sent: Taken, cuts: list[int]) -> None:
-    frames, data, found, step = Frames(1000), encoded(sent), Taken(), 0
+    frames, data, found, step = FrameParser(1000), encoded(sent), Taken(), 0
     while data:
         size = cuts[step % len(cuts)]
         frames.feed(data[:size])
@@ -139,7 +139,7 @@ def test_frames_survive_a_cut_at_every_byte() -> None:
     sent = [(1, 1, b""), (2, 2**63, b"abc"), (4, 3, bytes(20)), (1, 4, b"z")]
     data = encoded(sent)
     for cut in range(len(data) + 1):
-        frames = Frames(1000)
+        frames = FrameParser(1000)
         frames.feed(data[:cut])
         first = taken(frames)
         frames.feed(data[cut:])
@@ -149,13 +149,13 @@ def test_frames_survive_a_cut_at_every_byte() -> None:
 @given(st.binary(max_size=200), st.integers(9, 40), st.integers(1, 30))
 def test_random_bytes_are_cut_as_the_obvious_parser_does(data: bytes, limit: int, size: int) -> None:
     expected, violated = slow_parse(data, limit)
-    frames, found, refused = Frames(limit), Taken(), False
+    frames, found, refused = FrameParser(limit), Taken(), False
     for at in range(0, len(data), size):
         frames.feed(data[at : at + size])
         try:
             while (frame := frames.next()) is not None:
                 found.append((frame.kind, frame.number, bytes(frame.payload)))
-        except Violation:
+        except ProtocolViolation:
             refused = True
             break
     assert found == expected
@@ -164,22 +164,22 @@ def test_random_bytes_are_cut_as_the_obvious_parser_does(data: bytes, limit: int
 
 @pytest.mark.parametrize("length", [0, 1, 8, limits.HELLO_BYTES + 1, 2**31, 2**32 - 1])
 def test_a_bad_length_is_refused_as_soon_as_it_is_there(length: int) -> None:
-    frames = Frames(limits.HELLO_BYTES)
+    frames = FrameParser(limits.HELLO_BYTES)
     frames.feed(length.to_bytes(4, "big"))
-    with pytest.raises(Violation, match="bytes"):
+    with pytest.raises(ProtocolViolation, match="bytes"):
         frames.next()
 
 
 def test_a_truncated_frame_waits_for_the_rest() -> None:
     data = encoded([(1, 7, b"payload")])
     for cut in range(len(data)):
-        frames = Frames(100)
+        frames = FrameParser(100)
         frames.feed(data[:cut])
         assert frames.next() is None
 
 
 def test_a_taken_frame_leaves_nothing_behind() -> None:
-    frames, data = Frames(1 << 20), encoded([(1, 7, bytes(1000))])
+    frames, data = FrameParser(1 << 20), encoded([(1, 7, bytes(1000))])
     before = sys.getrefcount(data)
     frames.feed(data)
     assert len(taken(frames)) == 1
@@ -191,7 +191,7 @@ def test_payloads_come_back_as_they_were(payload: Payload) -> None:
     assert decode_payload(encode_payload(payload)) == payload
     buffer = bytearray(b"before")
     size = append_payload(buffer, REQUEST, 5, payload)
-    frames = Frames(1 << 20)
+    frames = FrameParser(1 << 20)
     frames.feed(bytes(buffer[6:]))
     frame = frames.next()
     assert frame is not None
@@ -203,7 +203,7 @@ def test_payloads_come_back_as_they_were(payload: Payload) -> None:
 def test_random_bytes_are_no_payload_or_one_that_encodes_again(data: bytes) -> None:
     try:
         payload = decode_payload(data)
-    except Violation:
+    except ProtocolViolation:
         return
     assert same(decode_payload(encode_payload(payload)), payload)
 
@@ -216,7 +216,7 @@ def test_damaged_payloads_are_refused_or_read_as_some_payload(payload: Payload, 
     whole += data.draw(st.binary(max_size=3))
     try:
         found = decode_payload(bytes(whole))
-    except Violation:
+    except ProtocolViolation:
         return
     assert isinstance(found, msgspec.Struct)
     assert same(decode_payload(encode_payload(found)), found)
@@ -231,7 +231,7 @@ def same(one: Payload, other: Payload) -> bool:
 def test_every_truncation_of_a_payload_is_refused(payload: Payload) -> None:
     whole = encode_payload(payload)
     for cut in range(len(whole)):
-        with pytest.raises(Violation):
+        with pytest.raises(ProtocolViolation):
             decode_payload(whole[:cut])
 
 
@@ -250,25 +250,25 @@ def test_values_that_sqlite_does_not_have_are_refused_in_queries_and_answers(val
     meta = [0.5, 1, 7, True, 8192, None, None]
     answer = ["Answer", [[["a"], [[1], [value]], meta]], "", "p", "weur", True, False]
     for foreign in (query, answer):
-        with pytest.raises(Violation, match="SQLite"):
+        with pytest.raises(ProtocolViolation, match="SQLite"):
             decode_payload(msgspec.msgpack.encode(foreign))
 
 
 @pytest.mark.parametrize("message", [["Eval", "db"], ["Query"], [], None, "Query", {"type": "Inspect"}, 7])
 def test_only_messages_of_the_union_are_accepted(message: object) -> None:
-    with pytest.raises(Violation):
+    with pytest.raises(ProtocolViolation):
         decode_payload(msgspec.msgpack.encode(message))
 
 
 def test_deep_nesting_is_refused_without_a_crash() -> None:
     nested = b"\x93" + encode_payload(Inspect("db"))[1:] + b"\x91" * 200_000 + b"\xc0"
-    with pytest.raises(Violation):
+    with pytest.raises(ProtocolViolation):
         decode_payload(nested)
 
 
 def test_a_huge_declared_array_is_refused() -> None:
     declared = b"\x96\xa5Query\xa1d\xa3run\xdd\xff\xff\xff\xff"
-    with pytest.raises(Violation):
+    with pytest.raises(ProtocolViolation):
         decode_payload(declared)
 
 
@@ -334,7 +334,7 @@ def test_an_append_of_one_page_costs_little_more_than_the_page() -> None:
     ],
 )
 def test_no_deadline_is_made_of_what_is_no_number(payload: Payload) -> None:
-    with pytest.raises(Violation):
+    with pytest.raises(ProtocolViolation):
         decode_payload(encode_payload(payload))
 
 

@@ -76,7 +76,7 @@ def test_reply_that_was_held_back_for_a_slow_reader_is_delivered(run):
         async with pair(handler) as (connection, server):
             other = await accepted(server)
             connection._transport.pause_reading()
-            first, second = connection.start(append(1)), connection.start(append(2))
+            first, second = connection.start_request(append(1)), connection.start_request(append(2))
             await until(lambda: other._unsent)
             other.fence("actor", "stopped")
             other.shut_down()

@@ -11,14 +11,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raylite.actors.stream.codec import PROOF, WELCOME, Frame, Frames, Violation
+from raylite.actors.stream.codec import PROOF, WELCOME, Frame, FrameParser, ProtocolViolation
 from raylite.actors.stream.hello import (
-    Dialling,
+    DiallerHandshake,
     Endpoint,
+    HandshakeRefused,
     Identity,
-    Listening,
+    ListenerHandshake,
     Peer,
-    Refused,
     derive_key,
     hkdf,
 )
@@ -33,7 +33,7 @@ ENDPOINT = Endpoint("127.0.0.1", 4000, "follower:1", "enam")
 
 
 def frame(data: bytes) -> Frame:
-    frames = Frames(limits.HELLO_BYTES)
+    frames = FrameParser(limits.HELLO_BYTES)
     frames.feed(data)
     found = frames.next()
     assert found is not None
@@ -41,24 +41,24 @@ def frame(data: bytes) -> Frame:
     return found
 
 
-def answer(listening: Listening, data: bytes) -> bytes:
-    result = listening.take(frame(data))
+def answer(listening: ListenerHandshake, data: bytes) -> bytes:
+    result = listening.receive(frame(data))
     assert isinstance(result, bytes)
     return result
 
 
 def test_both_sides_learn_who_the_other_is() -> None:
-    dialling, listening = Dialling(DIALLER, ENDPOINT), Listening(LISTENER)
-    peer, proof = dialling.take(frame(answer(listening, dialling.hello())))
+    dialling, listening = DiallerHandshake(DIALLER, ENDPOINT), ListenerHandshake(LISTENER)
+    peer, proof = dialling.receive(frame(answer(listening, dialling.hello())))
     assert peer == Peer("follower:1", "enam", "p2")
-    assert listening.take(frame(proof)) == Peer("primary:shop", "weur", "p1")
+    assert listening.receive(frame(proof)) == Peer("primary:shop", "weur", "p1")
 
 
 def test_a_listener_with_another_key_is_unauthorized() -> None:
-    dialling = Dialling(DIALLER, ENDPOINT)
-    listening = Listening(replace(LISTENER, key=derive_key(b"token", "another system")))
+    dialling = DiallerHandshake(DIALLER, ENDPOINT)
+    listening = ListenerHandshake(replace(LISTENER, key=derive_key(b"token", "another system")))
     with pytest.raises(Unauthorized):
-        dialling.take(frame(answer(listening, dialling.hello())))
+        dialling.receive(frame(answer(listening, dialling.hello())))
 
 
 def mac(key: bytes, side: bytes, hello: Frame, welcome: bytes) -> bytes:
@@ -75,62 +75,65 @@ def mac(key: bytes, side: bytes, hello: Frame, welcome: bytes) -> bytes:
 def test_only_the_diallers_own_mac_under_the_key_is_a_proof(
     key: bytes, side: bytes, *, accepted: bool
 ) -> None:
-    hello, listening = frame(Dialling(DIALLER, ENDPOINT).hello()), Listening(LISTENER)
-    welcome = listening.take(hello)
+    hello, listening = frame(DiallerHandshake(DIALLER, ENDPOINT).hello()), ListenerHandshake(LISTENER)
+    welcome = listening.receive(hello)
     assert isinstance(welcome, bytes)
     proof = mac(key, side, hello, bytes(frame(welcome).payload[32:]))
     forged = Frame(PROOF, hello.number, memoryview(proof))
     if accepted:
-        assert listening.take(forged) == Peer("primary:shop", "weur", "p1")
+        assert listening.receive(forged) == Peer("primary:shop", "weur", "p1")
     else:
-        with pytest.raises(Refused, match="failed authentication"):
-            listening.take(forged)
+        with pytest.raises(HandshakeRefused, match="failed authentication"):
+            listening.receive(forged)
 
 
 def test_a_recorded_hello_and_proof_are_refused_the_second_time() -> None:
-    dialling, listening = Dialling(DIALLER, ENDPOINT), Listening(LISTENER)
+    dialling, listening = DiallerHandshake(DIALLER, ENDPOINT), ListenerHandshake(LISTENER)
     hello = dialling.hello()
-    _, proof = dialling.take(frame(answer(listening, hello)))
-    again = Listening(LISTENER)
+    _, proof = dialling.receive(frame(answer(listening, hello)))
+    again = ListenerHandshake(LISTENER)
     answer(again, hello)
-    with pytest.raises(Refused):
-        again.take(frame(proof))
+    with pytest.raises(HandshakeRefused):
+        again.receive(frame(proof))
 
 
 def test_a_recorded_welcome_is_refused_the_second_time() -> None:
-    dialling, listening = Dialling(DIALLER, ENDPOINT), Listening(LISTENER)
+    dialling, listening = DiallerHandshake(DIALLER, ENDPOINT), ListenerHandshake(LISTENER)
     welcome = answer(listening, dialling.hello())
     with pytest.raises(Unauthorized):
-        Dialling(DIALLER, ENDPOINT).take(frame(welcome))
+        DiallerHandshake(DIALLER, ENDPOINT).receive(frame(welcome))
 
 
 def test_the_listeners_own_mac_sent_back_proves_nothing() -> None:
-    dialling, listening = Dialling(DIALLER, ENDPOINT), Listening(LISTENER)
+    dialling, listening = DiallerHandshake(DIALLER, ENDPOINT), ListenerHandshake(LISTENER)
     welcome = frame(answer(listening, dialling.hello()))
-    with pytest.raises(Refused):
-        listening.take(Frame(PROOF, welcome.number, welcome.payload[:32]))
+    with pytest.raises(HandshakeRefused):
+        listening.receive(Frame(PROOF, welcome.number, welcome.payload[:32]))
 
 
 def test_a_hello_sent_back_to_its_sender_is_refused() -> None:
-    with pytest.raises(Refused, match="the address now belongs to"):
-        Listening(DIALLER).take(frame(Dialling(DIALLER, ENDPOINT).hello()))
+    with pytest.raises(HandshakeRefused, match="the address now belongs to"):
+        ListenerHandshake(DIALLER).receive(frame(DiallerHandshake(DIALLER, ENDPOINT).hello()))
 
 
 def test_a_dialler_is_turned_away_where_another_actor_lives_now() -> None:
-    dialling, listening = Dialling(DIALLER, ENDPOINT), Listening(replace(LISTENER, actor="follower:2"))
-    with pytest.raises(Refused) as refused:
-        listening.take(frame(dialling.hello()))
+    dialling, listening = (
+        DiallerHandshake(DIALLER, ENDPOINT),
+        ListenerHandshake(replace(LISTENER, actor="follower:2")),
+    )
+    with pytest.raises(HandshakeRefused) as refused:
+        listening.receive(frame(dialling.hello()))
     with pytest.raises(Unreachable, match="the address now belongs to follower:2"):
-        dialling.take(frame(refused.value.answer))
+        dialling.receive(frame(refused.value.response))
 
 
 def test_a_dialler_refuses_a_listener_of_another_name_that_holds_the_key() -> None:
-    dialling = Dialling(DIALLER, ENDPOINT)
+    dialling = DiallerHandshake(DIALLER, ENDPOINT)
     hello = frame(dialling.hello())
     welcome = msgspec.msgpack.encode(("follower:2", "enam", "p2", bytes(32)))
     payload = mac(KEY, b"listener", hello, welcome) + welcome
     with pytest.raises(Unreachable, match="the address now belongs to follower:2"):
-        dialling.take(Frame(WELCOME, hello.number, memoryview(payload)))
+        dialling.receive(Frame(WELCOME, hello.number, memoryview(payload)))
 
 
 def replace_actor(actor: str) -> Endpoint:
@@ -142,57 +145,57 @@ def with_version(data: bytes, version: int) -> bytes:
 
 
 def test_another_version_is_refused_by_either_side_with_words() -> None:
-    dialling = Dialling(DIALLER, ENDPOINT)
-    with pytest.raises(Refused) as refused:
-        Listening(LISTENER).take(frame(with_version(dialling.hello(), PROTOCOL + 1)))
+    dialling = DiallerHandshake(DIALLER, ENDPOINT)
+    with pytest.raises(HandshakeRefused) as refused:
+        ListenerHandshake(LISTENER).receive(frame(with_version(dialling.hello(), PROTOCOL + 1)))
     with pytest.raises(Unreachable, match="version"):
-        dialling.take(frame(refused.value.answer))
-    welcome = answer(Listening(LISTENER), dialling.hello())
+        dialling.receive(frame(refused.value.response))
+    welcome = answer(ListenerHandshake(LISTENER), dialling.hello())
     with pytest.raises(Unreachable, match="version"):
-        dialling.take(frame(with_version(welcome, PROTOCOL + 1)))
+        dialling.receive(frame(with_version(welcome, PROTOCOL + 1)))
 
 
 def test_a_change_of_any_byte_of_the_hello_is_noticed() -> None:
-    dialling = Dialling(DIALLER, ENDPOINT)
+    dialling = DiallerHandshake(DIALLER, ENDPOINT)
     hello = dialling.hello()
     for at in range(4, len(hello)):
         changed = hello[:at] + bytes([hello[at] ^ 1]) + hello[at + 1 :]
-        with pytest.raises((Error, Refused, Violation)):
-            dialling.take(frame(answer(Listening(LISTENER), changed)))
+        with pytest.raises((Error, HandshakeRefused, ProtocolViolation)):
+            dialling.receive(frame(answer(ListenerHandshake(LISTENER), changed)))
 
 
 def test_a_change_of_any_byte_of_the_welcome_or_proof_is_noticed() -> None:
-    dialling, listening = Dialling(DIALLER, ENDPOINT), Listening(LISTENER)
+    dialling, listening = DiallerHandshake(DIALLER, ENDPOINT), ListenerHandshake(LISTENER)
     welcome = answer(listening, dialling.hello())
     for at in range(4, len(welcome)):
-        with pytest.raises((Error, Violation)):
-            dialling.take(frame(welcome[:at] + bytes([welcome[at] ^ 1]) + welcome[at + 1 :]))
-    _, proof = dialling.take(frame(welcome))
+        with pytest.raises((Error, ProtocolViolation)):
+            dialling.receive(frame(welcome[:at] + bytes([welcome[at] ^ 1]) + welcome[at + 1 :]))
+    _, proof = dialling.receive(frame(welcome))
     for at in range(4, len(proof)):
-        with pytest.raises((Refused, Violation)):
-            listening.take(frame(proof[:at] + bytes([proof[at] ^ 1]) + proof[at + 1 :]))
+        with pytest.raises((HandshakeRefused, ProtocolViolation)):
+            listening.receive(frame(proof[:at] + bytes([proof[at] ^ 1]) + proof[at + 1 :]))
 
 
 @given(st.integers(0, 255), st.integers(0, 2**64 - 1), st.binary(max_size=200))
 def test_garbage_is_never_accepted(kind: int, number: int, payload: bytes) -> None:
-    for version in (number, frame(Dialling(DIALLER, ENDPOINT).hello()).number):
+    for version in (number, frame(DiallerHandshake(DIALLER, ENDPOINT).hello()).number):
         garbage = Frame(kind, version, memoryview(payload))
-        with pytest.raises((Refused, Violation)):
-            Listening(LISTENER).take(garbage)
-        with pytest.raises((Error, Violation)):
-            Dialling(DIALLER, ENDPOINT).take(garbage)
-        listening = Listening(LISTENER)
-        answer(listening, Dialling(DIALLER, ENDPOINT).hello())
-        with pytest.raises((Refused, Violation)):
-            listening.take(garbage)
+        with pytest.raises((HandshakeRefused, ProtocolViolation)):
+            ListenerHandshake(LISTENER).receive(garbage)
+        with pytest.raises((Error, ProtocolViolation)):
+            DiallerHandshake(DIALLER, ENDPOINT).receive(garbage)
+        listening = ListenerHandshake(LISTENER)
+        answer(listening, DiallerHandshake(DIALLER, ENDPOINT).hello())
+        with pytest.raises((HandshakeRefused, ProtocolViolation)):
+            listening.receive(garbage)
 
 
 def test_a_welcome_before_its_time_is_a_violation() -> None:
-    dialling, listening = Dialling(DIALLER, ENDPOINT), Listening(LISTENER)
+    dialling, listening = DiallerHandshake(DIALLER, ENDPOINT), ListenerHandshake(LISTENER)
     welcome = frame(answer(listening, dialling.hello()))
     assert welcome.kind == WELCOME
-    with pytest.raises(Violation):
-        Listening(LISTENER).take(welcome)
+    with pytest.raises(ProtocolViolation):
+        ListenerHandshake(LISTENER).receive(welcome)
 
 
 def test_keys_differ_by_token_and_by_system() -> None:
@@ -215,7 +218,7 @@ def test_an_identity_does_not_show_its_key() -> None:
 
 def test_hellos_with_the_longest_names_fit_their_limit() -> None:
     name = "replica:" + "é" * limits.NAME_CHARACTERS + ":" + "r" * limits.NAME_CHARACTERS
-    dialling = Dialling(replace(DIALLER, actor=name), replace_actor(name))
-    listening = Listening(replace(LISTENER, actor=name))
+    dialling = DiallerHandshake(replace(DIALLER, actor=name), replace_actor(name))
+    listening = ListenerHandshake(replace(LISTENER, actor=name))
     welcome = answer(listening, dialling.hello())
-    assert dialling.take(frame(welcome))[0].actor == name
+    assert dialling.receive(frame(welcome))[0].actor == name

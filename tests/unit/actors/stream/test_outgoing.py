@@ -11,7 +11,7 @@ import pytest
 from tests.unit.stream_world import KEY, LOOPS, Run, after, append, run_on, until
 
 from raylite.actors.core.messages import Inspect
-from raylite.actors.stream.codec import REQUEST, Frames, Payload
+from raylite.actors.stream.codec import REQUEST, FrameParser, Payload
 from raylite.actors.stream.connection import Connection, Cork, SendBuffer
 from raylite.actors.stream.hello import Identity
 from raylite.actors.stream.server import Server, connect
@@ -41,7 +41,7 @@ class Written(asyncio.Transport):
         assert high == limits.WRITE_BUFFER_BYTES
 
     def numbers(self) -> list[int]:
-        frames = Frames(limits.FRAME_BYTES)
+        frames = FrameParser(limits.FRAME_BYTES)
         frames.feed(b"".join(data for _, data in self.writes))
         found: list[int] = []
         while (frame := frames.next()) is not None:

@@ -18,7 +18,7 @@ from raylite.actors.platform.machine import Machine
 from raylite.actors.stream.codec import Payload
 from raylite.actors.stream.connection import Connection, Handler, OnCrash
 from raylite.actors.stream.hello import Endpoint, Identity, derive_key
-from raylite.actors.stream.server import Distance, Server, connect, report_crash
+from raylite.actors.stream.server import RegionDelay, Server, connect, report_crash
 from raylite.policies import limits
 from raylite.policies.errors import (
     DatabaseNotFound,
@@ -59,7 +59,7 @@ async def pair(
     asked: Handler = refuse,
     *,
     on_crash: OnCrash = report_crash,
-    distance: Distance | None = None,
+    distance: RegionDelay | None = None,
 ) -> AsyncGenerator[tuple[Connection, Server]]:
     server = await Server.start(LISTENER, handler, "127.0.0.1", on_crash=on_crash, distance=distance)
     connection = await connect(DIALLER, server.endpoint, asked, on_crash=on_crash, distance=distance)
@@ -172,7 +172,7 @@ def test_a_failures_bookmark_is_there_for_who_asks_for_it(run: Run) -> None:
     async def body() -> None:
         failure = to_failure(DatabaseNotFound("shop"), "mark")
         async with pair(lambda _, message: failure) as (connection, _):
-            assert await connection.ask(append(1)) == failure
+            assert await connection.request(append(1)) == failure
             posted: list[object] = []
             connection.post(append(1), posted.append)
             await until(lambda: len(posted) == 1)

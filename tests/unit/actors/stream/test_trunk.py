@@ -13,9 +13,17 @@ from tests.unit.stream_world import DIALLER, KEY, LARGE, append
 from raylite.actors.stream import channel as channels
 from raylite.actors.stream import trunk as trunks
 from raylite.actors.stream import trunk_codec as wire
-from raylite.actors.stream.codec import HEADER, PING, REQUEST, Frames, Payload, append_frame, append_payload
+from raylite.actors.stream.codec import (
+    HEADER,
+    PING,
+    REQUEST,
+    FrameParser,
+    Payload,
+    append_frame,
+    append_payload,
+)
 from raylite.actors.stream.connection import Connection, Cork, Handler
-from raylite.actors.stream.group import Party
+from raylite.actors.stream.group import LocalActor
 from raylite.actors.stream.hello import Identity, Peer
 from raylite.actors.stream.trunk import Trunk
 from raylite.policies import limits
@@ -78,19 +86,23 @@ class World:
     def __init__(self, delay: float = 0.0) -> None:
         loop = asyncio.get_running_loop()
         self.crashes: list[tuple[str, BaseException]] = []
-        self.parties: dict[str, Party] = {}
-        self.caller = Party(DIALLER, echo, lambda error: self.crashes.append(("caller", error)))
+        self.parties: dict[str, LocalActor] = {}
+        self.caller = LocalActor(DIALLER, echo, lambda error: self.crashes.append(("caller", error)))
         self.out, self.back, self.cork = Pipe(), Pipe(), Cork(loop)
-        self.dialler = Trunk(self.out, Frames(0), Peer(HOST, "enam", "1"), cork=self.cork, delay=delay)
+        self.dialler = Trunk(self.out, FrameParser(0), Peer(HOST, "enam", "1"), cork=self.cork, delay=delay)
         self.listener = Trunk(
-            self.back, Frames(0), Peer("host:weur:0", "weur", "2"), cork=Cork(loop), find=self.parties.get
+            self.back,
+            FrameParser(0),
+            Peer("host:weur:0", "weur", "2"),
+            cork=Cork(loop),
+            find=self.parties.get,
         )
         self.out.writer = self.back.reader = self.dialler
         self.back.writer = self.out.reader = self.listener
 
     async def open(self, name: str, handler: Handler = echo) -> Connection:
         identity = Identity(name, "enam", KEY)
-        self.parties[name] = Party(identity, handler, lambda error: self.crashes.append((name, error)))
+        self.parties[name] = LocalActor(identity, handler, lambda error: self.crashes.append((name, error)))
         return await self.dialler.open(name, self.caller, Connection)
 
     def inject(self, kind: int, number: int, payload: bytes = b"") -> None:
@@ -179,7 +191,7 @@ def test_stalled_reader_gets_one_window_and_blocks_no_neighbour() -> None:
         resume = stall(world, "primary:stalled")
         replies = asyncio.gather(*(stalled.start(LARGE) for _ in range(12)))
         await asyncio.sleep(5)
-        assert world.out.written_bytes < channels.WINDOW_BYTES + wire.CHUNK_BYTES
+        assert world.out.written_bytes < channels.WINDOW_BYTES + wire.MAX_DATA_BYTES
         assert await other.call(LARGE) == LARGE
         resume()
         assert await replies == [None] * 12
@@ -212,7 +224,7 @@ def test_both_sides_limit_the_number_of_channels(monkeypatch: pytest.MonkeyPatch
             await world.open("primary:c")
         first.close()
         await world.open("primary:c")
-        world.inject(wire.OPEN, 99, wire.encode_open(wire.Open("primary:a", "x", "weur")))
+        world.inject(wire.OPEN, 99, wire.encode_open(wire.OpenChannel("primary:a", "x", "weur")))
         assert world.listener.channels == 2
 
     virtual_loop.run(main())
@@ -241,7 +253,7 @@ def test_bug_in_a_handler_ends_only_its_channel_and_reaches_only_its_guest() -> 
         [(wire.CREDIT, b"x")],
         [(wire.CREDIT, wire.encode_credit(1))],
         [(wire.ACCEPT, b"")],
-        [(wire.DATA, HEADER.pack(1 << 27, 1, 1)), *[(wire.DATA, bytes(wire.CHUNK_BYTES))] * 128],
+        [(wire.DATA, HEADER.pack(1 << 27, 1, 1)), *[(wire.DATA, bytes(wire.MAX_DATA_BYTES))] * 128],
     ],
     ids=["garbage", "short credit", "excess credit", "accept", "beyond the window"],
 )
@@ -263,7 +275,7 @@ def test_violation_ends_only_its_channel(frames: list[tuple[int, bytes]]) -> Non
 def test_arbitrary_frames_raise_nothing_and_leak_nothing(seed: int) -> None:
     random, request = Random(seed), bytearray()
     append_payload(request, REQUEST, 1, append(1))
-    opening = wire.encode_open(wire.Open("primary:a", "x", "weur"))
+    opening = wire.encode_open(wire.OpenChannel("primary:a", "x", "weur"))
     payloads = (
         b"",
         bytes(request),
@@ -302,7 +314,7 @@ def test_reused_channel_number_ends_the_trunk() -> None:
     async def main() -> None:
         world = World()
         connection = await world.open("primary:a")
-        world.inject(wire.OPEN, 1, wire.encode_open(wire.Open("primary:a", "x", "weur")))
+        world.inject(wire.OPEN, 1, wire.encode_open(wire.OpenChannel("primary:a", "x", "weur")))
         await connection.closed
         assert not world.listener.is_open
 

@@ -119,7 +119,7 @@ def test_a_copy_on_this_node_is_of_one_database_and_not_of_whichever_has_its_nam
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     class Living:
-        lives = True
+        is_alive = True
 
         def __init__(self, database_id: str) -> None:
             self.database_id = database_id
@@ -145,7 +145,7 @@ def test_now_and_then_a_database_that_is_read_near_is_asked_so_that_it_does_not_
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     class Living:
-        lives = True
+        is_alive = True
 
     def find(*_: object) -> Living:
         return Living()

@@ -172,7 +172,7 @@ def test_fence_within_a_handler_stops_all_further_requests_and_results(hosted: b
                 if payload == append(1):
                     return late
                 fenced.fence()
-                late.give(append(1))
+                late.resolve(append(1))
                 raise NotPrimary("a", 1)
 
             fenced.respond = respond
