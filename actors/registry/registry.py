@@ -23,8 +23,8 @@ from raylite.actors.registry.catalogue.tokens import TokenStore
 from raylite.actors.registry.draining.draining import Drains
 from raylite.actors.registry.draining.evacuation import Evacuation
 from raylite.actors.registry.draining.retirement import Retirement
+from raylite.actors.registry.followers.bootstrap import LogBootstrapper
 from raylite.actors.registry.followers.calls import FollowerCalls
-from raylite.actors.registry.followers.enlistment import LogBootstrapper
 from raylite.actors.registry.followers.rebuilding import DatabaseRebuilder
 from raylite.actors.registry.followers.surveyor import NodeSurveyor
 from raylite.actors.registry.lifecycle.deletion import Deletion
@@ -36,8 +36,8 @@ from raylite.actors.registry.placement.balancer import Balancer
 from raylite.actors.registry.placement.host_supervisor import HostSupervisor
 from raylite.actors.registry.placement.hosts import Hosts
 from raylite.actors.registry.placement.moves import Moves
-from raylite.actors.registry.placement.publication import RoutePublisher
 from raylite.actors.registry.placement.reconciler import Reconciler
+from raylite.actors.registry.placement.route_publisher import RoutePublisher
 from raylite.actors.registry.placement.versions import MessageVersions
 from raylite.actors.registry.repair.audit import FollowerAudit, followers_of
 from raylite.actors.registry.repair.membership import MembershipRepair

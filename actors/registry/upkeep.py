@@ -9,8 +9,8 @@ from collections.abc import Callable, Coroutine, Sequence
 from raylite.actors.registry.catalogue.databases import Databases
 from raylite.actors.registry.followers.surveyor import NodeSurveyor
 from raylite.actors.registry.lifecycle.removal import FollowerRemoval
-from raylite.actors.registry.placement.publication import RoutePublisher
 from raylite.actors.registry.placement.reconciler import Reconciler, with_regions
+from raylite.actors.registry.placement.route_publisher import RoutePublisher
 from raylite.policies import limits
 from raylite.policies.errors import DatabaseNotFound, Error
 

@@ -27,7 +27,7 @@ from tests.unit.cluster_world import FakeCluster
 from raylite.actors.core import messages as m
 from raylite.actors.registry.catalogue.awake import AwakeDatabases
 from raylite.actors.registry.catalogue.catalogue import COLUMNS, Catalogue
-from raylite.actors.registry.placement.publication import RoutePublisher
+from raylite.actors.registry.placement.route_publisher import RoutePublisher
 from raylite.actors.registry.placement.versions import MessageVersions
 from raylite.actors.registry.repair.audit import PAGE_DATABASES, FollowerAudit
 from raylite.actors.sqlite.connection import connect

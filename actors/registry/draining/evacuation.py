@@ -19,7 +19,7 @@ from raylite.actors.registry.followers.surveyor import NodeSurveyor
 from raylite.actors.registry.placement.host_supervisor import HostSupervisor
 from raylite.actors.registry.placement.hosts import Hosts
 from raylite.actors.registry.placement.moves import DRAIN_SECONDS, Moves
-from raylite.actors.registry.placement.publication import RoutePublisher
+from raylite.actors.registry.placement.route_publisher import RoutePublisher
 from raylite.actors.routing.routing import Routing
 from raylite.actors.service.service import Hold, actor_in_words
 from raylite.policies import limits

@@ -15,11 +15,11 @@ from raylite.actors.ports.cluster import Cluster
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.catalogue.awake import config_of, primary_config, region_of
 from raylite.actors.registry.catalogue.databases import Databases
-from raylite.actors.registry.followers.enlistment import LogBootstrapper
+from raylite.actors.registry.followers.bootstrap import LogBootstrapper
 from raylite.actors.registry.followers.rebuilding import DatabaseRebuilder
 from raylite.actors.registry.followers.surveyor import NodeSurveyor
 from raylite.actors.registry.placement.hosts import Hosts
-from raylite.actors.registry.placement.publication import RoutePublisher
+from raylite.actors.registry.placement.route_publisher import RoutePublisher
 from raylite.actors.registry.placement.start_queue import STARTS_PER_NODE, StartQueue
 from raylite.actors.service.service import Hold
 from raylite.policies import limits

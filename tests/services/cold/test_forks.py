@@ -18,7 +18,7 @@ from raylite.actors.cold.restore import restore
 from raylite.actors.core import messages as m
 from raylite.actors.primary import replay
 from raylite.actors.primary.primary import Primary
-from raylite.actors.registry.followers.enlistment import base_of
+from raylite.actors.registry.followers.bootstrap import base_of
 from raylite.actors.sqlite.snapshot import Snapshot
 from raylite.actors.storage.files import RealFiles
 from raylite.actors.storage.generation import Generation

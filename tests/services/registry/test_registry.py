@@ -14,7 +14,7 @@ from tests.services.primary.test_system import until
 from tests.unit.cluster_world import FakeCluster
 
 from raylite.actors.ports.cluster import Whereabouts
-from raylite.actors.registry.followers.enlistment import LogBootstrapper
+from raylite.actors.registry.followers.bootstrap import LogBootstrapper
 from raylite.actors.registry.overview import log_holders
 from raylite.actors.registry.registry import Registry
 from raylite.policies import limits

@@ -41,7 +41,7 @@ from raylite.actors.platform.machine import boottime, wall_us
 from raylite.actors.primary.archiving import Archiving
 from raylite.actors.primary.dispatcher import Dispatcher
 from raylite.actors.primary.primary import Primary
-from raylite.actors.registry.followers.enlistment import LogBootstrapper, base_of
+from raylite.actors.registry.followers.bootstrap import LogBootstrapper, base_of
 from raylite.actors.registry.repair.audit import FollowerAudit
 from raylite.actors.replica import copy as replica_copy
 from raylite.actors.scheduler.read_pool import ReadPool

@@ -13,7 +13,7 @@ from raylite.actors.host import load
 from raylite.actors.host.host import BUFFER_BYTES
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry import overview
-from raylite.actors.registry.followers.enlistment import LogBootstrapper
+from raylite.actors.registry.followers.bootstrap import LogBootstrapper
 from raylite.actors.registry.lifecycle import hibernation
 from raylite.actors.registry.placement import balancer
 from raylite.actors.registry.placement.moves import Moves

@@ -23,7 +23,7 @@ from tests.simulation.system.workload import prepared
 
 from raylite.actors.platform import machine
 from raylite.actors.registry.catalogue.catalogue import Catalogue
-from raylite.actors.registry.followers.enlistment import LogBootstrapper
+from raylite.actors.registry.followers.bootstrap import LogBootstrapper
 from raylite.actors.registry.registry import Registry
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry

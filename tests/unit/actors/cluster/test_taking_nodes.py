@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from raylite.actors.cluster import nodes, ray_actors, scheduling, survey
-from raylite.actors.registry.followers.enlistment import LogBootstrapper
+from raylite.actors.registry.followers.bootstrap import LogBootstrapper
 from raylite.actors.registry.followers.surveyor import NodeSurveyor
 from raylite.actors.startup.data_directory import Holding, Journal
 from raylite.policies.errors import Unreachable
