@@ -11,7 +11,6 @@ import click
 from raylite.actors.cluster import uv_run
 from raylite.policies.errors import Error, Invalid
 from raylite.router.cli import output
-from raylite.router.cli.commands.common import FAILED, REFUSED
 from raylite.router.cli.commands.databases import create, delete, info, list_, placement, undelete
 from raylite.router.cli.commands.execute import execute
 from raylite.router.cli.commands.http import serve, token
@@ -24,6 +23,7 @@ from raylite.router.cli.commands.simulate import simulate
 from raylite.router.cli.commands.tail import tail
 from raylite.router.cli.commands.time_travel import backup, fork, restore, time_travel, verify
 from raylite.router.cli.commands.transfer import export, import_
+from raylite.router.cli.exit_status import FAILED, REFUSED
 from raylite.router.cli.help import Group
 
 SECTIONS: Final = {

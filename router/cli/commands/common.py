@@ -15,9 +15,6 @@ from raylite.router.client.moments import CLOCK_SKEW_SECONDS
 if TYPE_CHECKING:
     from raylite.router.cli.session import CliSession
 
-FAILED: Final = 1
-REFUSED: Final = 3
-
 TIME_FORMAT: Final = (
     "Give a time in ISO 8601 format (2026-01-31T12:00:00Z), as seconds or milliseconds since 1970, "
     "or as in '10 minutes ago'. "

@@ -10,7 +10,6 @@ import msgspec
 
 from raylite.router.cli import output
 from raylite.router.cli.commands.common import (
-    FAILED,
     TIME_FORMAT,
     data_option,
     database_argument,
@@ -20,6 +19,7 @@ from raylite.router.cli.commands.common import (
     regions_option,
     wan_option,
 )
+from raylite.router.cli.exit_status import FAILED
 from raylite.router.cli.help import Command, Group, argument
 
 timestamp_option = click.option(

@@ -11,8 +11,8 @@ from rich.cells import cell_len
 
 from raylite.policies.errors import Error, Invalid, ParameterError, StatementError, TransactionLost
 from raylite.policies.sql.tokens import is_empty
-from raylite.router.cli.commands.common import FAILED, REFUSED
 from raylite.router.cli.escaping import escape
+from raylite.router.cli.exit_status import FAILED, REFUSED
 from raylite.router.cli.rendering import Row
 from raylite.router.cli.shell import dot_commands, printer
 from raylite.router.cli.shell.connection import ShellConnection, TransactionState
