@@ -1,0 +1,43 @@
+"""The manual names the public modules, and its reference has every public method except those marked "Internal"."""
+
+import inspect
+import re
+from pathlib import Path
+
+import pytest
+from tests.releases.surface import PUBLIC_MODULES
+
+import raylite
+from raylite import dbapi
+
+DOCS = Path(__file__).parents[2] / "docs"
+
+
+def members():
+    """Yield the heading and docstring of each method and property that has no leading underscore."""
+    for module in (raylite, dbapi):
+        for name in module.__all__:
+            kind = getattr(module, name)
+            if not inspect.isclass(kind) or issubclass(kind, Exception):
+                continue
+            for key in dir(kind):
+                value = inspect.getattr_static(kind, key)
+                function = value.fget if isinstance(value, property) else value
+                is_ours = inspect.isfunction(function) and function.__module__.startswith("raylite")
+                if is_ours and key[0] != "_" and key == function.__name__:  # an alias has no entry of its own
+                    yield f"{name}.{key}", function.__doc__
+
+
+def test_reference_omits_exactly_the_internal_members():
+    """CI checks that the page is what `just reference` generates."""
+    documented = set(re.findall(r"^#### (\S+)$", (DOCS / "reference/python.md").read_text(), re.MULTILINE))
+    docstrings = dict(members())
+    internal = {name for name, docstring in docstrings.items() if docstring.startswith("Internal")}
+    assert {"AsyncStatement.ask", "Session.answer", "Statement.inner"} <= internal
+    assert docstrings.keys() - documented == internal
+
+
+@pytest.mark.parametrize("module", PUBLIC_MODULES)
+def test_manual_lists_every_module_that_the_surface_check_covers(module):
+    section = (DOCS / "operations/upgrades.md").read_text().partition("## The public API")[2]
+    assert f"`{module}`" in section.partition("\n## ")[0]
