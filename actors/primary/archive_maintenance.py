@@ -28,13 +28,13 @@ from raylite.policies import limits
 from raylite.policies.backoff import Backoff
 from raylite.policies.errors import Corrupt, Error, StorageFull
 
-_SWEPT: Final = "swept"
+_RETENTION_FILE: Final = "swept"
 """The file in the primary's directory that holds the Unix time of the last retention pass."""
-_OVERDUE_SWEEPS: Final = 24
+_OVERDUE_PASSES: Final = 24
 """A primary runs retention at its start only if this many passes were missed. History expires a day at a time."""
 
 
-class Maintenance:
+class ArchiveMaintenance:
     """The background work on one database's archive. Without uploads, it waits only for the next retention pass.
 
     Attributes:
@@ -47,85 +47,95 @@ class Maintenance:
         self._retention_seconds = retention_seconds
         self._worker = Worker(access, pools.maintenance())
         self._changed = asyncio.Event()
-        self._sweep_at = boottime() + limits.COLD_SWEEP_SECONDS * (0.5 + 0.5 * machine.here.random())
+        self._retention_at = boottime() + limits.COLD_SWEEP_SECONDS * (0.5 + 0.5 * machine.here.random())
         self._check_at, self._checked_at = math.inf, -math.inf
-        self._swept = _read_time(directory / _SWEPT)
-        self._is_swept_saved = True
-        self._damaged: tuple[str, ...] = ()
-        self._lost = ""
+        self._last_retention = _read_time(directory / _RETENTION_FILE)
+        self._is_retention_saved = True
+        self._corrupt_objects: tuple[str, ...] = ()
+        self._missing_history = ""
         self._unreadable: Error | None = None
         self._restore_at = 0.0
         self._verified: SnapshotName | None = None
-        self._sweep_if_overdue()
+        self._schedule_overdue_retention()
 
     def inspected(self, held: Held | None) -> None:
         """Schedule work from the uploader's inspection of the archive, which saves a check at each start."""
         if held is not None and (held.problems or held.wants_snapshot()):
-            self._check_by(max(boottime(), self._checked_at + limits.COLD_KEEP_SECONDS))
-        if self._swept is None:  # a new directory: assume no retention pass since the newest snapshot
+            self._schedule_check(max(boottime(), self._checked_at + limits.COLD_KEEP_SECONDS))
+        if (
+            self._last_retention is None
+        ):  # a new directory: assume no retention pass since the newest snapshot
             first_us = held.chain.steps[0].segment.last_us if held and held.chain.steps else None
-            self._swept = wall() if first_us is None else min(wall(), first_us / 1e6)
-            self._is_swept_saved = False
-            self._sweep_if_overdue()
+            self._last_retention = wall() if first_us is None else min(wall(), first_us / 1e6)
+            self._is_retention_saved = False
+            self._schedule_overdue_retention()
             self._changed.set()
 
     def extended(self) -> None:
         """Schedule a check of the archive, because it has grown since it was last inspected."""
-        self._check_by(boottime() + limits.COLD_KEEP_SECONDS)
+        self._schedule_check(boottime() + limits.COLD_KEEP_SECONDS)
 
     def repaired(self) -> None:
         """Record that a snapshot of the live database has replaced an unreadable history."""
         self._unreadable = None
 
-    async def run(self, on_sweep: Callable[[], None]) -> None:
+    async def run(self, on_retention: Callable[[], None]) -> None:
         """Do the work as it becomes due, until cancelled."""
         backoff, failures = Backoff(limits.COLD_RETRY_SECONDS, limits.COLD_LONGEST_RETRY_SECONDS), 0
         while True:
             await self._until_due()
             self._check_at, self._checked_at = math.inf, boottime()
-            sweeps, lost_before, self._lost = boottime() >= self._sweep_at, self._lost, ""
+            runs_retention, lost_before, self._missing_history = (
+                boottime() >= self._retention_at,
+                self._missing_history,
+                "",
+            )
             try:
-                is_own = await self._maintain(sweeps=sweeps)
+                is_own = await self._maintain(runs_retention=runs_retention)
             except Error as error:
                 self.problem = as_problem(error)
                 await asyncio.sleep(backoff.delay(failures, machine.here.random()))
                 failures += 1
-                self._check_by(boottime())
+                self._schedule_check(boottime())
                 continue
             failures = 0
-            if sweeps:
-                self._sweep_at = boottime() + limits.COLD_SWEEP_SECONDS * (0.9 + 0.2 * machine.here.random())
-                on_sweep()
-            if self._lost or not is_own:
+            if runs_retention:
+                self._retention_at = boottime() + limits.COLD_SWEEP_SECONDS * (
+                    0.9 + 0.2 * machine.here.random()
+                )
+                on_retention()
+            if self._missing_history or not is_own:
                 self.extended()
-            if self._lost and self._lost == lost_before:  # at first the uploader may be about to repair it
+            if (
+                self._missing_history and self._missing_history == lost_before
+            ):  # at first the uploader may be about to repair it
                 self._uploader.gap.set()
 
-    def _check_by(self, at: float) -> None:
+    def _schedule_check(self, at: float) -> None:
         if at < self._check_at:
             self._check_at = at
             self._changed.set()
 
-    def _sweep_if_overdue(self) -> None:
-        period = _OVERDUE_SWEEPS * limits.COLD_SWEEP_SECONDS
-        overdue = -1.0 if self._swept is None else abs(wall() - self._swept) - period
+    def _schedule_overdue_retention(self) -> None:
+        period = _OVERDUE_PASSES * limits.COLD_SWEEP_SECONDS
+        overdue = -1.0 if self._last_retention is None else abs(wall() - self._last_retention) - period
         if overdue >= 0:
-            self._sweep_at = min(self._sweep_at, boottime() + start_delay(overdue, period))
+            self._retention_at = min(self._retention_at, boottime() + start_delay(overdue, period))
 
     async def _until_due(self) -> None:
         while True:
             self._changed.clear()
-            if not self._is_swept_saved:
-                self._is_swept_saved = True
-                await threads.run(_write_time, self._directory / _SWEPT, self._swept)
-            seconds = min(self._check_at, self._sweep_at) - boottime()
+            if not self._is_retention_saved:
+                self._is_retention_saved = True
+                await threads.run(_write_time, self._directory / _RETENTION_FILE, self._last_retention)
+            seconds = min(self._check_at, self._retention_at) - boottime()
             if seconds <= 0:
                 return
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(max(seconds, 1e-6)):
                     await self._changed.wait()
 
-    async def _maintain(self, *, sweeps: bool) -> bool:
+    async def _maintain(self, *, runs_retention: bool) -> bool:
         """Check the archive and do what is due. Return False if it ends in another history."""
         archive = self._access.archive(marker_age_seconds=0.0)  # never delete from another system's store
         held = await self._worker.work(archive.held)
@@ -133,12 +143,12 @@ class Maintenance:
             self.problem = ""  # the uploader reports it
             return False
         problem = await self._worker.work(partial(self._snapshot_if_due, archive, held))
-        if sweeps:
+        if runs_retention:
             retention = Retention(archive, wall, self._retention_seconds, self._verified)
             swept = await self._worker.work(retention.sweep)
-            self._swept, self._is_swept_saved, self._verified = wall(), False, retention.checked
+            self._last_retention, self._is_retention_saved, self._verified = wall(), False, retention.checked
             # A manifest cannot be written again.
-            self._damaged = tuple(name for name in swept.damaged if not is_manifest(name))
+            self._corrupt_objects = tuple(name for name in swept.damaged if not is_manifest(name))
             problem = problem or swept.problem
         self.problem = problem
         return True
@@ -147,13 +157,15 @@ class Maintenance:
         """Make a snapshot from the archive itself, so that the writer is not involved. Return any problem."""
         if held is None:
             had = self._uploader.core.held is not None
-            self._lost = "the database's snapshots are missing from cold storage" if had else ""
-            return self._lost
+            self._missing_history = "the database's snapshots are missing from cold storage" if had else ""
+            return self._missing_history
         if held.gap:
-            self._lost = held.gap
-        elif self._damaged or held.wants_snapshot():
+            self._missing_history = held.gap
+        elif self._corrupt_objects or held.wants_snapshot():
             if self._unreadable is not None and boottime() < self._restore_at:
-                self._lost = self._unreadable.summary if isinstance(self._unreadable, Corrupt) else ""
+                self._missing_history = (
+                    self._unreadable.summary if isinstance(self._unreadable, Corrupt) else ""
+                )
                 return as_problem(self._unreadable)
             self._snapshot(archive, held)
         return "; ".join(held.problems)
@@ -165,8 +177,8 @@ class Maintenance:
                 folder.mkdir()
             state = restore(archive, held.newest.bookmark, RealFiles(), folder / "database")
             with FilePages(folder / "database", state) as pages:
-                archive.snapshot(pages, Run(self._worker.nonce(), self._worker.now), self._damaged)
-            self._damaged, self._unreadable = (), None
+                archive.snapshot(pages, Run(self._worker.nonce(), self._worker.now), self._corrupt_objects)
+            self._corrupt_objects, self._unreadable = (), None
         except (Corrupt, StorageFull) as error:  # the attempt was expensive, so do not repeat it soon
             self._unreadable, self._restore_at = error, boottime() + limits.COLD_SWEEP_SECONDS
             raise

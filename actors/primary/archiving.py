@@ -28,7 +28,7 @@ from raylite.actors.features.extensions import READER_EXTENSIONS
 from raylite.actors.features.files.transfers import Taken
 from raylite.actors.platform import machine, threads
 from raylite.actors.platform.machine import boottime, wall, wall_us
-from raylite.actors.primary.archive_maintenance import Maintenance
+from raylite.actors.primary.archive_maintenance import ArchiveMaintenance
 from raylite.actors.primary.committed_log import CommittedLog
 from raylite.actors.scheduler.cursors import Cursor
 from raylite.actors.scheduler.past_read import read_past
@@ -45,7 +45,7 @@ from raylite.policies.query import Query
 from raylite.policies.status import TimeSpan, Verified
 from raylite.policies.system import Settings
 
-_TRIM_BACKOFF: Final = 4
+_COMPACTION_BACKOFF: Final = 4
 """The growth of the interval between repeats of a compaction request.
 
 The repeats end after 21 minutes, and start again with each retention pass.
@@ -78,17 +78,19 @@ class Archiving:
     ) -> None:
         self._source, self._directory, self._clock_us = source, directory, clock_us
         self._access = access = Access(settings, database_id)
-        self._past, self._config = past, settings.config
+        self._past_cache, self._config = past, settings.config
         self._repairs = Worker(access, pools.reads())
         self._reads, self._queries = Worker(access, pools.reads()), Worker(access, pools.queries())
-        self._uploader = Uploader(access.archive(), source, Worker(access, pools.uploads()), self._held)
-        self._maintenance = Maintenance(access, self._uploader, directory, settings.retention_seconds)
+        self._uploader = Uploader(
+            access.archive(), source, Worker(access, pools.uploads()), self._on_uploaded
+        )
+        self._maintenance = ArchiveMaintenance(access, self._uploader, directory, settings.retention_seconds)
         self._uploader.watcher = self._maintenance
         self._counted_bytes = 0
         self._count_timer: asyncio.TimerHandle | None = None
-        self._trim_timer: asyncio.TimerHandle | None = None
-        self._is_trim_due = False
-        self._count()
+        self._compaction_timer: asyncio.TimerHandle | None = None
+        self._is_compaction_due = False
+        self._count_committed()
         if defer:
             self._uploader.core.defer(boottime() + limits.COLD_SEGMENT_SECONDS)
 
@@ -97,7 +99,9 @@ class Archiving:
     def committed(self) -> None:
         """Schedule a count of newly committed bytes. This is called on the write path, so it must be cheap."""
         if self._count_timer is None and not self._access.is_fenced:
-            self._count_timer = asyncio.get_running_loop().call_later(limits.COLD_COUNT_SECONDS, self._count)
+            self._count_timer = asyncio.get_running_loop().call_later(
+                limits.COLD_COUNT_SECONDS, self._count_committed
+            )
 
     @property
     def refusal(self) -> Overloaded | None:
@@ -112,27 +116,27 @@ class Archiving:
     async def flush(self, position: Bookmark) -> None:
         """Return once everything up to the committed entry `position` is uploaded, or raise `Unreachable`."""
         self._access.check()
-        self._count()
+        self._count_committed()
         await self._uploader.flush(position, limits.COLD_FLUSH_SECONDS)
 
-    async def run(self, take: Callable[[], Awaitable[Taken]]) -> None:
-        """Upload and maintain the archive until cancelled. `take` returns a snapshot of the live database."""
+    async def run(self, take_snapshot: Callable[[], Awaitable[Taken]]) -> None:
+        """Upload and maintain the archive until cancelled. `take_snapshot` returns a snapshot of the live database."""
         try:
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._uploader.run())
-                group.create_task(self._maintenance.run(on_sweep=self._trim_later))
-                await self._bridge_gaps(take)
+                group.create_task(self._maintenance.run(on_retention=self._compact_later))
+                await self._bridge_gaps(take_snapshot)
         finally:
             self.fence()
 
     def fence(self) -> None:
         """Send no more requests to cold storage, from any thread. Safe to repeat."""
         self._access.fence()
-        for timer in (self._count_timer, self._trim_timer):
+        for timer in (self._count_timer, self._compaction_timer):
             if timer is not None:
                 timer.cancel()
 
-    def _count(self) -> None:
+    def _count_committed(self) -> None:
         """Tell the uploader how much was committed since the last count."""
         if self._count_timer is not None:
             self._count_timer.cancel()
@@ -144,31 +148,33 @@ class Archiving:
 
     # Log compaction
 
-    def _held(self, _: Bookmark) -> None:
-        self._trim_later()
+    def _on_uploaded(self, _: Bookmark) -> None:
+        self._compact_later()
 
-    def _trim_later(self) -> None:
+    def _compact_later(self) -> None:
         """Compact after a delay, so that an actor that starts from the archive still finds the later entries."""
         held = self._uploader.core.held
-        if held is not None and not self._is_trim_due:
-            self._is_trim_due = True
-            self._schedule_trim(held, limits.COLD_TRIM_SECONDS)
+        if held is not None and not self._is_compaction_due:
+            self._is_compaction_due = True
+            self._schedule_compaction(held, limits.COLD_TRIM_SECONDS)
 
-    def _schedule_trim(self, held: Bookmark, seconds: float) -> None:
-        if self._trim_timer is not None:
-            self._trim_timer.cancel()
+    def _schedule_compaction(self, held: Bookmark, seconds: float) -> None:
+        if self._compaction_timer is not None:
+            self._compaction_timer.cancel()
         if not self._access.is_fenced:
-            self._trim_timer = asyncio.get_running_loop().call_later(seconds, self._trim, held, seconds)
+            self._compaction_timer = asyncio.get_running_loop().call_later(
+                seconds, self._compact, held, seconds
+            )
 
-    def _trim(self, held: Bookmark, waited_seconds: float) -> None:
+    def _compact(self, held: Bookmark, waited_seconds: float) -> None:
         """Ask the followers to compact. They can miss the request, so it is repeated at growing intervals."""
-        self._is_trim_due = False
+        self._is_compaction_due = False
         if self._uploader.core.covers(held):  # otherwise the archive has turned out to be corrupt
-            self._source.trim(held)
+            self._source.compact(held)
         if self._uploader.core.held != held:
-            self._trim_later()
-        elif waited_seconds * _TRIM_BACKOFF < limits.COLD_SWEEP_SECONDS:
-            self._schedule_trim(held, waited_seconds * _TRIM_BACKOFF)
+            self._compact_later()
+        elif waited_seconds * _COMPACTION_BACKOFF < limits.COLD_SWEEP_SECONDS:
+            self._schedule_compaction(held, waited_seconds * _COMPACTION_BACKOFF)
 
     # Repairs
 
@@ -177,26 +183,26 @@ class Archiving:
         await self._uploader.may_change(await self._repairs.work(self._access.archive().held))
         return self._uploader.foreign
 
-    async def restart_from(self, take: Callable[[], Awaitable[Taken]]) -> None:
+    async def restart_from(self, take_snapshot: Callable[[], Awaitable[Taken]]) -> None:
         """Continue the archive from a snapshot of the live database. Nothing is deleted.
 
         Readers follow the history that reaches the highest epoch, so this primary's must be above any foreign entry.
         """
         async with _scratch(self._directory) as folder:
-            taken = await take()
+            taken = await take_snapshot()
             await threads.run(_clone, taken.snapshot, folder / "live")
             write = partial(self._write_snapshot, folder / "live", taken.bookmark, self._source.epochs())
             await self._repairs.work(write)
         self._uploader.resume()
 
-    async def _bridge_gaps(self, take: Callable[[], Awaitable[Taken]]) -> None:
+    async def _bridge_gaps(self, take_snapshot: Callable[[], Awaitable[Taken]]) -> None:
         """Restart the archive whenever it has lost entries that the followers have already compacted."""
         backoff, failures = Backoff(limits.COLD_KEEP_SECONDS, limits.COLD_SWEEP_SECONDS), 0
         while True:
             await self._uploader.gap.wait()
             try:
                 if await self.foreign_entry() is None:
-                    await self.restart_from(take)
+                    await self.restart_from(take_snapshot)
                 failures = 0
                 self._maintenance.repaired()
             except Error:  # the next upload fails too, and reports the reason
@@ -238,16 +244,16 @@ class Archiving:
         """
         deadline = boottime() + query.seconds
         path = await self.file(goal)
-        ran = await self._queries.work(
+        execution = await self._queries.work(
             lambda: read_past(path, query, deadline - boottime(), self._config, READER_EXTENSIONS, cursor)
         )
-        if ran.forward:
+        if execution.forward:
             raise NotAllowed(
                 "writing to a past state of the database",
                 "Write to the current database, without `at()` or `--at`, or fork the database at that point and write "
                 "to the fork.",
             )
-        return ran
+        return execution
 
     async def file(self, goal: Bookmark) -> Path:
         """Return a file with the database as it was at `goal`. Later calls may evict it from the cache.
@@ -256,7 +262,7 @@ class Archiving:
         """
         await self.flush(goal)
         archive = self._access.archive()
-        return await self._reads.work(lambda: Past(self._past, RealFiles(), wall).file(archive, goal))
+        return await self._reads.work(lambda: Past(self._past_cache, RealFiles(), wall).file(archive, goal))
 
     async def fork(self, fork_id: str, goal: Bookmark) -> int:
         """Start the archive of a fork at `goal`, and return that entry's time in microseconds. Safe to repeat."""

@@ -23,19 +23,19 @@ class CommittedLog:
         """
         if not self.waiting_bytes(after):
             return []
-        found = await self._replicator.read(after, committed=True)
-        if isinstance(found, m.Missing):
+        response = await self._replicator.read(after, committed=True)
+        if isinstance(response, m.Missing):
             raise Corrupt(
                 "the database's log",
                 f"entry {after}",
-                f"the followers' logs start at {found.base} and lack this entry",
+                f"the followers' logs start at {response.base} and lack this entry",
             )
-        if not found.chunks:
+        if not response.chunks:
             raise Unreachable(
                 "cannot read the database's log",
                 f"no follower that responds has the log entries after {after}",
             )
-        return found.chunks
+        return response.chunks
 
     def newest(self) -> Bookmark:
         """Return the newest committed entry."""
@@ -50,9 +50,9 @@ class CommittedLog:
         waiting = leader.window.run(leader.commit_index.ordinal, leader.window.end)
         return leader.window.added - sum(one.size for one in waiting)
 
-    def trim(self, held: Bookmark) -> None:
+    def compact(self, uploaded: Bookmark) -> None:
         """Let the followers compact their logs up to an entry that cold storage holds."""
-        self._replicator.trim(held)
+        self._replicator.compact(uploaded)
 
     def epochs(self) -> tuple[tuple[int, int], ...]:
         """Return the log's table of epochs. See `History`."""
@@ -69,9 +69,10 @@ class CommittedLog:
         if history.remembers(position):
             return True
         # A clone counts the same epochs and sequences as its original. Only the digest tells them apart.
-        found = await self._replicator.read(position)
+        response = await self._replicator.read(position)
         return (
-            isinstance(found, m.Chunks) or not found.base.sequence <= position.sequence <= found.tail.sequence
+            isinstance(response, m.Chunks)
+            or not response.base.sequence <= position.sequence <= response.tail.sequence
         )
 
     def waiting_bytes(self, after: Bookmark) -> int:

@@ -18,19 +18,19 @@ class Compaction:
 
     def __init__(self, core: PrimaryCore, link: Callable[[Member], Link]) -> None:
         self._core, self._link = core, link
-        self._held: Bookmark | None = None
-        self._done: set[str] = set()
+        self._uploaded: Bookmark | None = None
+        self._acknowledged: set[str] = set()
         self._due: set[str] = set()
 
-    def start(self, held: Bookmark) -> None:
+    def start(self, uploaded: Bookmark) -> None:
         """Ask all followers to compact their logs up to this committed entry."""
-        self._held, self._done, self._due = held, set(), set()
+        self._uploaded, self._acknowledged, self._due = uploaded, set(), set()
         for peer in self._peers():
-            self._send(peer, held)
+            self._send(peer, uploaded)
 
     def is_owed(self, peer_id: str) -> bool:
         """Return whether this follower has not acknowledged the latest compaction request."""
-        return self._held is not None and peer_id not in self._done
+        return self._uploaded is not None and peer_id not in self._acknowledged
 
     def repeat(self, peer_id: str) -> None:
         """Send an unacknowledged compaction request again once this follower has caught up."""
@@ -39,30 +39,32 @@ class Compaction:
 
     def tick(self) -> None:
         """Send the repeated compaction requests that can take effect now."""
-        if self._due and self._held is not None:
+        if self._due and self._uploaded is not None:
             for peer in self._peers():
-                if peer.id in self._due and _knows(peer, self._held):
-                    self._send(peer, self._held)
+                if peer.id in self._due and _knows_commit(peer, self._uploaded):
+                    self._send(peer, self._uploaded)
 
     def _peers(self) -> list[PeerProgress]:
         leader = self._core.leader
         return [one for one in leader.peers.values() if one.member and not one.conflict] if leader else []
 
-    def _send(self, peer: PeerProgress, held: Bookmark) -> None:
+    def _send(self, peer: PeerProgress, uploaded: Bookmark) -> None:
         assert peer.member is not None, "only followers compact"
         assert self._core.history is not None, "a leader has a history"
-        is_complete = _knows(peer, held)
+        is_complete = _knows_commit(peer, uploaded)
         (self._due.discard if is_complete else self._due.add)(peer.id)
-        request = m.Compact(self._core.database, peer.member.incarnation, held, self._core.history.epochs)
-        self._link(peer.member).post(request, partial(self._replied, peer.id, held if is_complete else None))
+        request = m.Compact(self._core.database, peer.member.incarnation, uploaded, self._core.history.epochs)
+        self._link(peer.member).post(
+            request, partial(self._replied, peer.id, uploaded if is_complete else None)
+        )
 
-    def _replied(self, peer_id: str, held: Bookmark | None, reply: object) -> None:
-        if isinstance(reply, m.Compacted) and held == self._held:
-            self._done.add(peer_id)
+    def _replied(self, peer_id: str, uploaded: Bookmark | None, reply: object) -> None:
+        if isinstance(reply, m.Compacted) and uploaded == self._uploaded:
+            self._acknowledged.add(peer_id)
 
 
-def _knows(peer: PeerProgress, held: Bookmark) -> bool:
+def _knows_commit(peer: PeerProgress, uploaded: Bookmark) -> bool:
     """Return whether the follower was sent this entry and its commit."""
     if peer.state is not PeerState.STREAMING or peer.sent_commit is None:
         return False
-    return min(peer.sent_commit.sequence, peer.next_position.sequence) >= held.sequence
+    return min(peer.sent_commit.sequence, peer.next_position.sequence) >= uploaded.sequence

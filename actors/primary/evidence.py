@@ -38,24 +38,24 @@ async def supply_evidence(takeover: Takeover, service: Service, name: str) -> No
 
 async def newest_committed(service: Service, database_id: str) -> Bookmark | None:
     """Return the newest entry in this node's database files or in cold storage. Skip a source that fails or is slow."""
-    copies = service.path(copy_directory(database_id, "primary")).parent
-    found: list[Bookmark] = []
+    directory = service.path(copy_directory(database_id, "primary")).parent
+    entries: list[Bookmark] = []
     with suppress(Error, TimeoutError):
         async with asyncio.timeout(limits.EVIDENCE_SECONDS):
-            found += await asyncio.to_thread(_in_copies, copies)
-            found += await asyncio.to_thread(_in_cold_storage, service.settings, database_id)
-    return max(found, default=None)
+            entries += await asyncio.to_thread(_in_local_files, directory)
+            entries += await asyncio.to_thread(_in_cold_storage, service.settings, database_id)
+    return max(entries, default=None)
 
 
-def _in_copies(copies: Path) -> list[Bookmark]:
+def _in_local_files(directory: Path) -> list[Bookmark]:
     """Return the entries in the files' records. A reboot invalidates a file, but its record still proves a commit."""
-    found: list[Bookmark] = []
+    entries: list[Bookmark] = []
     with suppress(OSError):
-        for path in copies.glob("*/record"):
+        for path in directory.glob("*/record"):
             with suppress(OSError, Corrupt):
                 record = Record.decode(path.read_bytes())
-                found.append(record.goal or record.certain)
-    return found
+                entries.append(record.goal or record.certain)
+    return entries
 
 
 def _in_cold_storage(settings: Settings, database_id: str) -> list[Bookmark]:

@@ -18,7 +18,9 @@ from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Error, Unreachable
 
 
-async def ask_for_rest(idleness: IdleTimer, registrar: Registrar, database_id: str, seconds: float) -> None:
+async def request_hibernation(
+    idleness: IdleTimer, registrar: Registrar, database_id: str, seconds: float
+) -> None:
     """Ask the registry to hibernate the database each time it has been idle for `seconds`. Never returns.
 
     The first check is delayed, so that the client that woke the database has time to connect.
@@ -31,7 +33,7 @@ async def ask_for_rest(idleness: IdleTimer, registrar: Registrar, database_id: s
                 await registrar.rest(database_id)
 
 
-async def is_settled(leader: Leader, archiving: Archiving | None) -> bool:
+async def upload_and_check_idle(leader: Leader, archiving: Archiving | None) -> bool:
     """Upload the committed log, and return whether nothing else is pending: no entry, repair or conflict."""
     if leader.heals or leader.conflicts or leader.commit_index.uncommitted:
         return False

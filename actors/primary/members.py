@@ -32,7 +32,7 @@ _SPARE_ADVICE: Final = (
 )
 
 
-class _Reviews:
+class _ReviewTimer:
     """Paces a task that reviews the membership. An on-demand primary reviews it only after `due` was set."""
 
     def __init__(self, replicator: Replicator) -> None:
@@ -46,34 +46,38 @@ class _Reviews:
         self.due.clear()
 
 
-class Replacing:
+class FollowerReplacer:
     """Replaces followers one at a time, because they have been silent for long or on an operator's command.
 
-    The registry chooses the new followers. `noted` is the membership that the registry is known to have.
+    The registry chooses the new followers. `registered` is the membership that the registry is known to have.
 
     Attributes:
         problem: Why a follower could not be replaced, or "".
     """
 
     def __init__(
-        self, replicator: Replicator, registrar: Registrar, ask: AskOnce, noted: Members | None = None
+        self,
+        replicator: Replicator,
+        registrar: Registrar,
+        send_request: SendRequest,
+        registered: Members | None = None,
     ) -> None:
-        self._replicator, self._registrar, self._ask = replicator, registrar, ask
-        self._wanted: dict[str, str] = {}
-        self._passed_over: set[str] = set()
-        self._noted = noted
-        self._reviews = _Reviews(replicator)
+        self._replicator, self._registrar, self._send_request = replicator, registrar, send_request
+        self._requested: dict[str, str] = {}
+        self._excluded: set[str] = set()
+        self._registered = registered
+        self._reviews = _ReviewTimer(replicator)
         self.problem = ""
 
     async def run(self) -> None:
         """Review the membership periodically, until cancelled."""
         while True:
-            if self._wanted or self._noted != self._replicator.core.members:
+            if self._requested or self._registered != self._replicator.core.members:
                 self._reviews.due.set()
             await self._reviews.next()
             leader = self._replicator.core.leader
             if leader is not None and not leader.members.following:
-                await self._look(leader)
+                await self._review(leader)
 
     async def replace(self, follower: str, other: str) -> str:
         """Replace a follower with `other`, or with the registry's choice if `other` is "".
@@ -87,7 +91,7 @@ class Replacing:
             Unreachable: There is no spare follower, or the replacement timed out. After a timeout it may still
                 complete.
         """
-        before = self._names()
+        before = self._follower_names()
         if follower not in before:
             return ""
         if other in before:
@@ -95,11 +99,11 @@ class Replacing:
                 f"replacing {follower} with {other}",
                 f"Choose another replacement, because {other} is already a follower of this database.",
             )
-        self._wanted[follower], self.problem = other, ""
+        self._requested[follower], self.problem = other, ""
         self._reviews.due.set()
         try:
             async with asyncio.timeout(limits.REPLACING_SECONDS):
-                while follower in self._names():
+                while follower in self._follower_names():
                     if self.problem:
                         raise self._failure(follower)
                     await asyncio.sleep(limits.REJOIN_SECONDS / 20)
@@ -110,8 +114,8 @@ class Replacing:
                 "The replacement may still complete. Check `raylite status` before you try again.",
             ) from None
         finally:
-            self._wanted.pop(follower, None)
-        return next(iter(self._names() - before), "")
+            self._requested.pop(follower, None)
+        return next(iter(self._follower_names() - before), "")
 
     def _failure(self, follower: str) -> Unreachable:
         """Return the error for a replacement that `problem` prevents."""
@@ -120,31 +124,31 @@ class Replacing:
             return Unreachable(what, _NO_SPARE, f"{_SPARE_ADVICE}.")
         return Unreachable(what, self.problem)
 
-    def _names(self) -> set[str]:
+    def _follower_names(self) -> set[str]:
         leader = self._replicator.core.leader
         if leader is None or self._replicator.core.phase is Phase.OVER:
             raise NotPrimary(self._replicator.core.name, self._replicator.core.epoch)
         return {one.follower for one in leader.members.everyone}
 
-    async def _look(self, leader: Leader) -> None:
+    async def _review(self, leader: Leader) -> None:
         try:
-            if self._noted != leader.members:
+            if self._registered != leader.members:
                 members = leader.members
                 await self._registrar.note_members(leader.database, members)
-                self._noted = members
-            gone, now = self._gone(leader), boottime()
-            if gone is None and leader.pending_replacement is not None:
+                self._registered = members
+            outgoing, now = self._member_to_replace(leader), boottime()
+            if outgoing is None and leader.pending_replacement is not None:
                 former, newcomer = leader.pending_replacement
                 if leader.is_progressing(former, now) and not leader.is_progressing(newcomer, now):
                     self._replicator.keep_members()
-            self.problem = await self._replace(leader, gone) if gone else ""
+            self.problem = await self._replace(leader, outgoing) if outgoing else ""
         except Error as error:
             self.problem = error.summary
 
-    def _gone(self, leader: Leader) -> Member | None:
+    def _member_to_replace(self, leader: Leader) -> Member | None:
         """Return the member to replace: one that an operator has named, or else the one that is silent longest."""
         current, now = leader.members.current, boottime()
-        wanted = [one for one in current if one.follower in self._wanted]
+        wanted = [one for one in current if one.follower in self._requested]
         if wanted or not leader.voters.has_quorum(now):
             return wanted[0] if wanted else None
 
@@ -156,47 +160,49 @@ class Replacing:
         longest = max(current, key=silence)
         return longest if silence(longest) >= limits.FOLLOWER_GONE_SECONDS else None
 
-    async def _replace(self, leader: Leader, gone: Member) -> str:
+    async def _replace(self, leader: Leader, outgoing: Member) -> str:
         """Start a replacement, unless some new follower is catching up. Return why it cannot start, or ""."""
-        wanted = self._wanted.get(gone.follower, "")
+        wanted = self._requested.get(outgoing.follower, "")
         if leader.pending_replacement is not None:
             former, newcomer = leader.pending_replacement
-            is_another = former == gone and wanted not in ("", newcomer.follower)
+            is_another = former == outgoing and wanted not in ("", newcomer.follower)
             if leader.is_progressing(newcomer, boottime()) and not is_another:
                 return ""
-            self._passed_over.add(newcomer.follower)
-        name = wanted or await self._choose(leader, gone)
+            self._excluded.add(newcomer.follower)
+        name = wanted or await self._choose(leader, outgoing)
         if not name:
-            return _no_spare(gone.follower)
+            return _no_spare(outgoing.follower)
         try:
-            reply = await self._ask(name, m.Join(leader.database))
+            reply = await self._send_request(name, m.Join(leader.database))
         except Error:
-            self._passed_over.add(name)
+            self._excluded.add(name)
             raise
         if isinstance(reply, m.Joined):
-            self._replicator.replace_member(gone, Member(name, reply.incarnation))
+            self._replicator.replace_member(outgoing, Member(name, reply.incarnation))
         return ""
 
-    async def _choose(self, leader: Leader, gone: Member) -> str:
-        stay = [one.follower for one in leader.members.current if one != gone]
-        found = await self._registrar.substitute(leader.database, stay, (gone.follower, *self._passed_over))
-        if not found:
-            self._passed_over.clear()
-        return found
+    async def _choose(self, leader: Leader, outgoing: Member) -> str:
+        stay = [one.follower for one in leader.members.current if one != outgoing]
+        response = await self._registrar.substitute(
+            leader.database, stay, (outgoing.follower, *self._excluded)
+        )
+        if not response:
+            self._excluded.clear()
+        return response
 
 
-AskOnce = Callable[[str, Payload], Awaitable[Payload | None]]
+SendRequest = Callable[[str, Payload], Awaitable[Payload | None]]
 """Sends one request to the named actor and returns its response. Raises an `Error`."""
 
 
-class Finding:
+class MemberDiscovery:
     """Discovers the current membership during a takeover, in case the primary was started with an outdated one.
 
     Followers may have rejoined or been replaced since the registry recorded them. The newest log decides.
     """
 
-    def __init__(self, takeover: Takeover, registrar: Registrar, ask: AskOnce) -> None:
-        self._takeover, self._registrar, self._ask = takeover, registrar, ask
+    def __init__(self, takeover: Takeover, registrar: Registrar, send_request: SendRequest) -> None:
+        self._takeover, self._registrar, self._send_request = takeover, registrar, send_request
 
     async def run(self) -> None:
         """Inspect the followers periodically, until a quorum has accepted the primary."""
@@ -204,32 +210,32 @@ class Finding:
             await asyncio.sleep(limits.HINT_SECONDS)
             if self._has_succeeded():
                 return
-            asked = (self._inspect(one) for one in sorted(await self._names()))
-            held = [one for one in await asyncio.gather(*asked) if one is not None]
-            if held:
-                newest = max(held, key=lambda one: (one.tail.epoch, one.tail.sequence))
+            inspections = (self._inspect(one) for one in sorted(await self._follower_names()))
+            holdings = [one for one in await asyncio.gather(*inspections) if one is not None]
+            if holdings:
+                newest = max(holdings, key=lambda one: (one.tail.epoch, one.tail.sequence))
                 self._takeover.learn(newest.members)
 
     def _has_succeeded(self) -> bool:
         return self._takeover.adopted is not None
 
-    async def _names(self) -> set[str]:
+    async def _follower_names(self) -> set[str]:
         known: tuple[Member, ...] = self._takeover.members.everyone
         with contextlib.suppress(Error, TimeoutError):
             async with asyncio.timeout(limits.HINT_SECONDS):
-                noted = await self._registrar.members_of(self._takeover.database)
-                known += noted.everyone if noted else ()
+                registered = await self._registrar.members_of(self._takeover.database)
+                known += registered.everyone if registered else ()
         return {one.follower for one in known}
 
     async def _inspect(self, follower: str) -> m.Holding | None:
         with contextlib.suppress(Error, TimeoutError):
             async with asyncio.timeout(limits.HINT_SECONDS):
-                found = await self._ask(follower, m.Inspect(self._takeover.database))
-                return found if isinstance(found, m.Holding) else None
+                response = await self._send_request(follower, m.Inspect(self._takeover.database))
+                return response if isinstance(response, m.Holding) else None
         return None
 
 
-class Rejoining:
+class FollowerRejoiner:
     """Rejoins, one at a time, the followers that have lost the database's log with their disk or to corruption.
 
     A follower that has forgotten its incarnation has no vote, and never regains that incarnation. It joins under a new
@@ -238,8 +244,8 @@ class Rejoining:
 
     def __init__(self, replicator: Replicator) -> None:
         self._replicator = replicator
-        self._since: dict[Member, float] = {}
-        self._reviews = _Reviews(replicator)
+        self._refusing_since: dict[Member, float] = {}
+        self._reviews = _ReviewTimer(replicator)
 
     async def run(self) -> None:
         """Review the membership periodically, until cancelled."""
@@ -247,24 +253,24 @@ class Rejoining:
             await self._reviews.next()
             leader = self._replicator.core.leader
             if leader is not None and not leader.members.following:
-                lost = self._lost(leader)
+                lost = self._member_to_rejoin(leader)
                 in_progress = leader.pending_replacement and leader.is_progressing(
                     leader.pending_replacement[1], boottime()
                 )
                 if lost is not None and not in_progress:
                     await self._replace(leader, lost)
 
-    def _lost(self, leader: Leader) -> Member | None:
+    def _member_to_rejoin(self, leader: Leader) -> Member | None:
         """Return the member that has refused appends longest, unless it may only be starting."""
         now = boottime()
         refusing = [one for one in leader.members.current if leader.peers[follower_peer_id(one)].has_no_log]
-        self._since = {one: self._since.get(one, now) for one in refusing}
-        longest = min(self._since, key=self._since.__getitem__, default=None)
-        return longest if longest and now - self._since[longest] >= limits.REJOIN_SECONDS else None
+        self._refusing_since = {one: self._refusing_since.get(one, now) for one in refusing}
+        longest = min(self._refusing_since, key=self._refusing_since.__getitem__, default=None)
+        return longest if longest and now - self._refusing_since[longest] >= limits.REJOIN_SECONDS else None
 
     async def _replace(self, leader: Leader, lost: Member) -> None:
         try:
-            reply = await self._replicator.ask(lost, m.Join(leader.database))
+            reply = await self._replicator.send_request(lost, m.Join(leader.database))
         except Error:
             return
         if isinstance(reply, m.Joined):

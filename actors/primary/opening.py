@@ -50,7 +50,7 @@ class Opening:
         dispatcher.drained_until = self._drained_until
         self._decided.set()
 
-    def never(self) -> None:
+    def close(self) -> None:
         """Reject all requests from now on, because the primary is fenced or is stopping."""
         self._dispatcher = None
         self._decided.set()
@@ -70,17 +70,17 @@ class Opening:
         self._drained_until = boottime() + limits.SETTLED_SECONDS
         return True
 
-    def ask(self, query: Query, waited: float, caller: Connection | None) -> Later[Answer | Failure]:
-        """Submit a query to the dispatcher. Raises as `_required` and `Dispatcher.submit` do."""
-        return self._required(query.database).submit(query, waited, caller)
+    def submit(self, query: Query, waited: float, caller: Connection | None) -> Later[Answer | Failure]:
+        """Submit a query to the dispatcher. Raises as `_require_dispatcher` and `Dispatcher.submit` do."""
+        return self._require_dispatcher(query.database).submit(query, waited, caller)
 
     async def run(self, database_id: str, job: FileJob) -> tuple[Ran, Bookmark]:
-        """Run a job through the dispatcher. Raises as `_required` and `Dispatcher.run` do."""
-        return await self._required(database_id).run(job)
+        """Run a job through the dispatcher. Raises as `_require_dispatcher` and `Dispatcher.run` do."""
+        return await self._require_dispatcher(database_id).run(job)
 
     def admitted(self, database: str, bookmark: str) -> AbstractContextManager[None]:
-        """Count a block as a query in flight. Raises as `_required` and `Dispatcher.admitted` do."""
-        return self._required(database).admitted(bookmark)
+        """Count a block as a query in flight. Raises as `_require_dispatcher` and `Dispatcher.admitted` do."""
+        return self._require_dispatcher(database).admitted(bookmark)
 
     @contextlib.asynccontextmanager
     async def admitted_once_open(self, database_id: str) -> AsyncGenerator[None]:
@@ -91,9 +91,9 @@ class Opening:
 
     def damaged(self, error: Corrupt) -> None:
         """Report that the primary's database file is corrupt."""
-        self._required(self._database_id).damaged(error)
+        self._require_dispatcher(self._database_id).damaged(error)
 
-    def _required(self, database: str) -> Dispatcher:
+    def _require_dispatcher(self, database: str) -> Dispatcher:
         """Return the dispatcher for the database with this id. Raises `NotPrimary`, or why the primary cannot open."""
         if self.problem is not None:
             raise self.problem

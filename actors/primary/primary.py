@@ -31,16 +31,21 @@ from raylite.actors.ports.cluster import Surroundings
 from raylite.actors.primary.archiving import Archiving
 from raylite.actors.primary.committed_log import CommittedLog
 from raylite.actors.primary.dispatcher import Dispatcher
-from raylite.actors.primary.hibernation import RestartTimer, ask_for_rest, checkpoint, is_settled
-from raylite.actors.primary.members import Finding, Rejoining, Replacing
+from raylite.actors.primary.hibernation import (
+    RestartTimer,
+    checkpoint,
+    request_hibernation,
+    upload_and_check_idle,
+)
+from raylite.actors.primary.members import FollowerRejoiner, FollowerReplacer, MemberDiscovery
 from raylite.actors.primary.opening import Opening
-from raylite.actors.primary.past import PrimaryPast
-from raylite.actors.primary.replay import Advance, bring_up
+from raylite.actors.primary.replay import ArchiveReplay, recover_file
 from raylite.actors.primary.replicator import Replicator
 from raylite.actors.primary.resolution import Resolution
 from raylite.actors.primary.restore_check import RestoreCheck
 from raylite.actors.primary.startup import create_core, open_file
 from raylite.actors.primary.status import primary_status
+from raylite.actors.primary.time_travel import TimeTravel
 from raylite.actors.scheduler.cursors import Cursors
 from raylite.actors.scheduler.workers import Workers
 from raylite.actors.service.idle_timer import IdleTimer
@@ -83,11 +88,11 @@ class Primary(Service):
         super().__init__(
             self._actor_name(), config.region, settings, around, primary=True, host=self.hosting.host
         )
-        self._hand_over = HandOver(self._commit)
+        self._hand_over = HandOver(self._replicate)
         self._workers = Workers(config.database, around.crash, self.hosting.resources)
         self._directory: Directory | None = None
         self.replicator: Replicator | None = None
-        self._writer: EntryWriter | None = None
+        self._entry_writer: EntryWriter | None = None
         self._file: PrimaryFile | None = None
         self.archiving: Archiving | None = None
         self._dispatcher: Dispatcher | None = None
@@ -95,7 +100,7 @@ class Primary(Service):
         self._transfers: PrimaryTransfers | None = None
         self._calls: Calls | None = None
         self._cursors: Cursors | None = None
-        self._replacing: Replacing | None = None
+        self._replacer: FollowerReplacer | None = None
         self._restore_check: RestoreCheck | None = None
         self.watchers: Watchers | None = None
         self.idleness = IdleTimer()
@@ -104,13 +109,13 @@ class Primary(Service):
         self._restart, self._shutdown = RestartTimer(self), Shutdown()
         self._generation: Generation | None = None
         self._opening = Opening(config.database, config.database_id, self._epoch)
-        self.past = PrimaryPast(
+        self.past = TimeTravel(
             config.database,
             config.database_id,
             self._opening,
             cold=bool(settings.cold),
             archive=lambda: self.archiving,
-            place=lambda database_id: self.path(copy_directory(database_id, "primary")),
+            primary_directory=lambda database_id: self.path(copy_directory(database_id, "primary")),
             hold=self.hold,
         )
         self.hold(self._start())
@@ -135,7 +140,7 @@ class Primary(Service):
                     else:
                         response = self._submit_on_demand(self._dispatcher, payload, connection)
                     return response.result() if response.done() else response
-                return self._query(payload, connection)
+                return self._submit_when_open(payload, connection)
             case m.Follow(database=self.config.database_id) if (
                 connection is not None and self.replicator is not None
             ):
@@ -223,7 +228,7 @@ class Primary(Service):
                 *self.port_problems(),
                 as_problem(full) if full else "",
                 self._problem,
-                self._replacing.problem if self._replacing else "",
+                self._replacer.problem if self._replacer else "",
                 self._restore_check.problem if self._restore_check else "",
             ],
             self.idleness.seconds,
@@ -232,7 +237,7 @@ class Primary(Service):
         size = self._file.engine.known_bytes if self._file else 0
         return msgspec.structs.replace(found, database_bytes=size, under_way=len(self.under_way()))
 
-    async def _query(self, query: Query, caller: Connection | None = None) -> Answer | Failure:
+    async def _submit_when_open(self, query: Query, caller: Connection | None = None) -> Answer | Failure:
         """Respond to a time-travel query, or to a query that arrived before the primary was open."""
         began = boottime()
         with self.idleness.ended(query):
@@ -246,7 +251,7 @@ class Primary(Service):
                 return self.served.answer(query, execution, goal, began)
         if self._opening.problem is not None:
             return self.served.fail(self._opening.problem)
-        return await self._opening.ask(query, boottime() - began, caller)
+        return await self._opening.submit(query, boottime() - began, caller)
 
     async def _locate(self, position: Bookmark) -> m.Chunks | m.Missing | None:
         """Respond to a starting replica: None if the log has this entry, else what the followers hold instead."""
@@ -265,11 +270,11 @@ class Primary(Service):
     # Inspection and repair, for the registry and for operators
 
     async def replace_follower(self, follower: str, other: str = "") -> str:
-        """Replace a follower, and return the name of the new one. See `Replacing.replace`."""
+        """Replace a follower, and return the name of the new one. See `FollowerReplacer.replace`."""
         await self._opening.wait()
-        if self._replacing is None:
+        if self._replacer is None:
             raise NotPrimary(self.config.database, 0)
-        return await self._replacing.replace(follower, other)
+        return await self._replacer.replace(follower, other)
 
     async def current_members(self) -> tuple[str, ...]:
         """Return the followers, or () if that is not certain. Unlike `status`, this renews a guest's lease."""
@@ -336,7 +341,7 @@ class Primary(Service):
         return await self.past.of(database_id).restore(bookmark)
 
     async def fork(self, database_id: str, bookmark: str) -> tuple[str, Fork]:
-        """Create a fork in cold storage, and return its id and its origin. See `PrimaryPast.fork`.
+        """Create a fork in cold storage, and return its id and its origin. See `TimeTravel.fork`.
 
         Each call chooses a new id, because a repeated fork of the current state may start at another entry.
         """
@@ -348,7 +353,7 @@ class Primary(Service):
         found = await self.past.of(database_id).verify()
         if self._restore_check is not None:
             with contextlib.suppress(Error):  # if the result cannot be stored, the check is repeated soon
-                await self._restore_check.passed(found)
+                await self._restore_check.record_result(found)
         return found
 
     # Lifecycle
@@ -369,12 +374,12 @@ class Primary(Service):
         self.idleness.holds += self._transfers.any_open, self._cursors.any_open
         core = create_core(config, self._directory, self.settings.config.lease_seconds, hosted=self.is_guest)
         self.replicator = Replicator(self, self, core)
-        self.hold(Finding(core.takeover, self.registrar(), self.ask_once).run())
+        self.hold(MemberDiscovery(core.takeover, self.registrar(), self.ask_once).run())
 
     def begin(self, adopted: Adopted) -> None:
         """Append the epoch's first entry to the adopted log, after a quorum has accepted this primary."""
-        self._writer = EntryWriter(adopted.epoch, adopted.tail, adopted.tail_us, self._time_us)
-        self._commit([self._writer.empty()])
+        self._entry_writer = EntryWriter(adopted.epoch, adopted.tail, adopted.tail_us, self._time_us)
+        self._replicate([self._entry_writer.empty()])
 
     def _time_us(self) -> int:
         """Return the timestamp for new log entries, from the clock on which most followers agree."""
@@ -390,12 +395,16 @@ class Primary(Service):
         assert self._directory is not None, "the directory is claimed first"
         assert self._cursors is not None, "the cursors are created with the directory"
         assert self.replicator is not None, "the replicator asks for the replay"
-        assert self._writer is not None, "the first entry is made first"
+        assert self._entry_writer is not None, "the first entry is made first"
         database_id, read = self.config.database_id, partial(self.replicator.read, committed=True)
-        advance = Advance(self.settings, database_id, position)
-        replay = partial(bring_up, read, advance, self._directory, database_id, position)
+        advance = ArchiveReplay(self.settings, database_id, position)
+        replay = partial(recover_file, read, advance, self._directory, database_id, position)
         generation, self._file = await open_file(
-            self.name, replay, partial(self._create_file, self._writer), self._workers, self._opening.failed
+            self.name,
+            replay,
+            partial(self._create_file, self._entry_writer),
+            self._workers,
+            self._opening.failed,
         )
         if self.is_fenced:
             return
@@ -440,9 +449,9 @@ class Primary(Service):
     def _start_background_tasks(self, replicator: Replicator, directory: Directory) -> None:
         """Start follower repair, the spare process, uploads and restore checks."""
         registered = self.config.members if self.is_guest else None
-        self._replacing = Replacing(replicator, self.registrar(), self.ask_once, registered)
-        self.hold(Rejoining(replicator).run())
-        self.hold(self._replacing.run())
+        self._replacer = FollowerReplacer(replicator, self.registrar(), self.ask_once, registered)
+        self.hold(FollowerRejoiner(replicator).run())
+        self.hold(self._replacer.run())
         if not self.is_guest:
             self.hold(self.around.keep_spare(self.path("spare")))
         if self.archiving is not None:
@@ -478,7 +487,7 @@ class Primary(Service):
         seconds = self.settings.hibernate_seconds
         if seconds and not self.is_guest:  # the registry learns of idle guests from their host
             registrar = self.around.peers.registrar(2 * limits.SETTLE_SECONDS)
-            self.hold(ask_for_rest(self.idleness, registrar, self.config.database_id, seconds))
+            self.hold(request_hibernation(self.idleness, registrar, self.config.database_id, seconds))
 
     async def settle(self, database_id: str, idle_seconds: float, trims: bool) -> Members | None:
         """Stop serving before a hibernation or deletion, with every committed entry in cold storage, if that is on.
@@ -502,9 +511,7 @@ class Primary(Service):
         leader = self._leader()
         if not idle_seconds:
             return (
-                await self._last_upload(leader)
-                if leader is not None and self._replacing is not None
-                else None
+                await self._last_upload(leader) if leader is not None and self._replacer is not None else None
             )
         if leader is None or self.idleness.seconds < idle_seconds:
             return None
@@ -514,10 +521,10 @@ class Primary(Service):
             await self.replicator.reconnect()
         if self._dispatcher is not None and self._file is not None:
             await checkpoint(self._dispatcher.writer, self._file, leader.committed)
-        if not await is_settled(leader, self.archiving) or self.idleness.seconds < idle_seconds:
+        if not await upload_and_check_idle(leader, self.archiving) or self.idleness.seconds < idle_seconds:
             return None
         if trims and self.replicator is not None and self.archiving is not None:
-            self.replicator.trim(leader.committed)
+            self.replicator.compact(leader.committed)
         self.fence()
         self._restart.start()
         await self._shutdown.run(self._close)
@@ -525,7 +532,7 @@ class Primary(Service):
 
     async def _last_upload(self, leader: Leader) -> Members:
         """Stop serving, and return once cold storage has every acknowledged write. Raises `Unreachable`."""
-        self._opening.never()
+        self._opening.close()
         self._stop_queries()
         self._restart.start()
         if self.archiving is not None:
@@ -555,7 +562,7 @@ class Primary(Service):
 
     def fenced(self, epoch: int) -> None:
         """Terminate this actor without a restart, because another primary has taken over."""
-        self._opening.never()
+        self._opening.close()
         self.around.leave()
 
     @property
@@ -577,7 +584,7 @@ class Primary(Service):
     def fence(self) -> None:
         """Stop serving and replicating at once. See `Service.fence`."""
         self._hand_over.close()
-        self._opening.never()
+        self._opening.close()
         self._accepts_queries = False
         if self.replicator is not None:
             self.replicator.stop()
@@ -621,11 +628,11 @@ class Primary(Service):
         if self._directory is not None:
             self._directory.release()
 
-    def _commit(self, made: Sequence[NewChunk]) -> None:
+    def _replicate(self, chunks: Sequence[NewChunk]) -> None:
         if self.replicator is None:
             return
-        if made:
-            self.replicator.replicate(made)
+        if chunks:
+            self.replicator.replicate(chunks)
         self._hand_over.regulate(self.replicator.core.leader)
 
     def _epoch(self) -> int:

@@ -21,7 +21,7 @@ from raylite.policies.system import Settings
 Read = Callable[[Bookmark], Awaitable[m.Chunks | m.Missing]]
 
 
-class Advance:
+class ArchiveReplay:
     """Applies the log in cold storage to a file, never beyond the entry `until`."""
 
     def __init__(self, settings: Settings, database_id: str, until: Bookmark) -> None:
@@ -52,8 +52,8 @@ class Advance:
         return future.result()
 
 
-async def bring_up(
-    read: Read, advance: Advance, directory: Directory, database_id: str, position: Bookmark
+async def recover_file(
+    read: Read, advance: ArchiveReplay, directory: Directory, database_id: str, position: Bookmark
 ) -> Generation:
     """Return a generation whose file holds exactly the log up to the committed entry `position`.
 
@@ -62,20 +62,22 @@ async def bring_up(
     """
     generation = await threads.run(Generation.begin, directory, database_id)
     try:
-        return await _reach(read, advance, generation, position)
+        return await _recover_to(read, advance, generation, position)
     except Corrupt as error:
         fresh = await threads.run(Generation.anew, directory, database_id, str(error))
-        return await _reach(read, advance, fresh, position)
+        return await _recover_to(read, advance, fresh, position)
 
 
-async def _reach(read: Read, advance: Advance, generation: Generation, position: Bookmark) -> Generation:
+async def _recover_to(
+    read: Read, advance: ArchiveReplay, generation: Generation, position: Bookmark
+) -> Generation:
     first: m.Chunks | None = None
     if generation.certain.digest != position.digest:
-        found = await read(generation.certain)
-        if isinstance(found, m.Chunks):
-            first = found
-        elif found.base.sequence > generation.certain.sequence:
-            generation = await _from_cold(read, advance, generation, found.base)
+        response = await read(generation.certain)
+        if isinstance(response, m.Chunks):
+            first = response
+        elif response.base.sequence > generation.certain.sequence:
+            generation = await _from_cold(read, advance, generation, response.base)
     generation = await _replay(read, generation, position, first)
     if generation.goal is not None:
         raise Corrupt(
@@ -86,7 +88,9 @@ async def _reach(read: Read, advance: Advance, generation: Generation, position:
     return generation
 
 
-async def _from_cold(read: Read, advance: Advance, generation: Generation, base: Bookmark) -> Generation:
+async def _from_cold(
+    read: Read, advance: ArchiveReplay, generation: Generation, base: Bookmark
+) -> Generation:
     """Advance the file to the newest entry in cold storage.
 
     The log lacks that entry if the followers were restored to an older state. The file then advances to `base`, after
@@ -113,14 +117,14 @@ async def _replay(
     """Apply the followers' log up to `position`. `first` is its first batch, if that was already read."""
     with Replay(generation, position) as replay:
         while replay.reached.digest != position.digest:
-            found, first = first or await read(replay.reached), None
-            if isinstance(found, m.Missing) or not found.chunks:
+            response, first = first or await read(replay.reached), None
+            if isinstance(response, m.Missing) or not response.chunks:
                 raise Corrupt(
                     "the database file",
                     f"entry {replay.reached}",
                     "the followers' logs do not continue from the file's last entry",
                 )
-            await threads.run(_write, replay, found.chunks, position)
+            await threads.run(_write, replay, response.chunks, position)
     return generation
 
 

@@ -21,7 +21,7 @@ from raylite.actors.core.takeover import Adopted, RequestPromise
 from raylite.actors.platform.machine import boottime, wall_us
 from raylite.actors.primary.compaction import Compaction
 from raylite.actors.primary.evidence import supply_evidence
-from raylite.actors.primary.log_reading import LogReading
+from raylite.actors.primary.log_reader import LogReader
 from raylite.actors.primary.outbox import Outbox
 from raylite.actors.service.links import Link
 from raylite.actors.service.service import Service
@@ -34,11 +34,11 @@ from raylite.policies.quorum import Member, Members
 
 _RECONNECT_POLL_SECONDS = 0.005
 
-Told = Callable[[Bookmark, Error | None], None]
+_OnRelease = Callable[[Bookmark, Error | None], None]
 """The token of a response in the output gate. It is called with the response's bookmark, and an error or None."""
 
 
-class Owner(Protocol):
+class ReplicatorOwner(Protocol):
     """What the replicator needs from the rest of the primary."""
 
     def begin(self, adopted: Adopted) -> None:
@@ -65,29 +65,29 @@ class Replicator:
         member_reviews: Events that are set when the members may need attention. See `review_members`.
     """
 
-    def __init__(self, service: Service, owner: Owner, reign: core.PrimaryCore) -> None:
-        self.core, self.cork = reign, service.cork
+    def __init__(self, service: Service, owner: ReplicatorOwner, primary_core: core.PrimaryCore) -> None:
+        self.core, self.cork = primary_core, service.cork
         self._service, self._owner = service, owner
         self._links: dict[str, Link] = {}
         self._outboxes: dict[str, Outbox] = {}
         self._replicas: dict[str, Connection] = {}
-        self._informed: set[str] = set()
+        self._has_epochs: set[str] = set()
         self._committed_us = 0
         self.is_idle, self._woken = False, asyncio.Event()
         self.member_reviews: list[asyncio.Event] = []
-        self._trims = Compaction(self.core, self._link)
-        self.read = LogReading(reign, self._link).read
-        service.hold(supply_evidence(reign.takeover, service, reign.name))
+        self._compaction = Compaction(self.core, self._link)
+        self.read = LogReader(primary_core, self._link).read
+        service.hold(supply_evidence(primary_core.takeover, service, primary_core.name))
         self._ticker = service.hold(self._tick())
 
     # Events from the database
 
-    def replicate(self, made: Sequence[NewChunk]) -> None:
+    def replicate(self, chunks: Sequence[NewChunk]) -> None:
         """Replicate new chunks, which must be in log order."""
-        self._carry_out(self.core.replicate(made, boottime()))
+        self._carry_out(self.core.replicate(chunks, boottime()))
 
     def replayed(self) -> None:
-        """Report that the database file has reached the entry that `Owner.replay` asked for."""
+        """Report that the database file has reached the entry that `ReplicatorOwner.replay` asked for."""
         self._carry_out(self.core.replayed())
 
     def finished(self, waiting: Waiting) -> None:
@@ -107,10 +107,10 @@ class Replicator:
                 link.post(release, lambda reply: None)
         await asyncio.sleep(0)
 
-    def trim(self, held: Bookmark) -> None:
+    def compact(self, uploaded: Bookmark) -> None:
         """Ask the followers to compact their logs up to this committed entry, which cold storage holds."""
         self._carry_out(self.core.spread_commit(boottime()))
-        self._trims.start(held)
+        self._compaction.start(uploaded)
 
     async def reconnect(self) -> None:
         """Give the followers whose connections ended during an idle period a moment to connect and catch up."""
@@ -140,8 +140,8 @@ class Replicator:
         if leader is not None and self.core.on_demand and not leader.may_answer(now):
             decided = asyncio.Event()
             deadline = now + limits.PEER_SILENCE_SECONDS
-            told: Told = lambda bookmark, error: decided.set()  # noqa: E731
-            self.finished(Waiting(told, leader.committed, False, deadline))
+            on_release: _OnRelease = lambda bookmark, error: decided.set()  # noqa: E731
+            self.finished(Waiting(on_release, leader.committed, False, deadline))
             await decided.wait()
         return leader is not None and leader.may_answer(boottime())
 
@@ -149,7 +149,7 @@ class Replicator:
         """Contact all followers, including silent ones, and send each what it lacks."""
         if self.core.phase is not core.Phase.OVER:
             for peer in self._links:
-                self._trims.repeat(peer)
+                self._compaction.repeat(peer)
             self._carry_out(self.core.resume(boottime()))
             self._wake()
 
@@ -159,7 +159,7 @@ class Replicator:
         if leader is None:
             return False
         return leader.commit_index.uncommitted > 0 or any(
-            not one.is_responsive(boottime()) or self._trims.is_owed(one.id)
+            not one.is_responsive(boottime()) or self._compaction.is_owed(one.id)
             for one in leader.peers.values()
             if one.member is not None and one.member.follower == follower
         )
@@ -180,7 +180,7 @@ class Replicator:
         """Abandon a membership change whose new follower has not caught up."""
         self._carry_out(self.core.change_members(self.core.members.current, boottime()))
 
-    async def ask(self, member: Member, message: m.Join | m.Inspect) -> Payload | None:
+    async def send_request(self, member: Member, message: m.Join | m.Inspect) -> Payload | None:
         """Send a request to a follower, whatever its incarnation, and return the response. Raises an `Error`."""
         connection = self._link(member).connection
         if connection is None:
@@ -221,12 +221,12 @@ class Replicator:
         return self._links[peer]
 
     def _connected(self, peer: str) -> None:
-        self._trims.repeat(peer)
+        self._compaction.repeat(peer)
         self._carry_out(self.core.connected(peer, boottime()))
 
     def _lost(self, peer: str) -> None:
         self._replicas.pop(peer, None)
-        self._informed.discard(peer)
+        self._has_epochs.discard(peer)
         if peer in self._outboxes:
             self._outboxes[peer].clear()
         self.core.lost(peer)
@@ -253,7 +253,7 @@ class Replicator:
         for effect in effects:
             match effect:
                 case Respond():
-                    cast("Told", effect.token)(effect.bookmark, effect.error)
+                    cast("_OnRelease", effect.token)(effect.bookmark, effect.error)
                 case SendAppend():
                     self.cork.flush()
                     if effect.peer not in self._outboxes:
@@ -263,7 +263,7 @@ class Replicator:
                         self._outboxes[effect.peer] = outbox
                     self._outboxes[effect.peer].ship(effect)
                 case RequestPromise():
-                    self._ask(effect)
+                    self._send_request(effect)
                 case ForwardChunks():
                     self._append(effect, list(effect.chunks))
                 case FetchChunks():
@@ -300,7 +300,7 @@ class Replicator:
             case _:
                 raise TypeError(f"no one carries out {effect}")
 
-    def _ask(self, effect: RequestPromise) -> None:
+    def _send_request(self, effect: RequestPromise) -> None:
         peer = follower_peer_id(effect.member)
         self._link(effect.member).post(effect.message, lambda reply: self._received(peer, reply))
 
@@ -321,8 +321,8 @@ class Replicator:
             return
         epochs: tuple[tuple[int, int], ...] = ()
         newest: Bookmark | None = None
-        if member is None and peer not in self._informed and self.core.history is not None:
-            self._informed.add(peer)
+        if member is None and peer not in self._has_epochs and self.core.history is not None:
+            self._has_epochs.add(peer)
             epochs, newest = self.core.history.epochs, leader.committed
         message = m.Append(
             self.core.database,
@@ -380,7 +380,7 @@ class Replicator:
                     "the primary is restarting, because no follower that responds has the log "
                     "that the primary chose during failover",
                 )
-            self._trims.tick()
+            self._compaction.tick()
             if self.core.on_demand:
                 await self._wait_for_work()
             await asyncio.sleep(limits.TICK_SECONDS)

@@ -13,7 +13,7 @@ from raylite.actors.features.files.transfers import Taken
 from raylite.actors.platform import log, threads
 from raylite.actors.platform.machine import token_hex
 from raylite.actors.primary.archiving import Archiving
-from raylite.actors.primary.replay import Advance, bring_up
+from raylite.actors.primary.replay import ArchiveReplay, recover_file
 from raylite.actors.primary.replicator import Replicator
 from raylite.actors.service.service import Service
 from raylite.actors.storage.directory import Directory
@@ -34,9 +34,9 @@ class Resolution:
         takeover = self._core.takeover
         if not takeover.is_blocked:
             return []
-        done = self._audit(f"accepted the loss of the missing log entries up to {takeover.required}")
+        messages = self._audit(f"accepted the loss of the missing log entries up to {takeover.required}")
         takeover.require(None)
-        return [done]
+        return [messages]
 
     async def release_followers(self, others: Sequence[str]) -> list[str]:
         """Save each conflicting log as a SQLite file, then empty it, so that its follower can rejoin.
@@ -54,24 +54,24 @@ class Resolution:
         # The entries of a newer primary would look like a conflict.
         if not await self._replicator.has_lease():
             raise NotPrimary(self._core.name, self._core.epoch)
-        done: list[str] = []
-        for follower, held in zip(followers, answers, strict=True):
-            if isinstance(held, Error):
-                done.append(f"could not check {follower}, because it does not respond")
-            elif isinstance(held, BaseException):
-                raise held
-            elif isinstance(held, m.Holding) and not history.contains(held.committed):
-                path = await self._save(follower, held)
-                done.append(
+        messages: list[str] = []
+        for follower, holding in zip(followers, answers, strict=True):
+            if isinstance(holding, Error):
+                messages.append(f"could not check {follower}, because it does not respond")
+            elif isinstance(holding, BaseException):
+                raise holding
+            elif isinstance(holding, m.Holding) and not history.contains(holding.committed):
+                path = await self._save(follower, holding)
+                messages.append(
                     self._audit(
                         f"saved the conflicting data of {follower} as {path} on {self._service.around.host()}"
                     )
                 )
-                await self._service.ask_once(follower, m.Join(held.database, former=held.incarnation))
-        return done
+                await self._service.ask_once(follower, m.Join(holding.database, former=holding.incarnation))
+        return messages
 
     async def take_cold_storage(
-        self, archiving: Archiving, take: Callable[[], Awaitable[Taken]]
+        self, archiving: Archiving, take_snapshot: Callable[[], Awaitable[Taken]]
     ) -> list[str]:
         """Make this history the one that the archive continues.
 
@@ -87,7 +87,7 @@ class Resolution:
         if foreign.epoch >= leader.epoch:
             await self._restart_above(foreign.epoch)
             raise NotPrimary(self._core.name, self._core.epoch)
-        await archiving.restart_from(take)
+        await archiving.restart_from(take_snapshot)
         return [
             self._audit(
                 f"resumed uploads to cold storage, superseding the conflicting history that ends at {foreign}"
@@ -120,23 +120,26 @@ class Resolution:
                 )
             )
 
-    async def _save(self, follower: str, held: m.Holding) -> Path:
+    async def _save(self, follower: str, holding: m.Holding) -> Path:
         """Build the database at the follower's last entry, which may have been acknowledged too."""
 
         async def read(after: Bookmark) -> m.Chunks | m.Missing:
-            request = m.Read(held.database, held.incarnation, after, limits.READ_BYTES)
+            request = m.Read(holding.database, holding.incarnation, after, limits.READ_BYTES)
             reply = await self._service.ask_once(follower, request)
             if not isinstance(reply, m.Chunks | m.Missing):
                 raise Unreachable(follower, "the follower no longer has the conflicting log")
             return reply
 
         folder = self._service.path("lost")
-        target, scratch = folder / f"{self._core.name}-{held.tail}.sqlite", folder / f"scratch-{token_hex(8)}"
+        target, scratch = (
+            folder / f"{self._core.name}-{holding.tail}.sqlite",
+            folder / f"scratch-{token_hex(8)}",
+        )
         with full_as_error(folder):
             directory = await threads.run(Directory.claim, scratch, 0.0, discard=Directory.release)
             try:
-                advance = Advance(self._service.settings, held.database, held.tail)
-                generation = await bring_up(read, advance, directory, held.database, held.tail)
+                advance = ArchiveReplay(self._service.settings, holding.database, holding.tail)
+                generation = await recover_file(read, advance, directory, holding.database, holding.tail)
                 await threads.run(_move_durably, generation.database, target)
             finally:
                 directory.release()

@@ -21,7 +21,7 @@ from raylite.policies.status import Verified
 Clock = Callable[[], float]
 
 
-class _Note(msgspec.Struct, frozen=True):
+class _CheckRecord(msgspec.Struct, frozen=True):
     """The stored record of the last restore check.
 
     Attributes:
@@ -36,13 +36,13 @@ class _Note(msgspec.Struct, frozen=True):
 class RestoreCheck:
     """Periodically restores the database from cold storage alone, and compares the result with the live file.
 
-    Only a restore proves that restores work. The schedule survives a failover, because the file `note` records the last
+    Only a restore proves that restores work. The schedule survives a failover, because the file `record` holds the last
     check. `clock` is the wall clock.
     """
 
-    def __init__(self, verify: Callable[[], Awaitable[Verified]], note: Path, clock: Clock) -> None:
-        self._verify, self._path, self._clock = verify, note, clock
-        self._last = _read(note)
+    def __init__(self, verify: Callable[[], Awaitable[Verified]], record: Path, clock: Clock) -> None:
+        self._verify, self._path, self._clock = verify, record, clock
+        self._last = _read(record)
         self._failed, self._failures = "", 0
 
     @property
@@ -66,25 +66,25 @@ class RestoreCheck:
             # Less than the shortest interval, 0.9 of the period, so that the first one is never due at the start.
             before = 0.8 * limits.DRILL_SECONDS * machine.here.random()
             with contextlib.suppress(Error):
-                await self._keep(_Note(self._clock() - before, None))
+                await self._store(_CheckRecord(self._clock() - before, None))
         while True:
             await asyncio.sleep(self._pause())
             try:
                 async with pools.drill_turn():
                     found = await self._verify()
-                await self.passed(found)
+                await self.record_result(found)
             except Error as error:
                 self._failed = f"cold storage could not be verified: {as_problem(error)}"
                 self._failures += 1
 
-    async def passed(self, found: Verified) -> None:
+    async def record_result(self, found: Verified) -> None:
         """Record the result of a scheduled or manual verification."""
-        await self._keep(_Note(self._clock(), found))
+        await self._store(_CheckRecord(self._clock(), found))
         self._failed, self._failures = "", 0
 
-    async def _keep(self, note: _Note) -> None:
-        self._last = note
-        await threads.run(_write, self._path, note)
+    async def _store(self, record: _CheckRecord) -> None:
+        self._last = record
+        await threads.run(_write, self._path, record)
 
     def _pause(self) -> float:
         if self._failures:
@@ -95,15 +95,15 @@ class RestoreCheck:
         return min(due, limits.DRILL_SECONDS) if due > 0 else start_delay(-due, limits.DRILL_SECONDS)
 
 
-def _read(path: Path) -> _Note | None:
+def _read(path: Path) -> _CheckRecord | None:
     try:
-        return msgspec.json.decode(path.read_bytes(), type=_Note)
+        return msgspec.json.decode(path.read_bytes(), type=_CheckRecord)
     except (OSError, ValueError, RecursionError):
         return None
 
 
-def _write(path: Path, note: _Note) -> None:
+def _write(path: Path, record: _CheckRecord) -> None:
     try:
-        path.write_bytes(msgspec.json.encode(note))
+        path.write_bytes(msgspec.json.encode(record))
     except OSError as error:
         raise full_or(error, str(path)) from error

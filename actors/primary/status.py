@@ -19,18 +19,18 @@ def primary_status(
     wal_bytes: int,
     uploads: UploadState | None,
     verified_seconds: float | None,
-    more: Sequence[str],
+    other_problems: Sequence[str],
     idle_seconds: float,
     work: Work,
 ) -> ActorStatus:
     """Return a primary's status.
 
-    `core` is None until the primary has locked its directory, and `uploads` is None without cold storage. `more` lists
-    other problems; empty strings are ignored.
+    `core` is None until the primary has locked its directory, and `uploads` is None without cold storage. Empty strings
+    in `other_problems` are ignored.
     """
     leader = core.leader if core else None
-    knows = leader is not None and leader.may_answer(boottime()) and not leader.changes_members
-    problems = [*_problems(core, boottime()), *more, uploads.problem if uploads else ""]
+    knows_members = leader is not None and leader.may_answer(boottime()) and not leader.changes_members
+    problems = [*_problems(core, boottime()), *other_problems, uploads.problem if uploads else ""]
     return ActorStatus(
         name,
         "primary",
@@ -47,7 +47,7 @@ def primary_status(
         cold=uploads.held if uploads else "",
         verified_seconds=verified_seconds,
         idle_seconds=idle_seconds,
-        members=tuple(one.follower for one in leader.members.current) if leader and knows else (),
+        members=tuple(one.follower for one in leader.members.current) if leader and knows_members else (),
         work=work,
     )
 
@@ -92,10 +92,10 @@ def _problems(core: PrimaryCore | None, now: float) -> list[str]:
     lost = [name for one, name in followers if one.has_no_log]
     return [
         *(
-            f"data loss: {member.follower} holds committed log entries up to {mark} that this database lacks. "
+            f"data loss: {member.follower} holds committed log entries up to {position} that this database lacks. "
             f"The follower keeps its log and stores no new writes. Run `raylite resolve {core.name}` to save the "
             "follower's data as a SQLite file"
-            for member, mark in leader.conflicts.items()
+            for member, position in leader.conflicts.items()
         ),
         *(f"{one} does not respond. Check that its node is running and reachable" for one in silent),
         *(

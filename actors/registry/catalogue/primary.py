@@ -66,7 +66,7 @@ class CataloguePrimary(Primary):
 
     async def execute(self, query: Query) -> Answer | Failure:
         """Run a query of the registry."""
-        return await self._query(query)
+        return await self._submit_when_open(query)
 
     @property
     def epoch(self) -> int:

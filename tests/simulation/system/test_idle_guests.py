@@ -386,7 +386,7 @@ def test_guest_that_has_not_opened_does_not_hibernate() -> None:
             raise Unreachable("the log", "it cannot be read")
 
         await world.close("shop")
-        primary_module.bring_up = replay
+        primary_module.recover_file = replay
         await world.open("shop")
         await world.rest(1.0)
         database_id = world.configs["shop"].database_id

@@ -24,7 +24,9 @@ def test_cancellation_fences_the_download_and_waits_for_its_thread(tmp_path, mon
         fenced.set()
 
     async def main():
-        advance = replay.Advance(SimpleNamespace(cold=str(tmp_path), system_id="s"), "shop", origin("shop"))
+        advance = replay.ArchiveReplay(
+            SimpleNamespace(cold=str(tmp_path), system_id="s"), "shop", origin("shop")
+        )
         task = asyncio.create_task(advance(None, None))
         assert await asyncio.to_thread(started.wait, 30)
         task.cancel()

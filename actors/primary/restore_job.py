@@ -15,7 +15,7 @@ from raylite.policies.errors import (
 )
 
 
-class Replacement(FileJob):
+class RestoreJob(FileJob):
     """The write job of a time-travel restore. It replaces the database's content with the SQLite file at `path`.
 
     The file is opened at once, so it may be removed while the job is queued.

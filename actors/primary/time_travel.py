@@ -14,7 +14,7 @@ from raylite.actors.features.files.transfers import Taken
 from raylite.actors.platform import threads
 from raylite.actors.primary.archiving import Archiving
 from raylite.actors.primary.opening import Opening
-from raylite.actors.primary.replacement import Replacement
+from raylite.actors.primary.restore_job import RestoreJob
 from raylite.actors.scheduler.cursors import Cursor
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.sqlite.snapshot import Snapshot
@@ -27,7 +27,7 @@ from raylite.policies.query import Query
 from raylite.policies.status import Restored, TimeSpan, Verified
 
 
-class PrimaryPast:
+class TimeTravel:
     """Serves the earlier states of one primary's database.
 
     Args:
@@ -36,7 +36,7 @@ class PrimaryPast:
         opening: Admits requests, and runs write jobs.
         cold: Whether the system has cold storage.
         archive: Returns the archive, or None before the primary is open.
-        place: Returns the directory in which the primary of a database id would keep its files on this node.
+        primary_directory: Returns the directory that the primary of a database id would use on this node.
         hold: Starts a background task.
     """
 
@@ -48,14 +48,14 @@ class PrimaryPast:
         *,
         cold: bool,
         archive: Callable[[], Archiving | None],
-        place: Callable[[str], Path],
+        primary_directory: Callable[[str], Path],
         hold: Callable[[Coroutine[object, object, None]], object],
     ) -> None:
         self._database, self._database_id, self._cold = database, database_id, cold
         self._opening, self._archive = opening, archive
-        self._place, self._hold = place, hold
+        self._primary_directory, self._hold = primary_directory, hold
 
-    def of(self, database_id: str) -> PrimaryPast:
+    def of(self, database_id: str) -> TimeTravel:
         """Return this object, or raise `DatabaseNotFound` if it belongs to a database with another id."""
         if database_id != self._database_id:
             raise DatabaseNotFound(self._database, self._database_id)
@@ -65,29 +65,29 @@ class PrimaryPast:
         """Run a query on the state at `query.at`. Return its result and that bookmark. See `Archiving.read`."""
         with self._opening.admitted(query.database, query.at):
             goal = Bookmark.parse(query.at)
-            return await self._required().read(query, goal, cursor), goal
+            return await self._require_archive().read(query, goal, cursor), goal
 
     async def moment(self, time_us: int) -> str:
         """Return the bookmark of the database's state at a Unix time in microseconds. See `Archiving.moment`."""
         await self._opening.wait()
-        return await self._required().moment(time_us)
+        return await self._require_archive().moment(time_us)
 
     async def span(self) -> TimeSpan:
         """Return the range of history that can be read."""
         await self._opening.wait()
-        return await self._required().span()
+        return await self._require_archive().span()
 
     async def prepare(self, bookmark: str) -> Path:
         """Return a file in this node's cache with the state at a bookmark. Raises as `Archiving.file` does."""
         await self._opening.wait()
         with self._opening.admitted(self._database_id, bookmark):
-            return await self._required().file(Bookmark.parse(bookmark))
+            return await self._require_archive().file(Bookmark.parse(bookmark))
 
     async def restore(self, bookmark: str) -> Restored:
         """Restore the database to its state at a bookmark, as one new log entry. Raises as a write does."""
-        with closing(Replacement(await self.prepare(bookmark), bookmark)) as replacement:
-            _, mark = await self._opening.run(self._database_id, replacement)
-            return Restored(str(mark), replacement.undo)
+        with closing(RestoreJob(await self.prepare(bookmark), bookmark)) as job:
+            _, position = await self._opening.run(self._database_id, job)
+            return Restored(str(position), job.undo)
 
     async def fork(self, fork_id: str, bookmark: str) -> Fork:
         """Create a fork's first snapshot in cold storage, at a bookmark or, for "", at the current state.
@@ -108,7 +108,7 @@ class PrimaryPast:
                     await self._seed(fork_id, goal, taken.snapshot)
             finally:
                 taken.snapshot.close()  # before cold storage is asked, which may take long
-            time_us = await self._required().fork(fork_id, goal)
+            time_us = await self._require_archive().fork(fork_id, goal)
         return Fork(self._database, str(goal), time_us)
 
     async def _seed(self, fork_id: str, goal: Bookmark, snapshot: Snapshot) -> None:
@@ -116,10 +116,10 @@ class PrimaryPast:
 
         A primary that finds no complete clone builds its file from cold storage.
         """
-        place, base = self._place(fork_id), fork_base(fork_id, goal)
-        self._hold(_unseed_later(place))
+        primary_directory, base = self._primary_directory(fork_id), fork_base(fork_id, goal)
+        self._hold(_unseed_later(primary_directory))
         with contextlib.suppress(Error, OSError):
-            await threads.run(Generation.seed, place, fork_id, base, snapshot.clone)
+            await threads.run(Generation.seed, primary_directory, fork_id, base, snapshot.clone)
 
     async def take(self) -> Taken:
         """Return a snapshot of the current state, once it is committed. The caller closes the snapshot."""
@@ -133,7 +133,7 @@ class PrimaryPast:
         """
         taken = await self.take()
         try:
-            found = await self._required().verify(taken.snapshot, taken.bookmark)
+            found = await self._require_archive().verify(taken.snapshot, taken.bookmark)
         finally:
             taken.snapshot.close()
         if isinstance(found, Corrupt):
@@ -141,7 +141,7 @@ class PrimaryPast:
             raise found
         return found
 
-    def _required(self) -> Archiving:
+    def _require_archive(self) -> Archiving:
         archive = self._archive()
         if archive is not None:
             return archive
@@ -154,7 +154,7 @@ class PrimaryPast:
         raise NotPrimary(self._database, 0)
 
 
-async def _unseed_later(place: Path) -> None:
+async def _unseed_later(primary_directory: Path) -> None:
     await asyncio.sleep(limits.SEED_SECONDS)
     with contextlib.suppress(OSError):
-        await threads.run(Generation.unseed, place)
+        await threads.run(Generation.unseed, primary_directory)

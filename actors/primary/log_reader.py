@@ -19,11 +19,11 @@ from raylite.policies.errors import NoReply, Unreachable
 from raylite.policies.quorum import Member
 
 
-class LogReading:
+class LogReader:
     """Reads the log for one primary. `link` returns the connection to a follower, and dials it if necessary."""
 
-    def __init__(self, reign: PrimaryCore, link: Callable[[Member], Link]) -> None:
-        self._core, self._link = reign, link
+    def __init__(self, core: PrimaryCore, link: Callable[[Member], Link]) -> None:
+        self._core, self._link = core, link
         self._silent: set[Member] = set()
 
     async def read(self, after: Bookmark, *, committed: bool = False) -> m.Chunks | m.Missing:
@@ -50,26 +50,26 @@ class LogReading:
 
     async def _read(self, after: Bookmark, committed: bool) -> m.Chunks | m.Missing:
         while True:
-            found: m.Chunks | m.Missing | None = None
+            best_reply: m.Chunks | m.Missing | None = None
             leader = self._core.leader
             agreeing, agreed = (leader.matching_followers, leader.window.start) if leader else ([], after)
             for member in sorted(agreeing, key=lambda one: one in self._silent):
-                if isinstance(found, m.Missing) and member in self._silent:
+                if isinstance(best_reply, m.Missing) and member in self._silent:
                     break
                 reply = await self._read_from(member, after)
                 if isinstance(reply, m.Chunks):
                     if committed and reply.chunks:
                         reply = await self._committed(after, reply, agreed)
                         if not reply.chunks and leader is not None and leader.window.start != agreed:
-                            found = None  # the window has moved, so these chunks must be read again
+                            best_reply = None  # the window has moved, so these chunks must be read again
                             break
-                    found = reply
+                    best_reply = reply
                     if reply.chunks:
                         return reply
                 elif isinstance(reply, m.Missing):
-                    found = found or reply
-            if found is not None:
-                return found
+                    best_reply = best_reply or reply
+            if best_reply is not None:
+                return best_reply
             await asyncio.sleep(limits.RETRY_SECONDS)
 
     async def _committed(self, after: Bookmark, reply: m.Chunks, agreed: Bookmark) -> m.Chunks:

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from raylite.actors.core import messages as m
-from raylite.actors.primary.log_reading import LogReading
+from raylite.actors.primary.log_reader import LogReader
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import NoReply, Unreachable
@@ -35,12 +35,12 @@ class Follower:
         return self.reply
 
 
-def reading(followers: dict[Member, Follower]) -> LogReading:
+def reading(followers: dict[Member, Follower]) -> LogReader:
     """Of a reign with whom these agree."""
     leader = SimpleNamespace(matching_followers=list(followers), window=SimpleNamespace(start=START))
     reign: Any = SimpleNamespace(database="shop", leader=leader)
     link: Any = followers.__getitem__
-    return LogReading(reign, link)
+    return LogReader(reign, link)
 
 
 def test_one_that_hangs_is_asked_last_from_then_on() -> None:
