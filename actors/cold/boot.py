@@ -11,7 +11,7 @@ from raylite.actors.cold.chain import SegmentChain
 from raylite.actors.cold.folder import open_store
 from raylite.actors.cold.restore import restore
 from raylite.actors.cold.segment_reader import SegmentReader
-from raylite.actors.core.idempotency import Keys
+from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.actors.platform.machine import boottime
 from raylite.actors.storage.files import RealFiles
 from raylite.actors.storage.generation import Generation, Replay
@@ -90,5 +90,5 @@ def _restore(archive: Archive, generation: Generation, goal: Bookmark, reason: s
     fresh = Generation.anew(generation.directory, archive.database_id, reason)
     fresh.set_goal(goal)
     state = restore(archive, goal, RealFiles(), fresh.database)
-    fresh.set_certain(goal, Keys.decode(state.keys, goal.sequence))
+    fresh.set_certain(goal, IdempotencyKeys.decode(state.keys, goal.sequence))
     return fresh

@@ -20,8 +20,8 @@ from raylite.actors.cold.names import SegmentName
 from raylite.actors.cold.object_store import BackgroundCall
 from raylite.actors.cold.segment_reader import SegmentReader
 from raylite.actors.cold.snapshot import read_snapshot_chunk
-from raylite.actors.core.chunk import Chunk, decode_header, decode_pages, describe, notes_of, page_runs
-from raylite.actors.core.idempotency import Keys
+from raylite.actors.core.chunk import Chunk, decode_header, decode_pages, describe, outcomes_of, page_runs
+from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.actors.core.log_index import record_epoch
 from raylite.actors.platform import machine
 from raylite.actors.storage.files import Files, full_as_error
@@ -96,7 +96,7 @@ class _FileRestorer:
         self._pages = 0
         self._epochs = list(state.epochs)
         self._members: Members | None = state.members
-        self._keys = Keys.decode(state.keys, state.bookmark.sequence)
+        self._keys = IdempotencyKeys.decode(state.keys, state.bookmark.sequence)
 
     def run(self) -> State:
         self._write_snapshot_chunks()
@@ -113,7 +113,7 @@ class _FileRestorer:
         for where, chunks in self._read_log(self._plan.chain.steps):
             for encoded in chunks:
                 self._record_metadata(
-                    self._apply_log_chunk(encoded, where), notes_of(decode_header(encoded)[0])
+                    self._apply_log_chunk(encoded, where), outcomes_of(decode_header(encoded)[0])
                 )
         self._check_result()
         return State(

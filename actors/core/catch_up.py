@@ -62,7 +62,7 @@ class CatchUp:
         peer.matched = self._window.start
         source = None if peer.disk_full else self._choose_source(peer, after)
         if source is None:
-            peer.stall()
+            peer.record_failed_fetch()
             return []
         return [FetchChunks(peer.id, source, after)]
 
@@ -77,8 +77,8 @@ class CatchUp:
 
     def on_appended(self, peer: PeerProgress, reply: m.Appended, now: float) -> list[FetchChunks]:
         """Continue the catch-up after an acknowledgement outside the window. Stale replies are ignored."""
-        probed = peer.state is PeerState.PROBING and peer.expects(reply.number)
-        if probed or (peer.state is PeerState.CATCHING_UP and reply.position == peer.sent):
+        probed = peer.state is PeerState.PROBING and peer.is_current(reply.number)
+        if probed or (peer.state is PeerState.CATCHING_UP and reply.position == peer.forwarded):
             return self.begin(peer, reply.position, now)
         return []
 
@@ -91,7 +91,7 @@ class CatchUp:
             len(chunks),
         )
         if count == 0:
-            peer.stall()
+            peer.record_failed_fetch()
             return []
         self._sender.number += 1
         number, position = self._sender.number, chunks[count - 1].position
@@ -107,7 +107,7 @@ class CatchUp:
 
     def rebased(self, peer: PeerProgress, reply: m.Rebased, now: float) -> Sequence[FetchChunks | SendAppend]:
         """Continue with the entries after the peer's new base, if there are any."""
-        if peer.state is not PeerState.CATCHING_UP or not peer.expects(reply.number):
+        if peer.state is not PeerState.CATCHING_UP or not peer.is_current(reply.number):
             return []
         peer.record_reply(now)
         ordinal = self._window.find(reply.position)

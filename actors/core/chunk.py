@@ -181,7 +181,7 @@ def page_runs(pages: ChunkPages) -> Iterator[tuple[int, bytes]]:
             first = end
 
 
-def notes_of(header: ChunkHeader) -> bytes:
+def outcomes_of(header: ChunkHeader) -> bytes:
     """Return the encoded idempotency keys and outcomes in a chunk's header, or empty bytes if it has none."""
     if header.kind is Kind.MEMBERS or not header.extra:
         return b""

@@ -12,7 +12,7 @@ from raylite.policies.limits import CHUNK_BYTES, CLOCK_SECONDS
 from raylite.policies.quorum import Members
 
 
-class Span(msgspec.Struct, frozen=True):
+class WalChunk(msgspec.Struct, frozen=True):
     """A chunk whose pages are read from the WAL on demand. `read` returns the page in a WAL frame."""
 
     header: ChunkHeader
@@ -31,7 +31,7 @@ class NewChunk(Chunk, frozen=True, kw_only=True):
     `source` holds the encoded bytes if the entry has only this chunk. Otherwise it refers to frames in the WAL.
     """
 
-    source: bytes | Span
+    source: bytes | WalChunk
 
 
 class EntryWriter:
@@ -42,11 +42,11 @@ class EntryWriter:
 
     Attributes:
         tail: The position after the last chunk.
-        whole: The position after the last complete entry. Any thread may read it.
+        last_complete: The position after the last complete entry. Any thread may read it.
     """
 
     def __init__(self, epoch: int, tail: Bookmark, tail_us: int, clock_us: Callable[[], int]) -> None:
-        self.epoch, self.tail, self.whole = epoch, tail, tail
+        self.epoch, self.tail, self.last_complete = epoch, tail, tail
         self._last_us = tail_us
         self._clock_us = clock_us
         self._last_reading_us = 0
@@ -86,7 +86,7 @@ class EntryWriter:
                 Kind.WRITE, last, self.epoch, sequence, number, time_us, page_size, database_pages,
                 outcomes if last else b"",
             )  # fmt: skip
-            span = Span(header, [page for page, _ in part], [frame for _, frame in part], read)
+            span = WalChunk(header, [page for page, _ in part], [frame for _, frame in part], read)
             encoded = span.load()
             yield self._add_chunk(header, encoded, None, encoded if count == 1 else span)
 
@@ -100,12 +100,12 @@ class EntryWriter:
         return self._add_chunk(header, encoded, members, encoded)
 
     def _add_chunk(
-        self, header: ChunkHeader, encoded: bytes, members: Members | None, source: bytes | Span
+        self, header: ChunkHeader, encoded: bytes, members: Members | None, source: bytes | WalChunk
     ) -> NewChunk:
         digest = extend(self.tail.digest, encoded)
         self.tail = Bookmark(self.epoch, header.sequence, self.tail.history, digest)
         if header.last:
-            self.whole = self.tail
+            self.last_complete = self.tail
         return NewChunk(
             self.tail,
             header.kind,

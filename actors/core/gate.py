@@ -132,7 +132,7 @@ class QueryGate:
         self._limit = 2 * limits.WAITING_QUERIES
         # Steps of open transactions may exceed the limit. The gate has a slot for every admitted query, because a
         # query that has already run can no longer be rejected.
-        self._gate: CommitQueue[Waiting] = CommitQueue(self._limit + limits.WAITING_QUERIES)
+        self._queue: CommitQueue[Waiting] = CommitQueue(self._limit + limits.WAITING_QUERIES)
         self.awaiting_lease: list[Waiting] = []
         self._admitted = 0
         self._next_check_at = -math.inf
@@ -142,7 +142,7 @@ class QueryGate:
     @property
     def holds_responses(self) -> bool:
         """Whether a response waits for a commit or for the lease."""
-        return bool(self.awaiting_lease or self._gate)
+        return bool(self.awaiting_lease or self._queue)
 
     # Admission
 
@@ -166,7 +166,7 @@ class QueryGate:
             raise self._not_primary()
         if now >= self._next_check_at or self._leader.lacks_space:
             self._check_quorum(now)
-        limit = self._gate.bound if goes_on else self._limit
+        limit = self._queue.bound if goes_on else self._limit
         if self._admitted >= limit:
             raise Overloaded(
                 f"database {self.name!r} has reached its limit of {limit:,} queries in flight",
@@ -187,12 +187,16 @@ class QueryGate:
         if not voters.has_quorum(now):
             raise self._no_quorum()
         if self._leader.commit_index.uncommitted and not voters.can_store(now):
-            raise self._full()
+            raise self._storage_full()
         self._next_check_at = now + limits.QUORUM_LOOK_SECONDS
 
     def refusal_of_writes(self, now: float) -> StorageFull | None:
         """Return the error for new writes if too few followers have disk space. Reads may still run."""
-        return self._full() if self._leader.lacks_space and not self._leader.voters.has_room(now) else None
+        return (
+            self._storage_full()
+            if self._leader.lacks_space and not self._leader.voters.has_room(now)
+            else None
+        )
 
     def _check_bookmark(self, bookmark: Bookmark, now: float) -> None:
         """Validate a bookmark. A higher epoch indicates a newer primary, unless the lease is still valid."""
@@ -209,12 +213,12 @@ class QueryGate:
             return [self._fail(waiting)]
         if waiting.position.sequence <= self._leader.committed.sequence:
             return self._release([waiting], now)
-        self._gate.wait(waiting.position.sequence, waiting)
+        self._queue.wait(waiting.position.sequence, waiting)
         return []
 
     def committed(self, position: Bookmark, now: float) -> list[Respond]:
         """Release the responses that were waiting for the log to be committed up to `position`."""
-        return self._release(self._gate.committed(position.sequence), now)
+        return self._release(self._queue.committed(position.sequence), now)
 
     def release_if_leased(self, now: float) -> list[Respond]:
         """Release the responses that were waiting for the lease, if it is valid again."""
@@ -225,7 +229,7 @@ class QueryGate:
         """Refresh the quorum check, and return errors for the responses that have timed out."""
         with suppress(Error):
             self._check_quorum(now)
-        late = [*self._gate.drop(lambda one: self._has_timed_out(one, now))]
+        late = [*self._queue.drop(lambda one: self._has_timed_out(one, now))]
         late += [one for one in self.awaiting_lease if self._has_timed_out(one, now)]
         self.awaiting_lease = [one for one in self.awaiting_lease if not self._has_timed_out(one, now)]
         return [self._fail(one) for one in late]
@@ -233,7 +237,7 @@ class QueryGate:
     def end(self) -> list[Respond]:
         """Fail all held responses: writes with `OutcomeUnknown`, reads with `NotPrimary`."""
         self._stopped = True
-        waiting = [*self._gate.close(self._not_primary()), *self.awaiting_lease]
+        waiting = [*self._queue.close(self._not_primary()), *self.awaiting_lease]
         self.awaiting_lease = []
         return [self._fail(one) for one in waiting]
 
@@ -271,7 +275,7 @@ class QueryGate:
     def _unavailable(self) -> Unavailable | StorageFull:
         if self._stopped:
             return self._not_primary()
-        return self._full() if self._leader.voters.low_space else self._no_quorum()
+        return self._storage_full() if self._leader.voters.low_space else self._no_quorum()
 
     def _not_primary(self) -> NotPrimary:
         return NotPrimary(self.name, self._leader.epoch)
@@ -279,7 +283,7 @@ class QueryGate:
     def _no_quorum(self) -> NoQuorum:
         return NoQuorum(self.name, self._responsive_count, majority(len(self._leader.members.current)))
 
-    def _full(self) -> StorageFull:
+    def _storage_full(self) -> StorageFull:
         names = ", ".join(self._leader.voters.low_space)
         return StorageFull(
             f"the durability followers of database {self.name!r}", f"no disk space left on {names}"

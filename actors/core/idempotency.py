@@ -20,7 +20,7 @@ _OUTCOME_OVERHEAD_BYTES: Final = 220
 """The approximate memory that the Python objects and the dictionary slot of one keyed outcome take."""
 
 
-def encode_notes(outcomes: Sequence[bytes]) -> bytes:
+def encode_outcomes(outcomes: Sequence[bytes]) -> bytes:
     """Encode the keyed outcomes of one log entry for its header. Return empty bytes if there are none."""
     return msgspec.msgpack.encode(outcomes) if outcomes else b""
 
@@ -30,7 +30,7 @@ class _StoredKeys(msgspec.Struct, frozen=True, array_like=True):
     outcomes: list[tuple[int, bytes]]
 
 
-class Keys:
+class IdempotencyKeys:
     """A bounded table of the idempotency keys and results of the most recent writes.
 
     Keys of entries after the sequence number `floor` are all present. Older keys may have been evicted.
@@ -40,11 +40,11 @@ class Keys:
         self,
         floor: int = 0,
         *,
-        most: int = limits.REMEMBERED_KEYS,
-        most_bytes: int = limits.REMEMBERED_KEY_BYTES,
+        max_keys: int = limits.REMEMBERED_KEYS,
+        max_bytes: int = limits.REMEMBERED_KEY_BYTES,
     ) -> None:
         self.floor = floor
-        self._most, self._most_bytes = most, most_bytes
+        self._max_keys, self._max_bytes = max_keys, max_bytes
         self._outcomes: dict[bytes, tuple[int, bytes]] = {}
         self._bytes = 0
 
@@ -77,7 +77,7 @@ class Keys:
             _, before = self._outcomes.pop(keyed_outcome[:KEY_BYTES], (0, b""))
             self._outcomes[keyed_outcome[:KEY_BYTES]] = sequence, keyed_outcome
             self._bytes += len(keyed_outcome) - len(before)
-            while len(self._outcomes) > self._most or self._bytes > self._most_bytes:
+            while len(self._outcomes) > self._max_keys or self._bytes > self._max_bytes:
                 key = next(iter(self._outcomes))
                 self.floor, oldest = self._outcomes.pop(key)
                 self._bytes -= len(oldest)
@@ -91,9 +91,9 @@ class Keys:
         """Return whether a key of an entry after the sequence number `since` may have been evicted."""
         return since < self.floor
 
-    def copy(self) -> Keys:
+    def copy(self) -> IdempotencyKeys:
         """Return an independent copy."""
-        other = type(self)(self.floor, most=self._most, most_bytes=self._most_bytes)
+        other = type(self)(self.floor, max_keys=self._max_keys, max_bytes=self._max_bytes)
         other._outcomes, other._bytes = dict(self._outcomes), self._bytes
         return other
 
@@ -102,7 +102,7 @@ class Keys:
         return msgspec.msgpack.encode(_StoredKeys(self.floor, list(self._outcomes.values())))
 
     @classmethod
-    def decode(cls, encoded: bytes, sequence: int) -> Keys:
+    def decode(cls, encoded: bytes, sequence: int) -> IdempotencyKeys:
         """Decode the table stored at entry `sequence`, or raise `Corrupt`. Empty input gives an empty table."""
         if not encoded:
             return cls(sequence)

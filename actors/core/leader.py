@@ -104,7 +104,7 @@ class MembershipChange:
         """Switch to `members`, whose log entry is now in the window and ends at `ordinal`."""
         self._written_in_epoch = True
         self._proposed, self._uncommitted_ordinal = None, ordinal
-        self._voters.use(members, now)
+        self._voters.set_members(members, now)
 
     def committed(self) -> list[ProposeMembers]:
         """Take the next step of the change, if any, after the commit index has advanced."""
@@ -383,7 +383,7 @@ class Leader:
             case m.Chunks() | m.Missing():  # the reply to an earlier fetch
                 return []
             case _:
-                peer.stall()
+                peer.record_failed_fetch()
                 return []
 
     def _position_not_found(self, peer: PeerProgress, reply: m.Missing, now: float) -> Sequence[Effect]:
@@ -398,7 +398,7 @@ class Leader:
             return self._diverge(peer)
         if peer.member is not None and compacted and reply.start is not None:
             return self._catch_up.rebase(peer, reply.start, now)
-        peer.stall()
+        peer.record_failed_fetch()
         return []
 
     def _appended(self, peer: PeerProgress, reply: m.Appended, now: float) -> Sequence[Effect]:
@@ -411,7 +411,7 @@ class Leader:
             peer.acked_before_window = reply.position
             return self._catch_up.on_appended(peer, reply, now)
         peer.acked = max(peer.acked, ordinal)
-        if peer.state is not PeerState.STREAMING and peer.expects(reply.number):
+        if peer.state is not PeerState.STREAMING and peer.is_current(reply.number):
             peer.stream_from(ordinal, reply.position)
         effects: list[Effect] = []
         if peer.member is not None and ordinal > self.commit_index.ordinal:
@@ -437,7 +437,7 @@ class Leader:
         return [*effects, *self._membership.committed()]
 
     def _mismatch(self, peer: PeerProgress, reply: m.LogMismatch, now: float) -> Sequence[Effect]:
-        if not peer.expects(reply.number):
+        if not peer.is_current(reply.number):
             return []
         peer.record_reply(now)
         peer.conflict = None
@@ -455,9 +455,13 @@ class Leader:
         """Handle a peer's full disk: probe its log once, then send only heartbeats until it reports free space."""
         peer.record_disk_full(now)
         self.lacks_space = True
-        if peer.state is PeerState.CATCHING_UP and peer.position is not None and peer.expects(reply.number):
+        if (
+            peer.state is PeerState.CATCHING_UP
+            and peer.position is not None
+            and peer.is_current(reply.number)
+        ):
             return self._catch_up.begin(peer, peer.position, now)
-        if peer.state is PeerState.STREAMING and peer.expects(reply.number):
+        if peer.state is PeerState.STREAMING and peer.is_current(reply.number):
             return [self._sender.probe(peer, now)]
         return []
 

@@ -47,7 +47,7 @@ class LogIndex:
         self.chunks: list[Chunk] = []
         self.locations: list[RecordLocation] = []
         self._complete_chunks = self._compacted_chunks = 0
-        self._next: dict[bytes, int] = {base.digest: 0}
+        self._counts: dict[bytes, int] = {base.digest: 0}
         self._members: list[tuple[int, Members]] = [] if members is None else [(-1, members)]
         self.epochs: list[tuple[int, int]] = list(epochs)
         for chunk in chunks:
@@ -83,7 +83,7 @@ class LogIndex:
 
     def find(self, position: Bookmark) -> int | None:
         """Return the number of chunks up to and including `position`, or None if it is not in this index."""
-        end = self._next.get(position.digest)
+        end = self._counts.get(position.digest)
         return None if end is None else end - self._compacted_chunks
 
     def entry_boundary(self, count: int) -> int:
@@ -126,7 +126,7 @@ class LogIndex:
             )
         self.chunks.append(chunk)
         count = len(self.chunks)
-        self._next[position.digest] = count + self._compacted_chunks
+        self._counts[position.digest] = count + self._compacted_chunks
         if chunk.last:
             self._complete_chunks = count
             if chunk.members is not None:
@@ -137,7 +137,7 @@ class LogIndex:
     def compact(self, count: int, base: LogBase) -> None:
         """Drop the first `count` chunks, which end at `base`."""
         for position in (self.base, *(chunk.position for chunk in self.chunks[: count - 1])):
-            del self._next[position.digest]
+            del self._counts[position.digest]
         del self.chunks[:count], self.locations[:count]
         self._compacted_chunks += count
         self._complete_chunks -= count
@@ -148,7 +148,7 @@ class LogIndex:
     def truncate(self, count: int) -> None:
         """Truncate the index to its first `count` chunks."""
         for chunk in self.chunks[count:]:
-            del self._next[chunk.position.digest]
+            del self._counts[chunk.position.digest]
         del self.chunks[count:], self.locations[count:]
         self._complete_chunks = self.entry_boundary(count)
         while self._members and self._members[-1][0] >= count:

@@ -64,11 +64,11 @@ class PeerProgress:
         self.heard_at = now
         self.lease_start = float("-inf")
         self.position: Bookmark | None = None
-        self.sent: Bookmark | None = None
+        self.forwarded: Bookmark | None = None
         self._sent_at = float("-inf")
         self._inflight: deque[tuple[int, int, float]] = deque()
         self._inflight_bytes = 0
-        self._stalled = False
+        self._fetch_failed = False
         self.has_no_log = self.low_space = self.disk_full = False
         self.acked_before_window: Bookmark | None = None
         self.matched = position
@@ -86,7 +86,7 @@ class PeerProgress:
             self.state is PeerState.STREAMING and self._inflight_bytes < inflight_bytes and not self.disk_full
         )
 
-    def expects(self, number: int) -> bool:
+    def is_current(self, number: int) -> bool:
         """Return whether this message was sent at or after the latest probe."""
         return self.connected and number >= self.min_reply_number
 
@@ -112,7 +112,7 @@ class PeerProgress:
 
     def wants_fetch(self) -> bool:
         """Return whether a failed catch-up read should be retried."""
-        return self.state is PeerState.CATCHING_UP and self._stalled and not self.disk_full
+        return self.state is PeerState.CATCHING_UP and self._fetch_failed and not self.disk_full
 
     def disconnect(self) -> None:
         """Forget the messages in flight, and `acked_before_window`: a restarted peer drops an incomplete entry."""
@@ -128,7 +128,7 @@ class PeerProgress:
     def stream_from(self, ordinal: int, position: Bookmark) -> None:
         """Start streaming at `ordinal`. The peer holds the log up to `position`."""
         self.state, self.next, self.next_position = PeerState.STREAMING, ordinal, position
-        self.position = self.sent = None
+        self.position = self.forwarded = None
 
     def catch_up(self, after: Bookmark, now: float) -> None:
         """Start a catch-up from the position `after`."""
@@ -140,9 +140,9 @@ class PeerProgress:
         self._reset(PeerState.PROBING if self.connected else PeerState.DISCONNECTED)
         self.conflict, self.acked = committed, -1
 
-    def stall(self) -> None:
+    def record_failed_fetch(self) -> None:
         """Record a failed catch-up read. The next tick retries it."""
-        self._stalled = True
+        self._fetch_failed = True
 
     def record_send(self, number: int, size: int, now: float) -> None:
         """Record that a message with `size` bytes of chunks was sent."""
@@ -152,7 +152,7 @@ class PeerProgress:
 
     def record_forward(self, number: int, position: Bookmark, now: float) -> None:
         """Record that fetched chunks up to `position` were sent."""
-        self.sent, self.min_reply_number, self._sent_at = position, number, now
+        self.forwarded, self.min_reply_number, self._sent_at = position, number, now
 
     def acknowledge(
         self, number: int, now: float, *, leased: bool, has_space: bool = True, wall_us: int = 0
@@ -184,5 +184,5 @@ class PeerProgress:
         self.state = state
         self._inflight.clear()
         self._inflight_bytes = 0
-        self._stalled = False
-        self.position = self.sent = None
+        self._fetch_failed = False
+        self.position = self.forwarded = None

@@ -25,7 +25,7 @@ class Voters:
         self._followers: dict[Member, PeerProgress] = {}
         self.add(members.everyone, now)
 
-    def use(self, members: Members, now: float) -> None:
+    def set_members(self, members: Members, now: float) -> None:
         """Switch to a new membership."""
         self.members = members
         self.add(members.everyone, now)

@@ -88,14 +88,14 @@ class Takeover:
         self.promises: dict[Member, m.Promised] = {}
         self._clocks: dict[Member, int] = {}
         self.adopted: Adopted | None = None
-        self._highest = 0
+        self._highest_seen = 0
         self._number = 0
         self._jitter = jitter
         # A follower defers its answer until the old lease expires, so asking again sooner is useless.
-        self._ask_interval_seconds = 2 * lease_seconds
-        self._first = True
-        self._next_attempt = 0.0
-        self._next_ask = 0.0
+        self._request_interval_seconds = 2 * lease_seconds
+        self._is_first_rejection = True
+        self._next_attempt_at = 0.0
+        self._next_request_at = 0.0
         self.awaited_members: tuple[Member, ...] = ()
         self.conflicting: tuple[Member, ...] = ()
         self.expects_evidence = False
@@ -115,7 +115,7 @@ class Takeover:
 
     def start_above(self, epoch: int) -> None:
         """Skip the epochs up to one that is known to have been used, so that the first attempt is not refused."""
-        self._highest = max(self._highest, epoch)
+        self._highest_seen = max(self._highest_seen, epoch)
 
     def require(self, committed: Bookmark | None) -> None:
         """Do not proceed without the absent members unless the log reaches this entry. None lifts the condition."""
@@ -129,11 +129,11 @@ class Takeover:
         """Repeat the requests that have no reply yet, or start a new attempt after a rejection."""
         if self.adopted is not None:
             return []
-        if self.epoch <= self._highest and now >= self._next_attempt:
+        if self.epoch <= self._highest_seen and now >= self._next_attempt_at:
             self._begin(now)
-        if self.epoch <= self._highest or now < self._next_ask:
+        if self.epoch <= self._highest_seen or now < self._next_request_at:
             return []
-        self._next_ask = now + self._ask_interval_seconds
+        self._next_request_at = now + self._request_interval_seconds
         return [
             self._request_promise(member) for member in self.members.everyone if member not in self.promises
         ]
@@ -142,11 +142,11 @@ class Takeover:
         """Ask these reported members for promises too. The membership in the newest log still decides the quorum."""
         if self.adopted is None and members != self.members:
             self.members = members
-            self._next_ask = 0.0
+            self._next_request_at = 0.0
 
     def connected(self, member: Member) -> list[RequestPromise]:
         """Repeat the request to a member that has just connected, as it may have been lost with an old connection."""
-        if self.adopted or self.epoch <= self._highest or member in self.promises:
+        if self.adopted or self.epoch <= self._highest_seen or member in self.promises:
             return []
         return [self._request_promise(member)]
 
@@ -174,10 +174,10 @@ class Takeover:
         return None
 
     def _begin(self, now: float) -> None:
-        self.epoch = self._highest + 1
+        self.epoch = self._highest_seen + 1
         self.promises, self._clocks = {}, {}
         self.awaited_members, self._wait_until = (), None
-        self._next_ask = now
+        self._next_request_at = now
 
     def _request_promise(self, member: Member) -> RequestPromise:
         self._number += 1
@@ -185,10 +185,10 @@ class Takeover:
         return RequestPromise(member, message)
 
     def _rejected(self, promised: int, now: float) -> None:
-        if promised > self._highest:
-            self._highest = promised
-            self._next_attempt = now if self._first else now + RETRY_SECONDS * self._jitter
-            self._first = False
+        if promised > self._highest_seen:
+            self._highest_seen = promised
+            self._next_attempt_at = now if self._is_first_rejection else now + RETRY_SECONDS * self._jitter
+            self._is_first_rejection = False
 
     def _adopt(self, now: float) -> Adopted | None:
         source, best = max(
@@ -199,12 +199,12 @@ class Takeover:
         if best.members != self.members:
             newest = best.members
             if any(member not in self.members.everyone for member in newest.everyone):
-                self._next_ask = 0.0
+                self._next_request_at = 0.0
             self.members = newest
         committed = max((self.promises[member].committed for member in supporters), key=_rank)
         has_committed_entries = best.tail.sequence >= committed.sequence
         if (
-            self.epoch <= self._highest
+            self.epoch <= self._highest_seen
             or not has_committed_entries
             or not is_quorum(self.members, supporters)
         ):
@@ -251,13 +251,13 @@ class Takeover:
                     )
                 if now >= self._wait_until and not self.expects_evidence:
                     # Ask again: the evidence may come from a primary that took over after these promises.
-                    self._wait, self._highest = _WaitStage.FOR_REQUIRED_ENTRY, self.epoch
+                    self._wait, self._highest_seen = _WaitStage.FOR_REQUIRED_ENTRY, self.epoch
             case _WaitStage.FOR_REQUIRED_ENTRY:
                 if not self.is_blocked:
                     # A restored follower has forgotten its promises, so this epoch may have been used before. A gap
                     # lets the table of epochs tell the histories apart. It is random, as a lost history may have one.
                     least, most = limits.SKIPPED_EPOCHS_LEAST, limits.SKIPPED_EPOCHS_MOST
-                    self._wait, self._highest = (
+                    self._wait, self._highest_seen = (
                         _WaitStage.OVER,
                         self.epoch + least + int((most - least) * self._jitter),
                     )

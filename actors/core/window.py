@@ -64,9 +64,9 @@ class Window:
             count = next((i for i, chunk in enumerate(self._chunks, 1) if chunk.last), None)
             if count is None or self.first + count > keep:
                 return
-            self._forget(count)
+            self._evict(count)
 
-    def _forget(self, count: int) -> None:
+    def _evict(self, count: int) -> None:
         for _ in range(count):
             del self._ordinals[self.start.digest]
             chunk = self._chunks.popleft()

@@ -234,7 +234,7 @@ class RecordEncoder:
         self.end += location.size
         return location
 
-    def take(self, *, zeros: int = 0) -> bytes:
+    def to_bytes(self, *, zeros: int = 0) -> bytes:
         """Return the encoded records, followed by `zeros` zero bytes."""
         return b"".join((*self._buffers, bytes(zeros)))
 

@@ -177,7 +177,7 @@ class JournalRecovery:
         self._finish_logs(encoder)
         header = msgspec.structs.replace(header, synced=encoder.end, databases=len(databases))
         last = scanned.number if scanned.header is not None else 0
-        return NewSegment(header, encoder.take(), frozenset(databases), last, scanned.end)
+        return NewSegment(header, encoder.to_bytes(), frozenset(databases), last, scanned.end)
 
     def _finish_logs(self, encoder: RecordEncoder) -> None:
         """Truncate each log that ends in an incomplete entry, and record each newly discarded log."""

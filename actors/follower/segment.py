@@ -132,7 +132,7 @@ class OpenSegment:
         ahead = 0  # zeros to write after the records: none while the next records will overwrite zeros anyway
         if encoder.end > self._zeroed and encoder.end - self.end < JOURNAL_ZERO_BYTES:
             ahead = min(JOURNAL_ZERO_BYTES, self.capacity - encoder.end)
-        self._files.pwrite(self._descriptor, encoder.take(zeros=ahead), self.end)
+        self._files.pwrite(self._descriptor, encoder.to_bytes(zeros=ahead), self.end)
         self._zeroed = max(self._zeroed, encoder.end + ahead)
         self.end, self._pending_mark = encoder.end, self.synced
         if any(one.kind not in NO_FSYNC_KINDS for one in records):

@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Callable
 
 from raylite.actors.core.chunk import describe
-from raylite.actors.core.entry_writer import NewChunk, Span
+from raylite.actors.core.entry_writer import NewChunk, WalChunk
 from raylite.actors.core.sending import SendAppend
 from raylite.actors.core.window import Window
 from raylite.actors.platform import threads
@@ -74,7 +74,7 @@ class Outbox:
             made, before = self._window.chunk(ordinal), self._window.position(ordinal)
             assert isinstance(made, NewChunk), "the window holds only this primary's chunks"
             source = made.source
-            if isinstance(source, Span):
+            if isinstance(source, WalChunk):
                 try:
                     loading = asyncio.get_running_loop().run_in_executor(_readers, source.load)
                     source = await threads.join(loading)  # it borrows the WAL's descriptor

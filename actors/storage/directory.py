@@ -17,7 +17,7 @@ from typing import Final, Self
 
 import msgspec
 
-from raylite.actors.core.idempotency import Keys
+from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.actors.platform import machine, threads
 from raylite.actors.platform.machine import token_hex
 from raylite.actors.storage.files import RealFiles, full_or, write_all
@@ -203,14 +203,14 @@ class Directory:
         except OSError as error:
             raise full_or(error, str(self.path)) from error
 
-    def read_keys(self, certain: Bookmark) -> Keys:
+    def read_keys(self, certain: Bookmark) -> IdempotencyKeys:
         """Return the idempotency keys saved at entry `applied`. Without them, all keys up to it count as evicted."""
         try:
             return decode_keys_file(certain, (self.path / _KEYS).read_bytes())
         except (FileNotFoundError, Corrupt):
-            return Keys(certain.sequence)
+            return IdempotencyKeys(certain.sequence)
 
-    def write_keys(self, certain: Bookmark, keys: Keys) -> None:
+    def write_keys(self, certain: Bookmark, keys: IdempotencyKeys) -> None:
         """Save the idempotency keys as of entry `applied`. Raises `StorageFull` or OSError."""
         sealed = encode_keys_file(certain, keys)
         try:  # ext4 also flushes a file that was truncated to zero, so the old contents are overwritten
@@ -275,13 +275,13 @@ def generations_at(path: Path) -> list[Path]:
     return [folder for one in paths for folder in one.glob(f"{_FOLDER}*")]
 
 
-def encode_keys_file(certain: Bookmark, keys: Keys) -> bytes:
+def encode_keys_file(certain: Bookmark, keys: IdempotencyKeys) -> bytes:
     """Return the contents of the `keys` file: a checksum, the position `applied` and the idempotency keys."""
     body = str(certain).encode() + keys.encode()
     return blake2b(body, digest_size=_CHECK_BYTES).digest() + body
 
 
-def decode_keys_file(certain: Bookmark, data: bytes) -> Keys:
+def decode_keys_file(certain: Bookmark, data: bytes) -> IdempotencyKeys:
     """Decode a `keys` file. Raise `Corrupt` if it is invalid, or was saved at a position other than `applied`.
 
     The file has a checksum because nothing else would reveal a changed key or outcome.
@@ -294,7 +294,7 @@ def decode_keys_file(certain: Bookmark, data: bytes) -> Keys:
             f"at bookmark {certain}",
             "the checksum is wrong, or the keys were saved at a different bookmark",
         )
-    return Keys.decode(body[len(position) :], certain.sequence)
+    return IdempotencyKeys.decode(body[len(position) :], certain.sequence)
 
 
 def _is_same_file(path: Path, descriptor: int) -> bool:

@@ -24,8 +24,8 @@ from typing import Final, Self
 
 import msgspec
 
-from raylite.actors.core.chunk import decode_pages, describe, notes_of
-from raylite.actors.core.idempotency import Keys
+from raylite.actors.core.chunk import decode_pages, describe, outcomes_of
+from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.actors.storage.directory import DATABASE, Directory, Record, remove_generation, stop_readers
 from raylite.actors.storage.files import full_or, write_all
 from raylite.actors.storage.wal_format import EMPTY, PAGE_SIZE
@@ -39,15 +39,15 @@ class Generation:
     """One process's folder with the database file. When it is created, no other process has that file open.
 
     Attributes:
-        doubt: Why the previous file was replaced by an empty one. Empty if it was reused, or if there was none.
+        reset_reason: Why the previous file was replaced by an empty one. Empty if it was reused, or if there was none.
         is_new: Whether the file was created instead of taken over from the previous generation.
         keys: The idempotency keys as of the entry `applied`. The primary and its replay keep them in step with it.
     """
 
     def __init__(
-        self, directory: Directory, path: Path, record: Record, doubt: str, *, is_new: bool = True
+        self, directory: Directory, path: Path, record: Record, reset_reason: str, *, is_new: bool = True
     ) -> None:
-        self.directory, self.path, self.record, self.doubt = directory, path, record, doubt
+        self.directory, self.path, self.record, self.reset_reason = directory, path, record, reset_reason
         self.is_new = is_new
         self.database = path / DATABASE
         self.keys = directory.read_keys(record.certain)
@@ -78,7 +78,7 @@ class Generation:
         return generation
 
     @classmethod
-    def anew(cls, directory: Directory, database_id: str, doubt: str) -> Generation:
+    def anew(cls, directory: Directory, database_id: str, reset_reason: str) -> Generation:
         """Start a generation with an empty database at the origin of the log, and delete all earlier generations."""
 
         def write(path: Path) -> None:
@@ -87,7 +87,9 @@ class Generation:
             except OSError as error:
                 raise full_or(error, str(path)) from error
 
-        return cls._create(directory, Record(database_id, directory.boot, origin(database_id)), write, doubt)
+        return cls._create(
+            directory, Record(database_id, directory.boot, origin(database_id)), write, reset_reason
+        )
 
     @classmethod
     def seed(cls, path: Path, database_id: str, certain: Bookmark, write: Callable[[Path], None]) -> None:
@@ -118,14 +120,14 @@ class Generation:
 
     @classmethod
     def _create(
-        cls, directory: Directory, record: Record, write: Callable[[Path], None], doubt: str
+        cls, directory: Directory, record: Record, write: Callable[[Path], None], reset_reason: str
     ) -> Generation:
         directory.forget()
         folder = directory.next_folder()
         _remove_all_but(directory, folder)
         write(folder / DATABASE)
         directory.write_record(record)
-        return cls(directory, folder, record, doubt)
+        return cls(directory, folder, record, reset_reason)
 
     @property
     def certain(self) -> Bookmark:
@@ -151,7 +153,7 @@ class Generation:
         if goal != self.record.goal and goal.digest != self.record.certain.digest:
             self._replace(msgspec.structs.replace(self.record, goal=goal))
 
-    def set_certain(self, certain: Bookmark, keys: Keys | None = None) -> None:
+    def set_certain(self, certain: Bookmark, keys: IdempotencyKeys | None = None) -> None:
         """Record that the file contains every entry up to `applied`, and beyond it only parts up to the goal.
 
         `keys` are the idempotency keys as of that entry, if they are known.
@@ -261,7 +263,7 @@ class Replay:
             write_all(self._fd, content, (number - 1) * PAGE_SIZE, str(self._generation.database))
         if header.last and header.database_pages:
             os.ftruncate(self._fd, header.database_pages * PAGE_SIZE)
-        self._keys.add(chunk.position.sequence, notes_of(header))
+        self._keys.add(chunk.position.sequence, outcomes_of(header))
         self._advance(chunk.position, whole=chunk.last)
         return chunk.position
 

@@ -17,7 +17,7 @@ import apsw
 import msgspec
 
 from raylite.actors.core.entry_writer import EntryWriter, NewChunk
-from raylite.actors.core.idempotency import encode_notes
+from raylite.actors.core.idempotency import encode_outcomes
 from raylite.actors.platform import machine
 from raylite.actors.platform.machine import boottime
 from raylite.actors.scheduler.cursors import Cursor
@@ -215,7 +215,7 @@ class PrimaryFile:
                 )
             machine.here.sleep(pause)
             pause = min(2 * pause, _LONGEST_PAUSE)
-        return self._writer.whole
+        return self._writer.last_complete
 
     @property
     def wal_bytes(self) -> int:
@@ -290,7 +290,7 @@ class PrimaryFile:
             if query.key and (execution.wrote or query.repeated)
         ]
         self._keys.remember(self._writer.tail.sequence + 1, notes)
-        return encode_notes(notes)
+        return encode_outcomes(notes)
 
     def _committed(self, frames: int, executions: Sequence[Execution]) -> None:
         commit = self._wal.commit(frames)

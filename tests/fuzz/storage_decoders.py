@@ -20,7 +20,7 @@ from raylite.actors.core.chunk import (
     encode_members,
 )
 from raylite.actors.core.chunk import describe as described
-from raylite.actors.core.idempotency import Keys, encode_notes
+from raylite.actors.core.idempotency import IdempotencyKeys, encode_outcomes
 from raylite.actors.core.log_effects import (
     StoreBase,
     StoreBootstrap,
@@ -55,7 +55,7 @@ SALT = b"saltsalt"
 MEMBERS = Members((Member("follower:0", "i0"), Member("follower:1", "i1")), (Member("follower:2", "i2"),))
 START = origin(DATABASE)
 WRITE = encode(
-    ChunkHeader(Kind.WRITE, True, 1, 1, 0, 5, 16, 3, encode_notes([b"k" * KEY_BYTES + b"note"])),
+    ChunkHeader(Kind.WRITE, True, 1, 1, 0, 5, 16, 3, encode_outcomes([b"k" * KEY_BYTES + b"note"])),
     ChunkPages([1, 3], [b"a" * 16, b"b" * 16]),
 )
 EMPTY = encode(ChunkHeader(Kind.EMPTY, True, 1, 1, 0, 5, 0, 0), ChunkPages((), ()))
@@ -81,7 +81,7 @@ def _chunk(data: bytes) -> bytes:
 def _record(change: records.Change) -> bytes:
     encoder = records.RecordEncoder(1, SALT, 0, 0, set())
     encoder.add(records.record_fields(records.JournalRecord(DATABASE, change)))
-    return encoder.take()
+    return encoder.to_bytes()
 
 
 def _record_again(data: bytes) -> bytes | None:
@@ -107,7 +107,7 @@ def _record_again(data: bytes) -> bytes | None:
         return None
     encoder = records.RecordEncoder(1, SALT, 0, head.synced, {b"\xff%d" % n for n in range(others)})
     encoder.add(parts)
-    return encoder.take()
+    return encoder.to_bytes()
 
 
 def _forged_record(data: bytes) -> bytes:
@@ -145,10 +145,10 @@ def _forged_index_header(data: bytes) -> bytes:
     return head + struct.pack("=II", *wal_checksum(head, (0, 0), "little"))
 
 
-def _keys() -> Keys:
-    keys = Keys(2)
-    keys.add(3, encode_notes([b"k" * KEY_BYTES + b"one", b"m" * KEY_BYTES]))
-    keys.add(5, encode_notes([b"l" * KEY_BYTES]))
+def _keys() -> IdempotencyKeys:
+    keys = IdempotencyKeys(2)
+    keys.add(3, encode_outcomes([b"k" * KEY_BYTES + b"one", b"m" * KEY_BYTES]))
+    keys.add(5, encode_outcomes([b"l" * KEY_BYTES]))
     return keys
 
 
@@ -216,11 +216,11 @@ DECODERS = (
     ),
     Decoder(
         "a copy's keys",
-        (encode_keys_file(LATER, _keys()), encode_keys_file(LATER, Keys(1))),
+        (encode_keys_file(LATER, _keys()), encode_keys_file(LATER, IdempotencyKeys(1))),
         lambda data: encode_keys_file(LATER, decode_keys_file(LATER, data)),
         covered=True,
     ),
-    Decoder("the keys of writes", (_keys().encode(),), lambda data: Keys.decode(data, 9).encode()),
+    Decoder("the keys of writes", (_keys().encode(),), lambda data: IdempotencyKeys.decode(data, 9).encode()),
     Decoder(
         "a write's outcome",
         (_outcome(None), _outcome(StatementError("no such table"))),

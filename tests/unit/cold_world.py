@@ -20,7 +20,7 @@ from raylite.actors.cold.restore import restore
 from raylite.actors.cold.snapshot import Run
 from raylite.actors.cold.store import Object, Store
 from raylite.actors.core.chunk import decode_pages
-from raylite.actors.core.entry_writer import EntryWriter, NewChunk, Span
+from raylite.actors.core.entry_writer import EntryWriter, NewChunk, WalChunk
 from raylite.actors.sqlite.connection import connect
 from raylite.actors.storage.files import RealFiles
 from raylite.actors.storage.wal_format import EMPTY, PAGE_SIZE
@@ -224,8 +224,8 @@ class Log:
         return self.entries[-1]
 
 
-def _bytes(source: bytes | Span) -> bytes:
-    return source.load() if isinstance(source, Span) else source
+def _bytes(source: bytes | WalChunk) -> bytes:
+    return source.load() if isinstance(source, WalChunk) else source
 
 
 _RUNS = iter(range(1, 1 << 62))

@@ -12,7 +12,7 @@ import pytest
 from tests.services.local_system import LocalSystem
 
 from raylite.actors.core.chunk import decode_header
-from raylite.actors.core.entry_writer import EntryWriter, Span
+from raylite.actors.core.entry_writer import EntryWriter, WalChunk
 from raylite.actors.core.sending import SendAppend
 from raylite.actors.follower.journal import Journal
 from raylite.actors.primary.outbox import Outbox
@@ -120,10 +120,10 @@ def test_stop_during_start_waits_and_leaves_no_file_open(tmp_path, monkeypatch, 
 
 
 def test_cancelled_outbox_waits_for_the_thread_that_reads_the_wal(monkeypatch):
-    pause = Pause(monkeypatch, Span, "load")
+    pause = Pause(monkeypatch, WalChunk, "load")
     start = origin("shop")
     made = EntryWriter(1, start, 0, lambda: 0).empty()
-    made = msgspec.structs.replace(made, source=Span(decode_header(made.source)[0], (), (), bytes))
+    made = msgspec.structs.replace(made, source=WalChunk(decode_header(made.source)[0], (), (), bytes))
     window = SimpleNamespace(first=0, run=lambda *_: [made], chunk=lambda _: made, position=lambda _: start)
 
     async def main():

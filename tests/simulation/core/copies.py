@@ -10,7 +10,7 @@ import msgspec
 from tests.simulation.core.entries import State, changes
 
 from raylite.actors.core.chunk import Chunk
-from raylite.actors.core.idempotency import Keys
+from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.policies.bookmark import Bookmark
 
 
@@ -20,8 +20,8 @@ class DatabaseFile:
     keys: of writes, at the entry that it is certainly at; a primary's alone.
     """
 
-    def __init__(self, start: Bookmark, keys: Keys | None = None) -> None:
-        self.origin, self._first_keys = start, keys or Keys()
+    def __init__(self, start: Bookmark, keys: IdempotencyKeys | None = None) -> None:
+        self.origin, self._first_keys = start, keys or IdempotencyKeys()
         self.keys = self._first_keys
         self.pages: State = {}
         self.certain = start
@@ -40,7 +40,7 @@ class DatabaseFile:
         """Copies pages into the file."""
         self.pages.update(pages)
 
-    def reach(self, position: Bookmark, keys: Keys | None = None) -> None:
+    def reach(self, position: Bookmark, keys: IdempotencyKeys | None = None) -> None:
         """The file holds everything up to `position` and nothing more. keys: there, if they are known."""
         self.certain, self.goal = position, None
         self.keys = keys or self.keys

@@ -15,7 +15,7 @@ from tests.simulation.core.sessions import Session
 from raylite.actors.core.chunk import Chunk
 from raylite.actors.core.chunk import describe as describe_one
 from raylite.actors.core.follower import FollowerLog
-from raylite.actors.core.idempotency import Keys
+from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.actors.core.primary import PrimaryCore
 from raylite.actors.core.replica import ReplicaLog
 from raylite.policies.bookmark import Bookmark
@@ -45,7 +45,7 @@ class Cores(msgspec.Struct, frozen=True):
     primary_process: type[Primary] = Primary
     replica_file: type[ReplicaFile] = ReplicaFile
     session: type[Session] = Session
-    keys: type[Keys] = Keys
+    keys: type[IdempotencyKeys] = IdempotencyKeys
 
 
 PRODUCTION = Cores()

@@ -18,7 +18,7 @@ from raylite.actors.core.chunk import (
     encode,
     encode_members,
 )
-from raylite.actors.core.idempotency import encode_notes
+from raylite.actors.core.idempotency import encode_outcomes
 from raylite.actors.core.takeover import Adopted
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.query import KEY_BYTES
@@ -77,7 +77,7 @@ class Writer:
     def write(self, write: int, pages: Sequence[int], per_chunk: int) -> list[NewChunk]:
         """An entry of this write, with so many pages in a chunk."""
         parts = [pages[first : first + per_chunk] for first in range(0, len(pages), per_chunk)]
-        return self._entry(Kind.WRITE, encode_notes([key(write)]), parts, write)
+        return self._entry(Kind.WRITE, encode_outcomes([key(write)]), parts, write)
 
     def _entry(self, kind: Kind, extra: bytes, parts: Sequence[Sequence[int]], write: int) -> list[NewChunk]:
         self._last_us = max(self._last_us, self._clock_us())

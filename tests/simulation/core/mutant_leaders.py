@@ -12,7 +12,7 @@ from raylite.actors.core import leader, messages, primary, progress, takeover
 from raylite.actors.core.catch_up import CatchUp
 from raylite.actors.core.gate import QueryGate, Respond, Waiting
 from raylite.actors.core.history import History
-from raylite.actors.core.idempotency import Keys
+from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.actors.core.progress import PeerProgress
 from raylite.actors.core.quorum import Voters
 from raylite.actors.core.sending import AppendSender, SendAppend
@@ -195,7 +195,7 @@ class AsksTwoAtOnce(sessions.Session):
 # Keys
 
 
-class ForgetsWithoutKnowing(Keys):
+class ForgetsWithoutKnowing(IdempotencyKeys):
     """Runs whatever it does not know."""
 
     def may_have_forgotten(self, since: int) -> bool:
@@ -207,4 +207,4 @@ class BeginsWithoutKeys(primaries.Primary):
 
     def replayed(self) -> None:
         super().replayed()
-        self.keys = Keys()
+        self.keys = IdempotencyKeys()

@@ -23,7 +23,7 @@ from raylite.actors.core import leader as lead
 from raylite.actors.core import primary as core
 from raylite.actors.core.catch_up import FetchChunks, ForwardChunks, SendRebase
 from raylite.actors.core.gate import Respond, Waiting
-from raylite.actors.core.idempotency import Keys, encode_notes
+from raylite.actors.core.idempotency import IdempotencyKeys, encode_outcomes
 from raylite.actors.core.leader import ProposeMembers
 from raylite.actors.core.sending import SendAppend
 from raylite.actors.core.takeover import RequestPromise
@@ -40,7 +40,7 @@ CHECK_SECONDS = 3.0
 class Directory:
     """A primary's directory: one living process has its lock; the file in it outlives processes."""
 
-    def __init__(self, name: str, start: Bookmark, keys: Keys) -> None:
+    def __init__(self, name: str, start: Bookmark, keys: IdempotencyKeys) -> None:
         self.id = name
         self.file = DatabaseFile(start, keys)
         self.owner: Process | None = None
@@ -126,7 +126,7 @@ class Primary(Process):
         wrote = wrote and not forgotten
         if wrote and self.keys.outcome(key(operation.write)) is None:
             self.pages.update(dict.fromkeys(operation.pages, operation.write))
-            self.keys.add(self._writer.tail.sequence + 1, encode_notes([key(operation.write)]))
+            self.keys.add(self._writer.tail.sequence + 1, encode_outcomes([key(operation.write)]))
             self._make(self._writer.write(operation.write, operation.pages, operation.per_chunk), operation)
         seen = self.pages.get(FIRST_PAGE, 0)
         answer = Answer(seen, self.pages.get(operation.pages[0], 0), self._writer.tail, True, forgotten)

@@ -60,7 +60,7 @@ class System:
         self._replacing_at = -3 * LEASE_SECONDS
         self._primaries = self._fresh = 0
         self._start_followers()
-        self._keys = cores.keys(most=random.choice((3, 10, 1000)))
+        self._keys = cores.keys(max_keys=random.choice((3, 10, 1000)))
         self.directory = Directory("directory-0", origin(DATABASE), self._keys)
         self.all_primaries: list[Primary] = []
         self.newest = self._make_primary()

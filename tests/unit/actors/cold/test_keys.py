@@ -14,7 +14,7 @@ from raylite.actors.cold.boot import advance
 from raylite.actors.cold.manifest import State
 from raylite.actors.cold.restore import restore
 from raylite.actors.cold.snapshot import FilePages
-from raylite.actors.core.idempotency import Keys, encode_notes
+from raylite.actors.core.idempotency import IdempotencyKeys, encode_outcomes
 from raylite.actors.storage.directory import Directory
 from raylite.actors.storage.files import RealFiles
 from raylite.actors.storage.generation import Generation
@@ -28,7 +28,7 @@ def log(tmp_path: Path) -> Iterator[Log]:
     """A log with a write that has a key, and one more entry."""
     with Log(tmp_path / "log") as made:
         made.begin()
-        made.empty(2, encode_notes([KEY + b"it was done"]))
+        made.empty(2, encode_outcomes([KEY + b"it was done"]))
         made.fill(100)
         yield made
 
@@ -37,8 +37,8 @@ def restored(archive: Archive, log: Log, path: Path) -> State:
     return restore(archive, log.end, RealFiles(), path)
 
 
-def keys_of(state: State) -> Keys:
-    return Keys.decode(state.keys, state.bookmark.sequence)
+def keys_of(state: State) -> IdempotencyKeys:
+    return IdempotencyKeys.decode(state.keys, state.bookmark.sequence)
 
 
 def test_a_restore_knows_what_segments_say_and_what_the_snapshot_says(log: Log, tmp_path: Path) -> None:
@@ -49,7 +49,7 @@ def test_a_restore_knows_what_segments_say_and_what_the_snapshot_says(log: Log, 
     with FilePages(tmp_path / "first", first) as pages:
         archive.snapshot(pages, new_run())
     before = len(log.entries)
-    log.empty(3, encode_notes([LATER]))
+    log.empty(3, encode_outcomes([LATER]))
     upload(archive, log, [len(log.entries)], before)
     keys = keys_of(restored(archive, log, tmp_path / "second"))
     assert (keys.outcome(KEY), keys.outcome(LATER), keys.floor) == (b"it was done", b"", 0)

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raylite.actors.core.idempotency import Keys, encode_notes
+from raylite.actors.core.idempotency import IdempotencyKeys, encode_outcomes
 from raylite.policies.errors import Corrupt
 from raylite.policies.query import KEY_BYTES
 
@@ -17,10 +17,10 @@ def key(number: int) -> bytes:
 
 
 def test_a_write_is_known_by_its_key_with_what_came_of_it() -> None:
-    keys = Keys()
-    keys.add(1, encode_notes([key(1) + b"one row", key(4) + b"no row"]))
+    keys = IdempotencyKeys()
+    keys.add(1, encode_outcomes([key(1) + b"one row", key(4) + b"no row"]))
     keys.add(2, b"")
-    keys.add(3, encode_notes([key(3)]))
+    keys.add(3, encode_outcomes([key(3)]))
     assert [keys.outcome(key(number)) for number in (1, 2, 3, 4)] == [b"one row", None, b"", b"no row"]
 
 
@@ -32,11 +32,11 @@ def test_a_write_is_known_by_its_key_with_what_came_of_it() -> None:
 def test_whatever_is_not_remembered_is_known_to_be_forgotten(
     entries: list[list[bytes]], most: int, most_bytes: int
 ) -> None:
-    keys = Keys(most=most, most_bytes=most_bytes)
+    keys = IdempotencyKeys(max_keys=most, max_bytes=most_bytes)
     outcomes: dict[bytes, tuple[int, bytes]] = {}
     for sequence, entry in enumerate(entries, 1):
         notes = [(key(10 * sequence + at), outcome) for at, outcome in enumerate(entry)]
-        keys.add(sequence, encode_notes([one + outcome for one, outcome in notes]))
+        keys.add(sequence, encode_outcomes([one + outcome for one, outcome in notes]))
         outcomes.update({one: (sequence, outcome) for one, outcome in notes})
     known = {one: outcome for one in outcomes if (outcome := keys.outcome(one)) is not None}
     assert all(outcomes[one][1] == outcome for one, outcome in known.items())
@@ -46,35 +46,35 @@ def test_whatever_is_not_remembered_is_known_to_be_forgotten(
     assert len(known) <= most
     assert sum(KEY_BYTES + len(outcome) for outcome in known.values()) <= most_bytes
     assert known or not outcomes
-    assert Keys.decode(keys.encode(), len(entries)).encode() == keys.encode()
+    assert IdempotencyKeys.decode(keys.encode(), len(entries)).encode() == keys.encode()
 
 
 def test_they_come_back_from_their_bytes_and_go_on() -> None:
-    keys = Keys(4)
-    keys.add(5, encode_notes([key(5) + b"done"]))
-    again = Keys.decode(keys.encode(), 9)
-    again.add(10, encode_notes([key(10)]))
+    keys = IdempotencyKeys(4)
+    keys.add(5, encode_outcomes([key(5) + b"done"]))
+    again = IdempotencyKeys.decode(keys.encode(), 9)
+    again.add(10, encode_outcomes([key(10)]))
     assert (again.floor, again.outcome(key(5)), again.outcome(key(10))) == (4, b"done", b"")
     assert keys.outcome(key(10)) is None
 
 
 def test_without_bytes_all_up_to_that_entry_is_forgotten() -> None:
-    keys = Keys.decode(b"", 9)
+    keys = IdempotencyKeys.decode(b"", 9)
     assert keys.may_have_forgotten(8)
     assert not keys.may_have_forgotten(9)
 
 
 def test_damaged_bytes_are_refused() -> None:
     with pytest.raises(Corrupt):
-        Keys.decode(b"\xc1", 9)
-    for notes in (b"\xc1", encode_notes([b"short"])):
+        IdempotencyKeys.decode(b"\xc1", 9)
+    for notes in (b"\xc1", encode_outcomes([b"short"])):
         with pytest.raises(Corrupt):
-            Keys().add(1, notes)
+            IdempotencyKeys().add(1, notes)
 
 
 def test_a_copy_goes_its_own_way() -> None:
-    keys = Keys()
-    keys.copy().add(1, encode_notes([key(1)]))
+    keys = IdempotencyKeys()
+    keys.copy().add(1, encode_outcomes([key(1)]))
     assert keys.outcome(key(1)) is None
 
 
@@ -94,13 +94,13 @@ def test_notes_that_no_log_up_to_that_entry_can_have_are_refused(
     floor: int, notes: list[tuple[int, bytes]]
 ) -> None:
     with pytest.raises(Corrupt):
-        Keys.decode(msgspec.msgpack.encode((floor, notes)), 9)
+        IdempotencyKeys.decode(msgspec.msgpack.encode((floor, notes)), 9)
 
 
 def test_a_key_that_comes_again_counts_once() -> None:
-    keys = Keys(most_bytes=2 * KEY_BYTES)
+    keys = IdempotencyKeys(max_bytes=2 * KEY_BYTES)
     for sequence in (1, 2, 3):
-        keys.add(sequence, encode_notes([key(1)]))
-    keys.add(4, encode_notes([key(2)]))
+        keys.add(sequence, encode_outcomes([key(1)]))
+    keys.add(4, encode_outcomes([key(2)]))
     assert keys.outcome(key(1)) == b""
     assert not keys.may_have_forgotten(3)

@@ -38,7 +38,7 @@ def test_a_new_peer_is_away_and_is_sent_nothing() -> None:
     peer = PeerProgress("a/1", Member("a", "1"), START, 0.0)
     assert not peer.connected
     assert not peer.can_send(1 << 20)
-    assert not peer.expects(5)
+    assert not peer.is_current(5)
     assert not peer.wants_heartbeat(100.0)
     assert not peer.wants_fetch()
     assert not peer.is_stuck(100.0)
@@ -105,21 +105,21 @@ def test_answers_to_what_was_sent_before_a_probe_are_not_expected() -> None:
     peer = streaming()
     peer.record_send(2, 10, 0.0)
     peer.probe(3, START, 3, 0.0)
-    assert not peer.expects(2)
-    assert peer.expects(3)
+    assert not peer.is_current(2)
+    assert peer.is_current(3)
     peer.disconnect()
-    assert not peer.expects(3)
+    assert not peer.is_current(3)
 
 
 def test_what_was_read_for_a_peer_is_what_its_next_answer_should_be_to() -> None:
     peer = streaming()
     peer.catch_up(START, 1.0)
     peer.record_forward(5, START, 1.0)
-    assert (peer.position, peer.sent) == (START, START)
-    assert not peer.expects(4)
-    assert peer.expects(5)
+    assert (peer.position, peer.forwarded) == (START, START)
+    assert not peer.is_current(4)
+    assert peer.is_current(5)
     peer.stream_from(4, START)
-    assert (peer.position, peer.sent, peer.next) == (None, None, 4)
+    assert (peer.position, peer.forwarded, peer.next) == (None, None, 4)
 
 
 def test_a_peer_is_stuck_when_the_oldest_message_has_no_answer_and_nothing_else_was_heard() -> None:
@@ -154,7 +154,7 @@ def test_a_read_that_came_to_nothing_is_tried_again_unless_the_disk_is_full() ->
     peer = streaming()
     peer.catch_up(START, 0.0)
     assert not peer.wants_fetch()
-    peer.stall()
+    peer.record_failed_fetch()
     assert peer.wants_fetch()
     peer.record_disk_full(0.0)
     assert not peer.wants_fetch()

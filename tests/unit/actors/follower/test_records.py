@@ -84,7 +84,7 @@ def head_of(data: bytes, index: int, offset: int, salt: bytes = SALT) -> RecordH
 def test_records_come_back_as_they_were_one_behind_the_other(made: list[JournalRecord], offset: int) -> None:
     encoder = RecordEncoder(3, SALT, offset, 77, set())
     locations = [encoder.add(record_fields(one)) for one in made]
-    data = encoder.take()
+    data = encoder.to_bytes()
     index, seen = 0, set[str]()
     for record, location in zip(made, locations, strict=True):
         head = head_of(data, index, offset + index)
@@ -103,7 +103,7 @@ def test_a_chunk_is_its_place_and_its_bytes(position: Bookmark, encoded: bytes) 
     parts = record_fields(JournalRecord("a", StoreChunk(chunk, encoded)))
     encoder = RecordEncoder(1, SALT, 0, 0, set())
     encoder.add(parts)
-    data = encoder.take()
+    data = encoder.to_bytes()
     head = head_of(data, 0, 0)
     assert parts.size == len(data) == head.end
     assert decode_position(memoryview(data)[head.payload :]) == position
@@ -118,7 +118,7 @@ def test_a_record_passes_only_in_its_own_place_with_its_own_salt_and_whole(
 ) -> None:
     encoder = RecordEncoder(1, SALT, 500, 0, set())
     encoder.add(record_fields(record))
-    encoded = encoder.take()
+    encoded = encoder.to_bytes()
     size = head_of(encoded, 0, 500).payload - 500
     assert decode_record_header(memoryview(encoded), 0, 501, SALT) is None
     assert decode_record_header(memoryview(encoded), 0, 500, b"another!") is None
@@ -142,7 +142,7 @@ def test_whatever_bytes_a_payload_has_it_is_a_change_or_corrupt(kind: int, paylo
 def test_a_mark_names_no_database_and_counts_for_none() -> None:
     encoder = RecordEncoder(1, SALT, 0, 40, {b"a"})
     encoder.add(SYNCED)
-    head = head_of(encoder.take(), 0, 0)
+    head = head_of(encoder.to_bytes(), 0, 0)
     assert (head.kind, head.database, head.databases, head.synced) == (RecordKind.SYNCED, "", 1, 40)
 
 
@@ -161,7 +161,7 @@ def test_a_segments_header_is_read_from_either_copy_and_only_under_its_own_numbe
 def test_a_record_of_a_later_version_is_refused_not_taken_for_damage() -> None:
     encoder = RecordEncoder(1, SALT, 0, 0, set())
     encoder.add(SYNCED)
-    fixed = bytearray(encoder.take()[:-4])
+    fixed = bytearray(encoder.to_bytes()[:-4])
     fixed[12] = 2
     later = bytes(fixed) + struct.pack(">I", zlib.crc32(fixed))
     with pytest.raises(UnsupportedVersion, match="version 2"):
@@ -171,7 +171,7 @@ def test_a_record_of_a_later_version_is_refused_not_taken_for_damage() -> None:
 def test_a_record_of_a_database_whose_id_is_no_text_is_no_record() -> None:
     encoder = RecordEncoder(1, b"saltsalt", 0, 0, set())
     encoder.add(RecordFields(RecordKind.DISCARDED, b"\xff\xfe"))
-    assert decode_record_header(memoryview(encoder.take()), 0, 0, b"saltsalt") is None
+    assert decode_record_header(memoryview(encoder.to_bytes()), 0, 0, b"saltsalt") is None
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,7 @@ import msgspec
 import pytest
 from tests.unit.replica_world import DATABASE, Entry, Primary
 
-from raylite.actors.core.idempotency import Keys
+from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.storage.directory import Directory, Record, encode_keys_file
 from raylite.actors.storage.generation import Generation, Replay
@@ -104,7 +104,7 @@ def test_a_first_generation_is_the_empty_image_at_the_origin(directory: Director
     assert generation.database.read_bytes() == EMPTY
     assert generation.certain == origin(DATABASE)
     assert generation.goal is None
-    assert generation.doubt == ""
+    assert generation.reset_reason == ""
 
 
 def test_a_replayed_file_is_the_primary_s_and_moves_on_without_wal_and_index(
@@ -115,7 +115,7 @@ def test_a_replayed_file_is_the_primary_s_and_moves_on_without_wal_and_index(
     for suffix in ("-wal", "-shm"):
         first.database.with_name(f"database{suffix}").write_bytes(b"left over")
     second = Generation.begin(directory, DATABASE)
-    assert second.doubt == ""
+    assert second.reset_reason == ""
     assert second.certain == primary.tail
     assert second.path != first.path
     assert not first.path.exists()
@@ -230,7 +230,7 @@ def test_a_first_page_with_an_impossible_size_costs_the_file_and_not_the_start(
         again = Generation.begin(directory, DATABASE)
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, limit)
-    assert "page 1 gives an invalid database size" in again.doubt
+    assert "page 1 gives an invalid database size" in again.reset_reason
     assert (again.certain, again.goal, again.database.read_bytes()) == (origin(DATABASE), None, EMPTY)
     replay(again, primary.entries, primary.tail)
     assert again.database.read_bytes() == primary.path.read_bytes()
@@ -286,7 +286,7 @@ def test_whatever_is_doubtful_is_thrown_away_and_said(
     replayed(directory, primary)
     change(directory, directory.read_record(), what)
     generation = Generation.begin(directory, DATABASE)
-    assert generation.doubt
+    assert generation.reset_reason
     assert generation.database.read_bytes() == EMPTY
     assert (generation.certain, generation.goal) == (origin(DATABASE), None)
     assert directory.folders() == [generation.path]
@@ -295,7 +295,7 @@ def test_whatever_is_doubtful_is_thrown_away_and_said(
 def test_the_file_of_another_database_is_thrown_away(directory: Directory, primary: Primary) -> None:
     replayed(directory, primary)
     generation = Generation.begin(directory, "other")
-    assert generation.doubt
+    assert generation.reset_reason
     assert generation.certain == origin("other")
 
 
@@ -325,7 +325,7 @@ def test_a_record_of_any_bytes_leads_to_an_empty_file(
     replayed(directory, primary)
     (directory.path / "record").write_bytes(record)
     generation = Generation.begin(directory, DATABASE)
-    assert generation.doubt
+    assert generation.reset_reason
     assert generation.certain == origin(DATABASE)
 
 
@@ -369,7 +369,7 @@ def test_shorter_record_and_keys_replace_longer_ones(tmp_path: Path) -> None:
     directory.write_record(msgspec.structs.replace(short, goal=short.certain))
     (tmp_path / "keys").write_bytes(bytes(10_000))
     directory.write_record(short)
-    directory.write_keys(short.certain, Keys(0))
+    directory.write_keys(short.certain, IdempotencyKeys(0))
     assert directory.read_record() == short
-    assert (tmp_path / "keys").read_bytes() == encode_keys_file(short.certain, Keys(0))
+    assert (tmp_path / "keys").read_bytes() == encode_keys_file(short.certain, IdempotencyKeys(0))
     directory.release()

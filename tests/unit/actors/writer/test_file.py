@@ -170,7 +170,7 @@ def test_what_a_successor_finds_after_a_checkpoint_is_the_committed_file(copy: C
     copy.directory.release()
     again = Directory.claim(copy.directory.path, 0)
     generation = Generation.begin(again, DATABASE)
-    assert (generation.certain, generation.goal, generation.doubt) == (last, None, "")
+    assert (generation.certain, generation.goal, generation.reset_reason) == (last, None, "")
     assert not generation.database.with_name("database-wal").exists()
     copy.directory = again
 
@@ -210,10 +210,10 @@ def test_what_other_connections_read_is_covered_by_an_entry(copy: Copy) -> None:
             rows = reader.execute(asked("SELECT max(a) FROM t"), 5.0).results[0].rows
             row, position = int(str(rows[0][0] or 0)), copy.file.seen(boottime() + 5.0)
             found.append(
-                row if row <= position.sequence and position in whole | {copy.writer.whole} else -row
+                row if row <= position.sequence and position in whole | {copy.writer.last_complete} else -row
             )
 
-    whole = {copy.writer.whole}
+    whole = {copy.writer.last_complete}
     thread = threading.Thread(target=read)
     thread.start()
     while len(set(found)) < 100:

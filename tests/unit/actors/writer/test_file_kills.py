@@ -18,7 +18,7 @@ import pytest
 
 from raylite.actors.core.chunk import decode_pages
 from raylite.actors.core.entry_writer import EntryWriter, NewChunk
-from raylite.actors.core.idempotency import Keys
+from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.actors.features.extensions import WRITER_EXTENSIONS
 from raylite.actors.features.files.load import opened
 from raylite.actors.sqlite.connection import connect
@@ -73,7 +73,7 @@ class _Directory(Directory):
         self.cut(self.path / "record.new", record.encode(), 0)
         super().write_record(record)
 
-    def write_keys(self, certain: Bookmark, keys: Keys) -> None:
+    def write_keys(self, certain: Bookmark, keys: IdempotencyKeys) -> None:
         self.cut(self.path / "keys", b"half of what was to be written", 0)
         super().write_keys(certain, keys)
 
@@ -237,9 +237,9 @@ def recovered(left: Left, entries: Sequence[Entry]) -> Generation:
     directory = Directory.claim(left.path, 0)
     generation = Generation.begin(directory, DATABASE)
     assert max(generation.certain, generation.goal or generation.certain) <= left.committed, left.before
-    if generation.doubt:
+    if generation.reset_reason:
         assert left.before.startswith("half of database at"), left.before
-        assert "not a positive multiple of the page size" in generation.doubt, (
+        assert "not a positive multiple of the page size" in generation.reset_reason, (
             "a file that ends inside a page is made anew from the log"
         )
     elif generation.goal is None:

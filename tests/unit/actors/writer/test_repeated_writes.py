@@ -9,9 +9,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from raylite.actors.core.chunk import Kind, decode_header, notes_of
-from raylite.actors.core.entry_writer import EntryWriter, NewChunk, Span
-from raylite.actors.core.idempotency import Keys
+from raylite.actors.core.chunk import Kind, decode_header, outcomes_of
+from raylite.actors.core.entry_writer import EntryWriter, NewChunk, WalChunk
+from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.actors.features.extensions import WRITER_EXTENSIONS
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.storage.directory import Directory
@@ -51,7 +51,7 @@ class Primary:
 
     def _take(self, made: Sequence[NewChunk]) -> None:
         for one in made:
-            self.encoded.append(one.source.load() if isinstance(one.source, Span) else one.source)
+            self.encoded.append(one.source.load() if isinstance(one.source, WalChunk) else one.source)
             self.tail = one.position
 
     def kill(self) -> None:
@@ -141,7 +141,7 @@ def test_an_attempt_runs_only_if_nothing_behind_what_was_seen_is_forgotten(
     repeated: bool, primary: Primary, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     seen = primary.tail
-    monkeypatch.setattr(primary.file, "_keys", Keys(seen.sequence, most=2))
+    monkeypatch.setattr(primary.file, "_keys", IdempotencyKeys(seen.sequence, max_keys=2))
     assert primary.run(INSERT, repeated=True, since=seen).execution.error is None
     for n in range(3):
         primary.run(f"INSERT INTO t VALUES ({n})", key=n.to_bytes(KEY_BYTES), since=primary.tail)
@@ -210,7 +210,7 @@ def test_large_rows_are_not_kept_but_that_it_took_effect_is(primary: Primary) ->
     again = primary.run(sql, repeated=True)
     assert isinstance(again.execution.error, OutcomeNotKept)
     assert primary.count() == 1
-    assert len(notes_of(decode_header(primary.encoded[-1])[0])) < 200
+    assert len(outcomes_of(decode_header(primary.encoded[-1])[0])) < 200
 
 
 def test_each_write_of_a_shared_transaction_has_its_own_outcome(primary: Primary) -> None:
@@ -261,7 +261,7 @@ def test_a_large_transaction_is_one_write_with_one_key(primary: Primary) -> None
     primary.run(f"{numbers} INSERT INTO t SELECT randomblob(9000) FROM n")
     chunks = [decode_header(one)[0] for one in primary.encoded[1:]]
     assert len(chunks) > 2
-    assert [bool(notes_of(one)) for one in chunks] == [False] * (len(chunks) - 1) + [True]
+    assert [bool(outcomes_of(one)) for one in chunks] == [False] * (len(chunks) - 1) + [True]
 
 
 def test_an_outcome_has_every_kind_of_value_and_error() -> None:
