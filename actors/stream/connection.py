@@ -263,8 +263,6 @@ class Connection(asyncio.Protocol):
         self._unsent: deque[tuple[int, Payload | None, int]] = deque()
         self._tasks: dict[asyncio.Future[Payload | None], None] = {}
         self._reading, self._is_fenced = True, False
-        self._writable = asyncio.Event()
-        self._writable.set()
         self._close_reason: str | None = None
         self._closed: asyncio.Future[str] = loop.create_future()
         self._transport_closed = asyncio.Event()
@@ -319,27 +317,10 @@ class Connection(asyncio.Protocol):
         await self._wait_with_timeout(waiting, seconds)
         return boottime() - begin
 
-    async def drain(self) -> None:
-        """Wait until at most WRITE_BUFFER_BYTES are unsent. Raise `Unreachable` if the connection ends."""
-        self._outgoing.flush()
-        await self._writable.wait()
-        if self._close_reason is not None:
-            raise Unreachable(self.peer.actor, self._close_reason)
-
-    @property
-    def buffered_bytes(self) -> int:
-        """The number of queued bytes that the operating system has not accepted yet."""
-        return self._outgoing.unsent_bytes
-
     @property
     def waiting(self) -> int:
         """The number of this side's requests that have no reply yet, including those whose caller gave up."""
         return len(self._replies) + len(self._pongs)
-
-    @property
-    def idle(self) -> bool:
-        """Whether no coroutine that a handler returned is running."""
-        return not self._tasks
 
     # Closing
 
@@ -436,15 +417,12 @@ class Connection(asyncio.Protocol):
     def pause_writing(self) -> None:
         """Hold back replies, because the transport's buffer is full."""
         self._outgoing.paused = True
-        self._writable.clear()
 
     def resume_writing(self) -> None:
         """Send the replies that were held back, because the transport's buffer has drained."""
         self._outgoing.paused = False
         while self._unsent and not self._outgoing.paused:
             self._reply(*self._unsent.popleft())
-        if not self._outgoing.paused:
-            self._writable.set()
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Fail pending requests, because the transport has closed."""
@@ -624,7 +602,6 @@ class Connection(asyncio.Protocol):
         for number, waiting in lost.items():
             kind = NoReply if number <= last_sent else Unreachable
             self._loop.call_soon(self._deliver_error, waiting, kind(self.peer.actor, reason))
-        self._writable.set()
         self._closed.set_result(reason)
 
 

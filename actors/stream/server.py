@@ -20,7 +20,7 @@ from typing import Any, Generic, TypeVar, cast
 from raylite.actors.platform import machine
 from raylite.actors.platform.machine import describe_cause
 from raylite.actors.stream.codec import Frame, FrameParser, Payload, ProtocolViolation
-from raylite.actors.stream.connection import Connection, Cork, Handler, OnCrash, OnReply
+from raylite.actors.stream.connection import Connection, Cork, Handler, OnCrash
 from raylite.actors.stream.group import ConnectionGroup, LocalActor
 from raylite.actors.stream.hello import (
     DiallerHandshake,
@@ -30,38 +30,13 @@ from raylite.actors.stream.hello import (
     ListenerHandshake,
     Peer,
     Tls,
-    derive_key,
-    new_process_id,  # fmt: skip
-    tls_from_environment,
 )
 from raylite.actors.stream.ports import listen
 from raylite.actors.stream.trunk import FindActor, Trunk
 from raylite.policies import limits
 from raylite.policies.backoff import Backoff
 from raylite.policies.errors import Error, Unreachable
-from raylite.policies.query import from_failure, to_failure
 from raylite.policies.system import Settings
-
-__all__ = [
-    "Connection",
-    "Endpoint",
-    "Handler",
-    "Identity",
-    "OnCrash",
-    "OnReply",
-    "Payload",
-    "Peer",
-    "RegionDelay",
-    "Server",
-    "Tls",
-    "connect",
-    "derive_key",
-    "from_failure",
-    "new_process_id",
-    "report_crash",
-    "tls_from_environment",
-    "to_failure",
-]  # fmt: skip
 
 _PORT_RETRY = Backoff(0.1, 5.0)
 _ProtocolT = TypeVar("_ProtocolT", Connection, Trunk)

@@ -302,7 +302,7 @@ def test_replies_are_held_back_from_a_peer_that_does_not_read(run: Run) -> None:
         other = await connect(DIALLER, server.endpoint, no_handler)
         await until(lambda: connection.unanswered_requests > 0)
         assert await other.call(Inspect("db")) == LARGE
-        assert connection.buffered_bytes <= limits.WRITE_BUFFER_BYTES + (3 << 20)
+        assert connection._outgoing.unsent_bytes <= limits.WRITE_BUFFER_BYTES + (3 << 20)
         for number in range(64):
             assert (await raw.frame()).number == number
         assert connection.unanswered_requests == 0
@@ -339,14 +339,11 @@ def test_a_peer_that_does_not_read_holds_up_only_itself(run: Run, monkeypatch: p
             stuck.post(LARGE, results.append)
             assert await lively.call(LARGE) == Joined("db", "i")
         assert isinstance(results[0], Overloaded)
-        assert stuck.buffered_bytes <= limits.OUTGOING_BYTES + (2 << 20)
-        drained = asyncio.ensure_future(stuck.drain())
+        assert stuck._outgoing.unsent_bytes <= limits.OUTGOING_BYTES + (2 << 20)
         assert await lively.ping() < 5
-        await lively.drain()
-        assert not drained.done()
+        assert stuck._outgoing.unsent_bytes > limits.WRITE_BUFFER_BYTES
         wake.set()
-        await drained
-        assert stuck.buffered_bytes <= limits.WRITE_BUFFER_BYTES
+        await until(lambda: stuck._outgoing.unsent_bytes <= limits.WRITE_BUFFER_BYTES)
         waiting = stuck.waiting
         assert waiting >= 20
         stuck.close()

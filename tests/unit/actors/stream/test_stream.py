@@ -345,7 +345,7 @@ def test_an_end_tells_what_left_from_what_did_not(run: Run) -> None:
             await until(lambda: len(results) == 3)
             assert [type(result) for result in results] == [NoReply, Unreachable, Unreachable]
             assert await connection.closed == "enough"
-            for asking in (connection.call(append(4)), connection.ping(), connection.drain()):
+            for asking in (connection.call(append(4)), connection.ping()):
                 with pytest.raises(Unreachable, match="enough"):
                     await asking
 
@@ -409,7 +409,7 @@ def test_a_connections_end_leaves_its_handlers_running_and_the_servers_end_cance
             other = await accepted(server)
             connection.close()
             await other.closed
-            assert not other.idle
+            assert other._tasks
             assert not cancelled.is_set()
             await server.stop()
             assert cancelled.is_set()
