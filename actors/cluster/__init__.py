@@ -1,1 +1,1 @@
-"""All that knows Ray: how a system starts, its actors and nodes."""
+"""The Ray cluster: starts a system on Ray, and implements the ports with Ray's actors, nodes and GCS."""

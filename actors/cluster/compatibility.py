@@ -62,7 +62,7 @@ def checked_task() -> Callable[[str, bytes], tuple[str, object]]:
 
 
 def refusal_of_unversioned() -> NotAllowed:
-    """Return the error for a 0.1.0 client, which could not unpickle `UnsupportedVersion`."""
+    """Return the error that rejects a 0.1.0 client, which could not unpickle `UnsupportedVersion`."""
     return NotAllowed(
         f"using a cluster of raylite {RELEASE} from {UNVERSIONED}",
         f"Install raylite {RELEASE} for this program.",

@@ -39,5 +39,5 @@ def node_names() -> list[NodeNames]:
 
 
 def draining() -> dict[str, bool]:
-    """See `Cluster.draining`."""
+    """Return the ids of the draining nodes, each with whether Ray itself drains it."""
     return dict.fromkeys(sorted(requested()), False) | dict.fromkeys(ray_private.draining_nodes(), True)

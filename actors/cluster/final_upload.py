@@ -32,14 +32,14 @@ from raylite.policies.system import REGISTRY, primary_name
 
 JOIN_SECONDS: Final = 30
 UPLOAD_SECONDS: Final = limits.COLD_FLUSH_SECONDS + 5
-"""Longer than a primary's own wait, so that its reason for a failure arrives."""
+"""The time for the first upload. It exceeds a primary's own timeout, so that the reason for a failure arrives."""
 CLOSE_SECONDS: Final = limits.SETTLED_SECONDS / 2
-"""For the writes that arrived during the upload. A closed primary reopens unless it is stopped soon."""
+"""The time to upload writes that arrived during the first upload. A closed primary reopens unless stopped soon."""
 TOTAL_SECONDS: Final = JOIN_SECONDS + UPLOAD_SECONDS + CLOSE_SECONDS + limits.CALL_SECONDS
 _NAMED_FAILURES: Final = 5
 
 Step = Callable[[Primary, str, str], Awaitable[None]]
-"""Called with a primary, its name and the id of its database."""
+"""An operation on one primary. It is called with a proxy, the actor's name and the id of its database."""
 
 
 class Outcome(Enum):
@@ -100,7 +100,7 @@ def run(cluster: ClusterFile, *, closing: bool) -> Report:
 
 
 def main() -> None:
-    """Be the child process of `run`: read the request from standard input, and print the report."""
+    """Run the child process of `run`: read the request from standard input, and print the report."""
     cluster, closing = msgspec.json.decode(sys.stdin.buffer.read(), type=tuple[ClusterFile, bool])
     answer = os.fdopen(os.dup(1), "wb")
     os.dup2(2, 1)  # Ray prints cluster events to standard output

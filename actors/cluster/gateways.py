@@ -1,4 +1,4 @@
-"""Gateways of the HTTP API: an actor on each node that listens, which restarts on the same node after a crash."""
+"""Starts and stops the gateways of the HTTP API. A gateway is an actor that restarts on its own node after a crash."""
 
 from __future__ import annotations
 
@@ -17,10 +17,14 @@ _PREFIX: Final = "gateway"
 
 
 class Listen(msgspec.Struct, frozen=True):
-    """Where a gateway listens, and for whom.
+    """The address and options of a gateway.
 
-    region: from which it asks databases; certificate, private_key: paths of PEM files on its node, "" for plain HTTP;
-    insecure: it asks for no token; rate: requests a second that one caller may make, 0 for any number.
+    Attributes:
+        region: The region from which the gateway queries databases.
+        certificate: The path of a PEM certificate on the gateway's node, or "" for plain HTTP.
+        private_key: The path of the certificate's private key.
+        insecure: Whether requests need no token.
+        rate: The number of requests per second that one caller may make, or 0 for no limit.
     """
 
     host: str
@@ -33,14 +37,16 @@ class Listen(msgspec.Struct, frozen=True):
 
 
 def gateway_name(node: str, port: int) -> str:
-    """The name of the actor that listens there. node: its id."""
+    """Return the actor name of the gateway that listens on this node id and port."""
     return f"{_PREFIX}:{node[:12]}:{port}"
 
 
 async def start(kind: type, node: str, listen: Listen, settings: Settings) -> str:
-    """The URL of the gateway on that node, started if there is none; kind: the actor's class.
+    """Return the URL of the gateway on a node and port. Start an actor of the class `kind` if there is none.
 
-    Raises `NotAllowed` if it listens otherwise; `Unreachable` if it cannot listen, and then it does not live on.
+    Raises:
+        NotAllowed: The running gateway has other options.
+        Unreachable: The gateway cannot listen. Its actor is killed.
     """
     name = gateway_name(node, listen.port)
     actor = NamedActor(kind, name, on_node(node))
@@ -54,11 +60,11 @@ async def start(kind: type, node: str, listen: Listen, settings: Settings) -> st
 
 
 async def stop(name: str) -> None:
-    """Ends a gateway once it has answered what it had begun."""
+    """Kill a gateway once it has responded to the requests in progress."""
     await call(name, "drain", seconds=limits.DRAIN_SECONDS + limits.CALL_SECONDS)
     await asked(kill_named, name)
 
 
 async def all_names() -> Sequence[str]:
-    """The names of all gateways."""
+    """Return the actor names of all gateways."""
     return await asked(named, f"{_PREFIX}:")

@@ -1,7 +1,7 @@
 """Chooses the `runtime_env` of raylite's actors, which outlive the Ray job that starts them (docs/guides/ray.md).
 
 Ray merges the job's `runtime_env` into each actor's own. An actor can replace a field but cannot remove one, so an
-empty package takes the place of the job's files. Environment variables stay, and may hold cold storage's credentials.
+empty package replaces the job's files. Environment variables stay, and may hold cold storage's credentials.
 """
 
 from __future__ import annotations
@@ -88,7 +88,7 @@ def _current() -> dict[str, Any]:
 
 
 def _needs_job_files() -> bool:
-    """Ask a worker, because a driver imports from other places than the workers of its job do."""
+    """Ask a worker, because a driver imports from other paths than the workers of its job do."""
     variables = tuple(_current().get("env_vars", {}).values())
     found = nodes.on_nodes([Node(nodes.own_node(), "")], partial(_uses_job_files, variables), {})
     return next(iter(found.values()), True)

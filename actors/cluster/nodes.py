@@ -1,7 +1,4 @@
-"""The machines of the Ray cluster: which there are, what lies on their disks, and this process' part in the cluster.
-
-Also what Ray remembers for a system, and how a process starts or joins a cluster.
-"""
+"""The nodes of the Ray cluster and their disks, the system's plan in the GCS, and this process's connection to Ray."""
 
 from __future__ import annotations
 
@@ -102,11 +99,11 @@ def node_from(
 
 
 def own_node() -> str:
-    """The id of this process' node."""
+    """Return the id of this process's node."""
     return str(ray.get_runtime_context().get_node_id())
 
 
-# Their disks
+# The nodes' disks
 
 
 def holdings(
@@ -116,7 +113,7 @@ def holdings(
     *,
     fatal: tuple[type[Error], ...] = (),
 ) -> dict[str, Holding]:
-    """What each node's disk has, by the node's id; see `on_nodes` for those that are missing."""
+    """Return the contents of each node's data directory, by node id. See `on_nodes` for nodes that fail."""
     return on_nodes(nodes, partial(_holding, data_dir), failed, fatal=fatal)
 
 
@@ -128,9 +125,9 @@ def keep(
     next_follower: int,
     failed: dict[str, str],
 ) -> int:
-    """Gives each of these nodes a copy of the record, durably; returns how many have one now.
+    """Store the system's metadata durably on these nodes, and return how many succeeded.
 
-    failed: see `on_nodes`.
+    The reasons for failures are added to `failed`, by node id.
     """
     return len(on_nodes(nodes, partial(_keep, data_dir, record, members, next_follower), failed))
 
@@ -138,7 +135,7 @@ def keep(
 def keep_through(
     followers: Sequence[Any], data_dir: str, record: SystemRecord, members: Members | None, next_follower: int
 ) -> None:
-    """As `keep`, but in these follower actors, because Ray runs no task on a draining node. Ignores failures."""
+    """Store the system's metadata through follower actors, as Ray runs no task on a draining node. Ignore failures."""
 
     def store(_follower: object) -> bool:
         return _keep(data_dir, record, members, next_follower)
@@ -150,7 +147,7 @@ def keep_through(
 
 
 def set_aside(nodes: Sequence[Node], data_dir: str, system_id: str) -> None:
-    """Moves away what each of these nodes has of that system; raises `Unreachable` if one does not answer in time."""
+    """Move a system's files aside on each of these nodes. Raise `Unreachable` if a node does not respond in time."""
     done = on_nodes(nodes, partial(_set_aside, data_dir, system_id))
     if len(done) < len(nodes):
         raise Unreachable(
@@ -182,11 +179,11 @@ def on_nodes(
     *,
     fatal: tuple[type[Error], ...] = (),
 ) -> dict[str, T]:
-    """What `work` returns on each of these nodes.
+    """Run `work` in a Ray task on each node, and return the results by node id. Blocks.
 
-    Nodes that do not answer in time are missing, and those where it fails: `failed` gets why, and without that the
-    `Error` is raised. Errors of the `fatal` classes are always raised. A node with another version of raylite
-    fails with `UnsupportedVersion`, and does not run `work`. Blocks: not for an event loop.
+    The result omits the nodes that do not respond in time. If `work` fails on a node, the reason is added to `failed`,
+    or the `Error` is raised if `failed` is None. Errors of the `fatal` classes are always raised. A node with another
+    version of raylite fails with `UnsupportedVersion`, and does not run `work`.
     """
     if not nodes:
         return {}
@@ -241,7 +238,7 @@ def _cause(error: RayTaskError, node: str) -> object:
 
 
 def _task(function: Callable[..., object], **options: Any) -> Any:
-    """A Ray task of this function. Ray takes each for another one, and remembers it as long as the system lives."""
+    """Return a Ray task for a function, whose definition Ray stores only once. Ray never deletes a definition."""
     made = ray.remote(num_cpus=0, max_retries=0, **options)(function)
     ray_private.share_definition(made)
     return made
@@ -253,7 +250,7 @@ def _call(_work: object) -> None:
 
 
 def run_in_new_worker() -> bool:
-    """Runs a task on this node in a worker that ends with it; whether that was started for it. Blocks."""
+    """Run a task on this node in a worker that then exits. Return whether Ray started a new worker for it. Blocks."""
     here = NodeAffinitySchedulingStrategy(own_node(), soft=False)
     task = _task(_own_pid, max_calls=1, scheduling_strategy=here)
     earlier = processes.ids()
@@ -265,12 +262,12 @@ def _own_pid() -> int:
 
 
 class _Turn:
-    """An actor of which nothing is wanted but its name: one process at a time has it, and it ends with that process."""
+    """An actor whose name serves as a cluster-wide lock. The actor dies with the process that holds the lock."""
 
 
 @contextmanager
 def only_one(name: str, seconds: float) -> Generator[None]:
-    """While this lasts no other process of the cluster has the turn of this name; `Unreachable` if it does not come."""
+    """Hold the cluster-wide lock with this name. Raise `Unreachable` if the lock is not free within `seconds`."""
     deadline = time.monotonic() + seconds
     beside_caller = NodeAffinitySchedulingStrategy(own_node(), soft=True)
     while True:
@@ -287,24 +284,24 @@ def only_one(name: str, seconds: float) -> Generator[None]:
                     f"timed out after {seconds:g} s waiting for another process that is doing the same",
                     "Wait for that process to finish, or stop it, then try again.",
                 ) from None
-            time.sleep(limits.RETRY_SECONDS)  # Ray tells nobody when a name is free again
+            time.sleep(limits.RETRY_SECONDS)  # Ray does not announce that a name is free
     try:
         yield
     finally:
         ray.kill(turn)
 
 
-# What Ray keeps
+# State in the GCS
 
 
 def remember(plan: RegistryPlan) -> None:
-    """Keeps the plan where Ray keeps its actors' names: whoever can start an actor can read it."""
+    """Store the system's plan in the GCS, where every process that can start an actor can read it."""
     ray_private.kv_put(_VERSION, compatibility.VERSION.encode())
     ray_private.kv_put(_PLAN, msgspec.msgpack.encode(plan))
 
 
 def remember_members(members: Members) -> None:
-    """Changes them in the plan; what nodes have on disk is the first members."""
+    """Change the catalogue's members in the plan. The nodes' disks keep the first members."""
     _change_plan(members=members)
 
 
@@ -321,7 +318,7 @@ def _change_plan(**changes: object) -> None:
 
 
 def recall() -> RegistryPlan | None:
-    """The plan that was kept last in this cluster. Raises `UnsupportedVersion` if another version kept it."""
+    """Return the plan that is stored in the GCS, or None. Raise `UnsupportedVersion` if another version stored it."""
     found = ray_private.kv_get(_PLAN)
     if not found:
         return None
@@ -346,37 +343,37 @@ def _check_node(node: str, version: str) -> None:
 
 
 def keep_policy(policy: bytes) -> None:
-    """Keeps a pickled routing policy for as long as the cluster lives."""
+    """Store a pickled routing policy in the GCS, for as long as the cluster lives."""
     ray_private.kv_put(_POLICY, policy)
 
 
 def kept_policy() -> bytes:
-    """The routing policy that was kept last, b"" for none."""
+    """Return the routing policy that is stored in the GCS, or b""."""
     found = ray_private.kv_get(_POLICY)
     return found or b""
 
 
 def whereabouts(handle: Any) -> Whereabouts:
-    """Return Ray's record of this very actor. A dead actor counts as starting, because its restart is due."""
+    """Return Ray's record of a handle's actor. A dead actor counts as starting, because its restart is due."""
     record = ray_private.actor_record(handle)
     node, is_running = str(record.get("Address", {}).get("NodeID", "")), record.get("State") == "ALIVE"
     return Whereabouts("" if set(node) == {"f"} else node, not is_running, record["Pid"] if is_running else 0)
 
 
 def node_of(handle: Any) -> str:
-    """The id of the node where this very actor is, or was last; "" if it never was anywhere."""
+    """Return the id of the node on which a handle's actor runs or last ran, or "" if it was never scheduled."""
     return whereabouts(handle).node
 
 
 class Home(msgspec.Struct, frozen=True):
-    """Where an actor's process is: the machine's name, and since when it runs, seconds since 1970."""
+    """The host name of an actor's node, and the start time of the actor's process in seconds since 1970."""
 
     node: str
     since: float
 
 
 def homes() -> dict[str, Home]:
-    """Of all actors that live, by name."""
+    """Return the node and start time of every live actor, by name."""
     machines = {one["NodeID"]: str(one["NodeManagerHostname"]) for one in ray.nodes()}
     alive = [one for one in ray_private.actor_records() if one["State"] == "ALIVE"]
     return {
@@ -408,7 +405,7 @@ def report() -> NodeReport:
 
 
 def connect(address: str, options: dict[str, Any]) -> None:
-    """Starts a Ray node here ("local") or joins the one at `address`; raises what Ray raises."""
+    """Join the Ray cluster at `address`, or start a node if the address is "local". Ray's errors propagate."""
     ray.init(address=address, namespace=NAMESPACE, log_to_driver=False, configure_logging=False, **options)
 
 
@@ -418,23 +415,23 @@ def is_connected() -> bool:
 
 
 def cluster_name() -> str:
-    """Ray's name for the cluster that this process is connected to; no two have the same. "" for none."""
+    """Return Ray's unique name for the cluster that this process is connected to, or "" if it is not connected."""
     return str(ray.get_runtime_context().get_session_name()) if is_connected() else ""
 
 
 def disconnect() -> None:
-    """Leaves Ray; a node that was started here ends with it."""
+    """Disconnect from Ray, which also stops a node that this process started."""
     ray.shutdown()
 
 
 def address() -> str:
-    """Where others can join the cluster that this process is connected to; "" for none."""
+    """Return the address at which other processes can join this process's cluster, or "" if it is not connected."""
     if not is_connected():  # asked for its context, Ray would start a cluster by itself
         return ""
     return ray_node.joinable(str(ray.get_runtime_context().gcs_address))
 
 
 def own_region_label() -> str:
-    """The region label of this process' node, "" if it has none."""
+    """Return the region label of this process's node, or ""."""
     labels: dict[str, str] = ray.get_runtime_context().get_node_labels()
     return labels.get(REGION_LABEL, "")

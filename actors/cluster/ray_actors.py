@@ -1,9 +1,4 @@
-"""Ray's own calls of actors, found by their names, with deadlines and raylite's errors; and the options of every actor.
-
-`keep_spare` has a process at hand on a node for the next actor: to start one takes Ray longer than to take over takes
-raylite. A worker that Ray starts for a task comes with another one, which stays idle until an actor needs a process.
-That is how Ray is built, not what it promises: without a spare process everything works, and takes longer.
-"""
+"""Finds, calls, kills and defines named Ray actors, with deadlines and raylite's errors."""
 
 from __future__ import annotations
 
@@ -37,7 +32,7 @@ ray: Any = _ray  # Ray leaves parts of its API untyped
 
 
 def find(actor: str) -> Any:
-    """The actor of this name, None if there is none."""
+    """Return the handle of the named actor, or None. Blocks."""
     try:
         return ray.get_actor(actor, namespace=NAMESPACE)
     except ValueError:
@@ -45,24 +40,24 @@ def find(actor: str) -> Any:
 
 
 def named(prefix: str) -> list[str]:
-    """The names of all actors that begin so, in order."""
+    """Return the sorted names of raylite's actors that start with `prefix`. Blocks."""
     found: list[dict[str, str]] = ray.util.list_named_actors(all_namespaces=True)
     names = [one["name"] for one in found if one["namespace"] == NAMESPACE]
     return sorted(name for name in names if name.startswith(prefix))
 
 
 def named_or_restarting(prefix: str) -> list[str]:
-    """As `named`, with the dead actors that may be restarted. Use it to find the actors that must be stopped."""
+    """Return the result of `named`, plus dead actors that may be restarted. Use it to find the actors to stop."""
     return sorted({*restarter.with_recipe(prefix), *named(prefix)})
 
 
 def kill(handle: Any) -> None:
-    """Ends this very process of an actor for good; its name is free then."""
+    """Kill a handle's actor without a restart by Ray, which frees its name."""
     ray.kill(handle, no_restart=True)
 
 
 def kill_named(actor: str) -> None:
-    """As `kill`, whatever process has the name now, if one has."""
+    """Kill the actor that has this name now, if any, and cancel its restart."""
     restarter.cancel(actor)
     handle = find(actor)
     if handle is not None:
@@ -70,7 +65,7 @@ def kill_named(actor: str) -> None:
 
 
 def wait_for(calls: Sequence[Any], what: str) -> list[Any]:
-    """The results of these calls; raises `Unreachable` if they take longer than an actor's start may."""
+    """Return the results of Ray calls. Raise `Unreachable` if they take longer than an actor's start may take."""
     try:
         return list(ray.get(list(calls), timeout=limits.PROCESS_START_SECONDS))
     except GetTimeoutError as error:
@@ -83,7 +78,7 @@ def wait_for(calls: Sequence[Any], what: str) -> list[Any]:
 
 
 def answered(calls: Sequence[Any]) -> list[Any]:
-    """The results of those calls that are answered before an actor's start takes too long; raises nothing."""
+    """Return the results of those Ray calls that succeed within the time for an actor's start. Never raises."""
     done, _ = ray.wait(list(calls), num_returns=len(calls), timeout=limits.PROCESS_START_SECONDS)
     found: list[Any] = []
     for one in done:
@@ -115,7 +110,7 @@ async def send(actor: str, payload: Payload, seconds: float) -> Payload | None:
 
 
 def cause_of(error: RayError, actor: str) -> Error:
-    """What an actor's method raised, `Unreachable` if it is none of raylite's errors."""
+    """Return the raylite error that an actor's method raised, or `Unreachable` for any other failure."""
     cause = getattr(error, "cause", None)
     if isinstance(cause, Error):
         return cause
@@ -126,7 +121,7 @@ _gauges: dict[str, Any] = {}
 
 
 def set_gauge(name: str, value: float, tags: dict[str, str]) -> None:
-    """What a metric is now, which Ray exports as `ray_NAME`; always with the same tags."""
+    """Set a metric, which Ray exports as `ray_NAME`. A metric must always have the same tag names."""
     if name not in _gauges:
         _gauges[name] = Gauge(name, METRICS[name].meaning, tag_keys=tuple(tags))
     _gauges[name].set(value, tags)
@@ -140,17 +135,17 @@ _OPTIONS: dict[str, Any] = {
     "num_cpus": 0,
     "max_concurrency": 100_000,
     "enable_task_events": False,  # long polls and wakes would push the users' own tasks out of the dashboard
-    "scheduling_strategy": "DEFAULT",  # not within the placement group of whoever starts it
+    "scheduling_strategy": "DEFAULT",  # not within the caller's placement group
 }
-"""Every actor is found by name and outlives its driver. Ray repeats no call.
+"""The Ray options of every actor. An actor has a name and outlives its driver, and Ray retries no call.
 
-Each process of the cluster has a call that waits at the routing actor, and one more for a while after it has used a new
-database: those must leave places for all others.
+`max_concurrency` is high because every client has a long poll at the routing actor, and briefly a second call after it
+has used a new database. Those calls must leave capacity for all others.
 """
 
 
 class NamedActor(NamedTuple):
-    """An actor that may not have been started yet."""
+    """An actor that may not have been started yet. Once `remote` has started it, it is restarted after a failure."""
 
     kind: type
     name: str
@@ -211,20 +206,26 @@ def forwarder(service: type) -> type:
 
 
 def on_node(node: str) -> dict[str, Any]:
-    """On that node, and on no other."""
+    """Return actor options that confine an actor to one node."""
     return {"scheduling_strategy": NodeAffinitySchedulingStrategy(node, soft=False)}
 
 
 _ATTEMPTS = 2
+"""The number of tasks that `keep_spare` runs at most."""
 _BUSY_LOAD = 3
 """Load average per CPU above which a spare process would only delay the actors that callers wait for."""
 
 
 async def keep_spare(mark: Path, run_task: Callable[[], Awaitable[bool]]) -> None:
-    """Has Ray start a spare process on this node, unless another actor of it does at the same time. Does not raise.
+    """Have Ray start a spare worker process on this node, unless another actor does so at the same time. Never raises.
 
-    mark: a file that all actors of the node touch here; run_task: runs a task on it in a worker that ends with it, and
-    says whether that was started for it.
+    Ray needs longer to start a process than raylite needs for a failover. When Ray starts a worker for a task, it
+    starts a second one, which stays idle until an actor needs a process. Ray does not promise this. Without a spare
+    process, a failover only takes longer.
+
+    Args:
+        marker: A file that each actor of the node touches when it asks for a spare process.
+        run_task: Runs a task on this node in a worker that then exits, and returns whether Ray started that worker.
     """
     if os.getloadavg()[0] > _BUSY_LOAD * (os.cpu_count() or 1):
         return
@@ -236,7 +237,7 @@ async def keep_spare(mark: Path, run_task: Callable[[], Awaitable[bool]]) -> Non
     try:
         _touch(mark)
         for _ in range(_ATTEMPTS):
-            if await run_task():  # else the spare one that there was ran it
+            if await run_task():  # otherwise the previous spare process ran the task
                 return
     except (Error, OSError):
         return
@@ -248,7 +249,7 @@ def _touch(mark: Path) -> None:
 
 
 def _touched(mark: Path) -> float:
-    """When, seconds since 1970; 0.0 if never, as far as one can see."""
+    """Return the file's modification time in seconds since 1970, or 0.0 if it cannot be read."""
     try:
         return mark.stat().st_mtime
     except OSError:

@@ -1,9 +1,8 @@
-"""A new system that goes on with what cold storage holds of one of which nothing else is left.
+"""Creates a new system from the cold storage of a system whose disks are lost (docs/operations/recovery.md).
 
-It is another system, with an id of its own: followers of the old one that come back are refused, and count for
-nothing. Its record says from the beginning whose successor it is and up to where the catalogue was held. That record
-is the decision: whatever cuts the recovery after it, the next start of any kind goes on with it.
-See docs/operations/recovery.md.
+The new system has its own id, so followers of the old system that return are rejected and join no quorum. The new
+system's record names its predecessor, and the position up to which cold storage held the catalogue. Writing that record
+commits the recovery: if it is interrupted afterwards, the next start of any kind continues it.
 """
 
 from __future__ import annotations
@@ -25,10 +24,14 @@ from raylite.policies.system import RECORD_VERSION, SystemRecord
 
 
 def begin(directory: DataDirectory, address: str, holdings: Iterable[Holding]) -> SystemRecord:
-    """The record of the system that goes on with what the store at `address` holds, durably in `directory`.
+    """Store in `directory`, and return, the record of a system that continues from the cold storage at `address`.
 
-    One that an earlier attempt left, here or in `holdings`, is it. Raises `NotAllowed` if there is anything else of a
-    system, `Corrupt` if the store has no catalogue, and what the store raises; then nothing was changed.
+    A record that an earlier attempt left here or in `holdings` is reused. After an error, nothing was changed. The
+    store's errors propagate.
+
+    Raises:
+        NotAllowed: A data directory has any other file of a system.
+        Corrupt: The store has no catalogue.
     """
     held = (directory.holding(), *holdings)
     begun = next((one.record for one in held if one.record and one.record.rebuilt), None)
@@ -41,9 +44,9 @@ def begin(directory: DataDirectory, address: str, holdings: Iterable[Holding]) -
 
 
 def take_over(record: SystemRecord, address: str) -> None:
-    """The store is this system's, and holds what the log of the registry's database then begins with.
+    """Mark cold storage as this system's, and write the state with which the catalogue's new log begins. Idempotent.
 
-    The same at each call. Raises `ForeignDirectory` if another system was rebuilt from it, and what the store raises.
+    Raises `ForeignDirectory` if another system was rebuilt from the store. The store's errors propagate.
     """
     assert record.rebuilt is not None, "the system was rebuilt from a store"
     mark = Marker(record.system_id, record.registry_id)
@@ -53,7 +56,7 @@ def take_over(record: SystemRecord, address: str) -> None:
 
 
 def unnamed(address: str, known: Iterable[str]) -> list[str]:
-    """The ids of databases that the store has something of, and that are not among `known`."""
+    """Return the ids of the databases that have objects in cold storage and are not in `known`."""
     found = {one.name.split("/")[1] for one in open_store(address).list(names.DATABASES)}
     return sorted(found.difference(known))
 
@@ -86,7 +89,7 @@ def _decided(address: str) -> SystemRecord:
 
 
 def _check_nothing_else(held: Iterable[Holding], begun: SystemRecord | None) -> None:
-    """Nothing but what an earlier attempt made may be here: it may be worth more than what cold storage has."""
+    """Raise `NotAllowed` if a disk has files of a system other than `begun`. They may be newer than cold storage."""
     own = begun.system_id if begun else ""
     for one in held:
         owners = [journal.system_id for journal in one.journals]

@@ -16,7 +16,10 @@ from raylite.policies.restarts import Restart, recent, with_restart
 _KEY: Final = b"restarts"
 _DECODER: Final = msgspec.msgpack.Decoder(tuple[Restart, ...])
 _writer: Final = DaemonExecutor(1, "raylite-restarts")
-"""One thread, so that a process does not overwrite its own entries. Two processes can, but the log misses nothing."""
+"""The thread that stores restarts. With a single one, a process cannot overwrite its own entries.
+
+Two processes can still overwrite each other's, but the log has every restart.
+"""
 
 
 def read() -> tuple[Restart, ...]:

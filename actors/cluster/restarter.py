@@ -1,4 +1,4 @@
-"""Restarts raylite's actors in Ray's place (docs/operations/memory.md).
+"""Restarts raylite's actors instead of letting Ray do so (docs/operations/memory.md).
 
 When a node runs short of memory, Ray kills every worker that it would restart before any that it would not. With
 `max_restarts`, all databases of the node would die before the user's actor that took the memory. Only the routing
@@ -53,16 +53,16 @@ class Actors(Protocol):
     """What the restarter needs of Ray. Every method but `is_known_alive` and `is_known_dead` blocks."""
 
     def keys(self, prefix: bytes) -> list[bytes]:
-        """See `ray_private.kv_keys`."""
+        """Return the keys in the GCS that start with `prefix`."""
 
     def get(self, key: bytes) -> bytes | None:
-        """See `ray_private.kv_get`."""
+        """Return the value of a key in the GCS, or None."""
 
     def put(self, key: bytes, value: bytes) -> None:
-        """See `ray_private.kv_put`."""
+        """Set the value of a key in the GCS."""
 
     def delete(self, key: bytes) -> bool:
-        """See `ray_private.kv_delete`."""
+        """Delete a key in the GCS, and return whether the key existed."""
 
     def create(self, recipe: Recipe) -> Any:
         """Start an actor and return its handle. Return None if another actor has the name."""
@@ -71,23 +71,23 @@ class Actors(Protocol):
         """Return a handle of the named actor for `is_known_dead`, or None if no actor has the name."""
 
     def id_of(self, handle: Any) -> str:
-        """See `ray_private.actor_id`."""
+        """Return the hexadecimal id of a handle's actor."""
 
     def is_known_alive(self, handle: Any) -> bool:
-        """See `ray_private.is_known_alive`."""
+        """Return whether Ray last told this process that the actor is alive."""
 
     def is_known_dead(self, handle: Any) -> bool:
-        """See `ray_private.is_known_dead`."""
+        """Return whether Ray has told this process that the actor is dead."""
 
     def death(self, actor_id: str) -> tuple[str, str] | None:
-        """See `ray_private.actor_death`."""
+        """Return Ray's reason and message for an actor's death, or None if the actor is not dead."""
 
     def kill(self, handle: Any) -> None:
         """Kill an actor."""
 
 
 class RayActors:
-    """Implements `Actors`."""
+    """Implements the restarter's port `Actors` with Ray."""
 
     keys, get = staticmethod(ray_private.kv_keys), staticmethod(ray_private.kv_get)
     put, delete = staticmethod(ray_private.kv_put), staticmethod(ray_private.kv_delete)
@@ -96,7 +96,7 @@ class RayActors:
     is_known_dead = staticmethod(ray_private.is_known_dead)
 
     def create(self, recipe: Recipe) -> Any:
-        """See `Actors.create`."""
+        """Start an actor with the system's `runtime_env`. Return None if another actor has the name."""
         # The `runtime_env` depends on the creating process, and may name a package that Ray has deleted since.
         options = job_environment.actor_options() | recipe.options
         try:
@@ -105,7 +105,7 @@ class RayActors:
             return None
 
     def follow(self, name: str) -> Any:
-        """See `Actors.follow`."""
+        """Return the named actor's handle, and subscribe to its state. Return None if no actor has the name."""
         try:
             handle = ray.get_actor(name, namespace=NAMESPACE)
         except ValueError:
@@ -114,7 +114,7 @@ class RayActors:
         return handle
 
     def kill(self, handle: Any) -> None:
-        """See `Actors.kill`."""
+        """Kill a handle's actor."""
         ray.kill(handle)
 
 
@@ -123,7 +123,7 @@ RAY: Final[Actors] = RayActors()
 
 @lru_cache(maxsize=64)
 def _actor_class(kind: type) -> Any:
-    """Each result of `ray.remote` adds a copy of the class to the GCS, which keeps it while raylite runs."""
+    """Return the cached Ray actor class. Each `ray.remote` adds a copy to the GCS, which never deletes it."""
     return ray.remote(kind)
 
 

@@ -40,7 +40,7 @@ from raylite.policies.system import (
 )
 
 Holdings = Mapping[str, Holding]
-"""What the disk of each node has, by the node's id; nodes that could not be asked are missing."""
+"""The contents of each node's data directory, by node id. Nodes that could not be scanned are missing."""
 _LEFT_WORKERS = (
     "raylite did not take the workers that Ray's autoscaler manages, so it may tolerate the loss of fewer nodes. "
     f"To store data there, run `raylite rebalance`, or give the storage nodes the label {STORAGE_LABEL}=true."
@@ -136,7 +136,7 @@ def scan_at_start(data_dir: str, failed: dict[str, str]) -> tuple[list[Node], di
 
 
 def without_foreign(holdings: Holdings, record: SystemRecord) -> tuple[Holdings, tuple[str, ...]]:
-    """The holdings that are this system's or nobody's, and what is wrong with the others, in words."""
+    """Return the data directories that are empty or belong to this system, and a problem for each of the others."""
     ours: dict[str, Holding] = {}
     problems: list[str] = []
     for node, holding in holdings.items():
@@ -153,7 +153,7 @@ def without_foreign(holdings: Holdings, record: SystemRecord) -> tuple[Holdings,
 
 
 def next_number(holdings: Holdings, known: Iterable[Site]) -> int:
-    """The lowest number above those of all followers that are or were."""
+    """Return the lowest number above those of all current and former followers."""
     used = [holding.next_follower - 1 for holding in holdings.values()]
     used += [journal.number for holding in holdings.values() for journal in holding.journals]
     for holding in holdings.values():
@@ -164,7 +164,11 @@ def next_number(holdings: Holdings, known: Iterable[Site]) -> int:
 
 
 def _homes(holdings: Holdings, before: Mapping[str, str], usable: Collection[str]) -> dict[int, str]:
-    """The node of each journal. Nodes of one machine may share a directory: then one that had it, or has fewest."""
+    """Return the node of each journal, by follower number.
+
+    Several nodes of one machine may share a directory. A journal then stays with its previous node, or else goes to the
+    node with the fewest followers.
+    """
     homes: dict[int, str] = {}
     twice = {error.where: error for error in doubles(holdings)}
     for number, found in sorted(_holders(holdings).items()):
@@ -179,7 +183,7 @@ def _homes(holdings: Holdings, before: Mapping[str, str], usable: Collection[str
 
 
 def doubles(holdings: Holdings) -> list[Corrupt]:
-    """The followers whose journals are on two disks."""
+    """Return an error for each follower whose journal exists on two disks."""
     found: list[Corrupt] = []
     for number, holders in sorted(_holders(holdings).items()):
         if len({journal.inode for _, journal in holders}) > 1:
@@ -192,7 +196,7 @@ def doubles(holdings: Holdings) -> list[Corrupt]:
 
 
 def _holders(holdings: Holdings) -> dict[int, list[tuple[str, Journal]]]:
-    """Where each follower's journal is."""
+    """Return the nodes and directories that have each follower's journal, by follower number."""
     holders: dict[int, list[tuple[str, Journal]]] = {}
     for node, holding in holdings.items():
         for journal in holding.journals:
@@ -242,7 +246,7 @@ def followers_of(
         leaving = {site.node: ray_actors.find(site.follower) for site in sites if site.node in draining}
         running = [handle for handle in leaving.values() if handle is not None]
         nodes.keep_through(running, settings.data_dir, plan.record, first, following)
-    if 2 * kept < len(there):  # its number could be given to another one
+    if 2 * kept < len(there):  # a new follower's number could be reused
         placed = tuple(site for site in placed if follower_number(site.follower) < known)
     for site in placed:
         if site not in sites:
@@ -268,12 +272,12 @@ def followers_of(
 
 
 def in_words(failed: Mapping[str, str]) -> list[str]:
-    """Why nodes are left out whose disks fail."""
+    """Return a line for each node that failed, with its short id and the reason."""
     return [f"node {node[:8]}: {why}" for node, why in sorted(failed.items())]
 
 
 def _move(site: Site, start: Start) -> None:
-    """Starts a follower where its journal is; a process of an earlier life of that node may still count as running."""
+    """Start a follower at its site. First kill an actor that Ray still lists under the node's previous id."""
     running = ray_actors.find(site.follower)
     if running is not None and nodes.node_of(running) not in ("", site.node):
         ray_actors.kill(running)

@@ -1,4 +1,4 @@
-"""Starts or joins Ray, founds a system once, and starts its actors (docs/operations/deploy.md)."""
+"""Starts or joins Ray, bootstraps a new system, and starts a system's actors (docs/operations/deploy.md)."""
 
 from __future__ import annotations
 
@@ -50,9 +50,9 @@ _CHECK_NODES = "Check that every node is running and can write to its data direc
 NODE_ENVIRONMENT = {
     "RAY_USAGE_STATS_ENABLED": "0",
     "RAY_USAGE_STATS_REPORT_URL": "disabled",
-    # Ray runs workers at niceness 15; a database that gives way to every other process has no latency to speak of.
+    # Ray runs workers at niceness 15; yielding to every other process would ruin the latency of queries.
     "RAY_worker_niceness": "0",
-    # Otherwise a node that is to end first waits for its actors to leave by themselves, which detached ones never do.
+    # Otherwise a stopping node waits for its actors to exit by themselves, which detached actors never do.
     "RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S": "0",
     # By default, every process of Ray exits 60 s after it has lost the head. That includes a driver.
     RECONNECT_VARIABLE: str(limits.HEAD_RECONNECT_SECONDS),
@@ -61,14 +61,20 @@ NODE_ENVIRONMENT = {
     "RAY_worker_register_timeout_seconds": f"{limits.PROCESS_START_SECONDS:.0f}",
     "RAY_agent_register_timeout_ms": f"{1000 * limits.PROCESS_START_SECONDS:.0f}",
 }
-"""Of the Ray nodes that raylite starts itself, unless the user has set it."""
+"""Environment variables for the Ray nodes that raylite starts. A value that the user has set takes precedence."""
 
 
 class ClusterFile(msgspec.Struct, frozen=True):
-    """`cluster.json`: how to join the cluster that owns a data directory. pids: processes that `up` started.
+    """The content of `cluster.json`, which says how to join the Ray cluster that has locked a data directory.
 
-    dashboard: where Ray's is, which asks for the token. starting: there is no system in it yet; if nobody owns the
-    directory, there never will be. python_prefix: the `sys.prefix` of the node's Python, if raylite started the node.
+    Attributes:
+        address: The address of the cluster's head.
+        token: The cluster's authentication token, or "".
+        pids: The processes that `raylite up` started.
+        temp_dir: Ray's temporary directory, which those processes name on their command lines.
+        starting: Whether the system has yet to start. If no process has locked the directory, it never will.
+        dashboard: The URL of Ray's dashboard, which asks for the token.
+        python_prefix: The `sys.prefix` of the node's Python, if raylite started the node.
     """
 
     address: str
@@ -81,7 +87,7 @@ class ClusterFile(msgspec.Struct, frozen=True):
 
     @property
     def lives(self) -> bool:
-        """Whether it can be joined."""
+        """Whether the system has started, and the cluster's head accepts connections."""
         return not self.starting and is_listening(self.address)
 
     def is_at(self, address: str) -> bool:
@@ -111,7 +117,7 @@ class ClusterFile(msgspec.Struct, frozen=True):
 
 
 def read_cluster_file(path: Path) -> ClusterFile | None:
-    """The cluster recorded for a data directory, None if there is none or it cannot be read."""
+    """Return the cluster that is recorded in a data directory, or None if the file is missing or invalid."""
     try:
         return msgspec.json.decode((path / "cluster.json").read_bytes(), type=ClusterFile)
     except (FileNotFoundError, ValueError, RecursionError):
@@ -119,7 +125,7 @@ def read_cluster_file(path: Path) -> ClusterFile | None:
 
 
 def write_cluster_file(path: Path, cluster: ClusterFile) -> None:
-    """Records a running cluster, readable by this user only: it holds the token."""
+    """Record a running cluster in its data directory. Only this user can read the file, because it holds the token."""
     temporary = path / ".cluster.json"
     descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
     with os.fdopen(descriptor, "wb") as file:
@@ -135,7 +141,7 @@ def forget_cluster_file(path: Path, stopped: ClusterFile) -> None:
 
 
 def is_listening(address: str) -> bool:
-    """Whether something accepts connections at "host:port"; nothing does at what is no such address, as "auto"."""
+    """Return whether something accepts connections at "host:port". Return False for any other form, such as "auto"."""
     host, _, port = address.rpartition(":")
     if not host or not port.isdecimal():
         return False
@@ -157,7 +163,7 @@ def check_not_ray_client(address: str = "") -> None:
 
 
 def start_ray(address: str) -> None:
-    """A Ray node in this process ("local"), or a connection to the one at `address`; raises `Unreachable`."""
+    """Connect to the Ray cluster at `address`, or start a node if the address is "local". Raises `Unreachable`."""
     check_not_ray_client(address)
     for name, value in NODE_ENVIRONMENT.items():
         os.environ.setdefault(name, value)
@@ -215,7 +221,7 @@ def _headline(error: Exception) -> str:
 
 
 def join(cluster: ClusterFile) -> None:
-    """Connects this process to a recorded cluster; raises `Unreachable`."""
+    """Connect this process to a recorded cluster, with the cluster's token. Raises `Unreachable`."""
     if cluster.token:
         os.environ["RAY_AUTH_MODE"] = "token"
         os.environ["RAY_AUTH_TOKEN"] = cluster.token
@@ -225,12 +231,12 @@ def join(cluster: ClusterFile) -> None:
 
 
 def leave() -> None:
-    """Disconnects this process from Ray; an embedded node ends with it."""
+    """Disconnect this process from Ray, which also stops an embedded node."""
     nodes.disconnect()
 
 
 def running_settings() -> Settings | None:
-    """The settings of the system in the cluster that this process is connected to, None if there is none."""
+    """Return the settings of the system in the connected Ray cluster, or None if no system runs there."""
     plan = nodes.recall()
     return plan.settings if plan else None
 
@@ -248,16 +254,29 @@ def start_system(
     overrides: Mapping[str, float | str] | None = None,
     take_autoscaled: bool = False,
 ) -> Settings:
-    """Starts every actor of the system in `directory`, which it founds if there is none; waits until it is open.
+    """Start the system in `directory`, bootstrap it if it is new, and wait until its registry is open.
 
-    Each follower starts on the node that has its journal. virtual: names of the regions that share this process'
-    node; empty: the nodes' labels are the regions; cold: see `cold_address`; retention_seconds: see
-    `DataDirectory.retention`; overrides: see `DataDirectory.update_config`; patience: seconds for which it is asked
-    again whether the registry is open. Raises `Unreachable` if that does not open in time, `ForeignDirectory` if a
-    disk has another system's files, `Corrupt` if two have one follower's. See `survey.at_start` for `take_autoscaled`.
+    Each follower starts on the node that has its journal.
+
+    Args:
+        directory: This process's data directory.
+        virtual: The regions to simulate on this process's node. If there are none, the nodes' labels are the regions.
+        regions: The coordinates of the regions.
+        wan: Whether to delay messages between simulated regions.
+        cold: See `cold_address`.
+        hibernate_seconds: The idle time after which a database hibernates.
+        retention_seconds: See `DataDirectory.retention`.
+        patience: The number of seconds for which to repeat the wait for the registry after a failure.
+        overrides: See `DataDirectory.update_config`.
+        take_autoscaled: See `survey.at_start`.
+
+    Raises:
+        Unreachable: The registry did not open in time.
+        ForeignDirectory: A disk has the files of another system.
+        Corrupt: Two disks have the journal of one follower.
     """
     checked_config(overrides, directory.read_config())  # fail before anything is changed
-    if nodes.recall() is None:  # an earlier start was cut, perhaps that of another directory's system
+    if nodes.recall() is None:  # an earlier start may have been interrupted, even one of another system
         for left_over in (*ray_actors.named_or_restarting("follower:"), REGISTRY, ROUTING):
             ray_actors.kill_named(left_over)
     directory.await_journals()
@@ -272,12 +291,12 @@ def start_system(
         directory.retention(retention_seconds), directory.update_config(overrides),
     )  # fmt: skip
     members = directory.registry_members()
-    # Before the registry has members followers that are away hold nothing: an earlier start was cut.
+    # Until the registry has members, absent followers hold no data: they are left from an interrupted start.
     sites, goal = survey.at_start(
         there, held, virtual, spare=members is None, take_autoscaled=take_autoscaled
     )
     others = [] if virtual else [node for node in there if any(site.node == node.id for site in sites)]
-    # A later start goes on without some disks.
+    # Only the first start needs every disk.
     least = len(others) if members is None else (len(others) + 1) // 2
     _keep(others, directory, record, members, survey.next_number(held, sites), least)
     job_environment.choose()
@@ -321,10 +340,10 @@ def recover_system(
     discarded: str,
     retention_seconds: float = 0.0,
 ) -> Settings:
-    """Starts a system that goes on with what cold storage holds of one of which nothing else is left.
+    """Start a system that continues from the cold storage of a system whose disks are lost.
 
-    discarded: what the nodes have of the system of this id is moved aside first. Raises `NotAllowed` if they have
-    anything else, and as `start_system` and `recovery.begin`.
+    If `discarded` is a system's id, that system's files on the nodes are moved aside first. Raises `NotAllowed` if the
+    nodes have any other system's files, and the errors of `start_system` and `recovery.begin`.
     """
     there, held = disks_of(directory, virtual, all_of_them=bool(discarded))
     if discarded:
@@ -345,7 +364,7 @@ def recover_system(
 
 
 def recovered(settings: Settings) -> tuple[Recovery, list[str]]:
-    """What was rebuilt, and the ids of databases that cold storage has and the rebuilt catalogue does not name."""
+    """Return what a recovery rebuilt, and the ids of databases that are in cold storage but not in the catalogue."""
     registry = ray_actors.find(REGISTRY)
     found: list[Recovery] = ray_actors.wait_for(
         [registry.recovered.remote(protocol=PROTOCOL)], "the registry"
@@ -356,10 +375,13 @@ def recovered(settings: Settings) -> tuple[Recovery, list[str]]:
 def disks_of(
     directory: DataDirectory, virtual: Sequence[str], *, all_of_them: bool = False
 ) -> tuple[list[Node], dict[str, Holding]]:
-    """The nodes that say what is on their disks, and what that is; with virtual regions, this node alone.
+    """Return the nodes that reported their data directories, and the contents by node id.
 
-    Raises `Unreachable` if a disk fails or a node says nothing, and nothing is known of a system, or `all_of_them` are
-    needed. Raises `UnsupportedVersion` if a usable node has another version of raylite, or data of an unknown format.
+    With virtual regions, the result has this node only.
+
+    Raises:
+        Unreachable: A disk failed or a node did not respond, and either no disk has a system or `all_of_them` is set.
+        UnsupportedVersion: A usable node has another version of raylite, or data of an unknown format.
     """
     own = directory.holding()
     failed: dict[str, str] = {}
@@ -369,12 +391,12 @@ def disks_of(
     is_new = all(one.members is None for one in (own, *held.values()))
     for silent in {one.id for one in alive} - held.keys() - failed.keys():
         failed[silent] = f"the node did not list its data directory within {limits.NODE_SECONDS:g} s"
-    if failed and (is_new or all_of_them):  # that disk may have what counts
+    if failed and (is_new or all_of_them):  # an unread disk may have the system's data
         reasons = "; ".join(survey.in_words(failed))
         raise Unreachable(
             "the Ray cluster", f"the data directory of some nodes could not be read ({reasons})", _CHECK_NODES
         )
-    # This directory need not be the one that this node's actors use, but it knows which numbers were used.
+    # This directory need not be the one that this node's actors use, but it records the used follower numbers.
     return [one for one in alive if one.id in held], held | {"": msgspec.structs.replace(own, journals=())}
 
 
@@ -386,7 +408,7 @@ def _keep(
     following: int,
     least: int,
 ) -> None:
-    """Copies of what must not be lost, on every node; raises `Unreachable` if fewer than `least` have one."""
+    """Store the system's metadata on every node. Raise `Unreachable` if fewer than `least` nodes have stored it."""
     directory.keep(record, members, following)
     failed: dict[str, str] = {}
     kept = nodes.keep(there, str(directory.path), record, members, following, failed)
@@ -403,7 +425,7 @@ def _join_registry(
     sites: Sequence[Site],
     actors: Mapping[str, Any],
 ) -> Members:
-    """The registry's first members: written once, on every node, before anything is founded on them."""
+    """Choose the first members of the catalogue's log. Store them on every node before the log is bootstrapped."""
     chosen = choose_followers(record.registry_id, sites, sites[0].region, settings.regions)
     join = encode_payload(m.Join(record.registry_id))
     answers = ray_actors.wait_for([actors[one].ask.remote(join) for one in chosen], "durability followers")
@@ -426,8 +448,10 @@ def _join_registry(
 
 
 def _found_registry(record: SystemRecord, members: Members, started: Mapping[str, Any]) -> None:
-    """Tells the registry's followers who the first members are: at every start, for an earlier one may have been cut
-    before it did. Those who know keep to it. Raises `Unreachable` if too few know, and none has anything stored.
+    """Bootstrap the catalogue's log on its first members.
+
+    Every start does this, because an earlier start may have been interrupted. A follower that has the log already keeps
+    its members. Raises `Unreachable` if no quorum accepts the request and no follower has any entry.
     """
     base = rebuilt_base(record.rebuilt, members) if record.rebuilt else None
     founding = {

@@ -13,6 +13,7 @@ from raylite.actors.platform import machine
 from raylite.policies.backoff import Backoff
 
 BACKOFF: Final = Backoff(0.1, 10.0)
+"""Delays of the restarts of an actor that keeps failing."""
 HEALTHY_SECONDS: Final = 30.0
 """Time without a failure after which an actor's earlier failures are forgotten."""
 

@@ -1,6 +1,6 @@
-"""A whole system in one process, on one event loop and without Ray: for tests, notebooks and small programs.
+"""A complete system in one process, on one event loop and without Ray, for tests, notebooks and small programs.
 
-Its actors are those of any other system, and so are its files: `raylite up` goes on with them.
+It has the same actors and files as any other system, so `raylite up` can open its data directory.
 """
 
 from __future__ import annotations
@@ -64,12 +64,12 @@ from raylite.policies.system import (
 T = TypeVar("T")
 
 HERE = "local"
-"""The one node, and its region."""
+"""The id of a local system's only node, and the name of its region."""
 _LOOPBACK = "127.0.0.1"
 
 
 class LocalSystem:
-    """Its actors by name, on the loop that `start` was awaited on; other loops may `call` them, too."""
+    """Runs named actors on the event loop that awaited `start`. Other event loops may call them too."""
 
     def __init__(self, path: Path) -> None:
         self.path, self._directory = path, DataDirectory(path)
@@ -112,7 +112,7 @@ class LocalSystem:
             self._begin_follower(name, settings)
         await asyncio.gather(
             *(self.call_process(name, "endpoint") for name in names)
-        )  # their journals are open then
+        )  # waits until their journals are open
         members = self._directory.registry_members() or await self._join(record, names)
         base = rebuilt_base(record.rebuilt, members) if record.rebuilt else None
         answers = [
@@ -143,19 +143,19 @@ class LocalSystem:
         return members
 
     async def _tell(self, follower: str, message: m.ToFollower) -> object:
-        """What it answers."""
+        """Send a message to a follower, and return its response."""
         answer: bytes = await self.call_process(follower, "ask", encode_payload(message))
         return decode_payload(answer)
 
     def begin(self, name: str, make: Callable[[_Around], Any]) -> None:
-        """Starts an actor unless there is one of that name."""
+        """Start an actor, unless one has the name."""
         if name not in self._services:
             self._restarts.cancel(name)
             self._makers[name], self._arounds[name] = make, _Around(self, name)
             self._services[name] = make(self._arounds[name])
 
     def begin_routing(self) -> None:
-        """The actor that tells routers of changes."""
+        """Start the routing actor, unless it is running."""
         self.begin(ROUTING, Routing)
 
     async def end(self, name: str) -> None:
@@ -204,7 +204,7 @@ class LocalSystem:
         return [name for name in self._services if name.startswith(HOST_PREFIX)]
 
     def has(self, name: str) -> bool:
-        """Whether there is such an actor."""
+        """Return whether the named actor is running."""
         return name in self._services
 
     async def call_process(
@@ -236,7 +236,7 @@ class LocalSystem:
             ) from error
 
     async def stop(self) -> None:
-        """Ends all actors: who asks others first, followers last. Another process may own the directory then."""
+        """Stop all actors, callers first and followers last. Then unlock the data directory."""
         self._is_stopping = True
         self._restarts.cancel_all()
         for name in [REGISTRY, *self.copies, *self.hosts, ROUTING, *self._services]:
@@ -256,13 +256,13 @@ class _Around:
         return _LOOPBACK
 
     async def keep_spare(self, mark: Path) -> None:
-        """There are no processes to start."""
+        """Do nothing, because an actor needs no process of its own."""
 
     def keep_log(self, folder: Path, actor: str) -> None:
-        """It is the program's own log that tells."""
+        """Do nothing, because the actors write to the program's own log."""
 
     def gauge(self, name: str, value: float, **tags: str) -> None:
-        """Nobody gathers them."""
+        """Do nothing, because no Ray exports metrics."""
 
     def leave(self) -> None:
         self._system.leave(self._name, self)
@@ -277,7 +277,7 @@ class _Around:
         """Do nothing, because there is no other node."""
 
     async def keep_policy(self, policy: bytes) -> None:
-        """The routing actor keeps it, and lives as long as the system."""
+        """Do nothing, because the routing actor keeps the policy in memory and lives as long as the system."""
 
     async def kept_policy(self) -> bytes:
         return b""
@@ -357,13 +357,13 @@ class _Cluster:
         """Do nothing, because there is no gateway."""
 
     async def start_followers(self, sites: Sequence[Site]) -> None:
-        """Nobody can end them."""
+        """Do nothing, because no follower of a local system is ever stopped permanently."""
 
     async def survey(self, sites: Sequence[Site], *, spare: bool, scope: SurveyScope = HELD_NODES) -> Survey:
         return Survey(tuple(sites))
 
     async def note_registry_members(self, members: Members) -> None:
-        """They are asked whoever it is that starts the registry: there is one place to look."""
+        """Do nothing, because a starting registry asks the same five followers in any case."""
 
 
 if TYPE_CHECKING:  # calls by name rely on each actor class implementing its interface

@@ -1,4 +1,4 @@
-"""Finds out, on behalf of all clients, which copies are alive and how far each replica lags.
+"""Finds out, on behalf of all clients, which primaries and replicas are alive and how far each replica lags.
 
 A dedicated actor is asked for its status. Guests are never asked: their host reports the bookmarks that have changed.
 """
@@ -59,7 +59,7 @@ class HealthWatch:
         notify_hosts: Called when `silent_hosts` has changed.
 
     Attributes:
-        health: The health of copies by actor name. A copy that is missing has its `assumed_health`.
+        health: The health of primaries and replicas by actor name. A missing one has its `assumed_health`.
         silent_hosts: The hosts that did not respond in their last round.
     """
 
@@ -76,7 +76,7 @@ class HealthWatch:
         self.silent_hosts: frozenset[str] = frozenset()
 
     def follow(self, route: RouteEntry) -> None:
-        """Watch a database's new route. The copies that have not moved keep their health."""
+        """Watch a database's new route. The actors that have not moved keep their health."""
         before = self._databases.get(route.name)
         if before is not None and before.route.database_id != route.database_id:
             before = None
@@ -96,7 +96,7 @@ class HealthWatch:
                 host.has_new_replica.set()
 
     def forget(self, name: str, keep: Collection[Placement] = ()) -> None:
-        """Stop watching a database. Discard the health of its copies, except for those in `keep`."""
+        """Stop watching a database. Discard the health of its actors, except for those in `keep`."""
         database = self._databases.pop(name, None)
         self._dedicated.pop(name, None)
         for copy in copies_of(database.route) if database else ():

@@ -1,4 +1,4 @@
-"""The routing actor, which passes the registry's routes and the health of each copy on to clients.
+"""The routing actor, which passes the registry's routes and the health of primaries and replicas on to clients.
 
 It is on no query's path. A client subscribes to the databases that it uses, and long-polls for their changes.
 """

@@ -13,7 +13,7 @@ from raylite.policies import limits
 from raylite.policies.routes import CLIENT_ROUTES
 
 SUBSCRIPTIONS: Final = 10_000
-"""Clients that the routing actor keeps track of. A client that was dropped subscribes again."""
+"""The number of clients that the routing actor tracks at most. A client that was dropped subscribes again."""
 EXPIRY_SECONDS: Final = 3 * limits.WATCH_SECONDS
 """Time without a poll after which a client counts as gone."""
 

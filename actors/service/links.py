@@ -1,4 +1,4 @@
-"""Connections that one actor keeps to others: dialled by name, resolved anew at each try, for ever."""
+"""Long-lived connections from one actor to another. Each attempt to connect looks the actor's name up again."""
 
 from __future__ import annotations
 
@@ -14,14 +14,15 @@ from raylite.policies.backoff import Backoff
 from raylite.policies.errors import Error
 
 REDIAL = Backoff(0.05, 1.0)
+"""Delays between a link's attempts to connect."""
 
 
 class Link:
-    """A connection to one actor that is renewed whenever it ends.
+    """A connection to one actor, which is dialled again whenever it closes.
 
-    `on_up` is called with each new connection, `on_down` when it has ended; `handler` takes what the other side
-    asks for. With `on_demand`, each attempt after the first waits for a call of `want`. With a `backoff`, a connection
-    that ends at once counts as a failed attempt.
+    `on_up` is called with each new connection, and `on_down` when that has closed. `handler` serves the other side's
+    requests. With `on_demand`, each attempt after the first waits for a call of `want`. With a `backoff`, a connection
+    that closes at once counts as a failed attempt.
     """
 
     def __init__(
@@ -48,12 +49,12 @@ class Link:
             self._wanted.set()
 
     def post(self, message: Payload, on_reply: OnReply) -> None:
-        """Sends a request; without a connection nothing happens, as if it were lost."""
+        """Send a request. Without a connection, drop it as the network might."""
         if self.connection is not None:
             self.connection.post(message, on_reply)
 
     def close(self) -> None:
-        """Ends the connection and stops dialling."""
+        """Close the connection and stop dialling."""
         self._task.cancel()
         if self.connection is not None:
             self.connection.close()
@@ -63,7 +64,7 @@ class Link:
         while True:
             try:
                 self.connection = await self._service.dial(self.actor, self._handler)
-            except (Error, TimeoutError, OSError):  # also where another system listens by now
+            except (Error, TimeoutError, OSError):  # another system may listen at the address by now
                 await self._pause(failures)
                 failures += 1
                 continue
@@ -77,7 +78,7 @@ class Link:
                 self.connection.close()  # a service that stops need not end its process
             self.connection = None
             self._on_down()
-            # Who ends it so soon is there, but not ready, and would refuse us again at once.
+            # An actor that closes so soon is running but not ready, and would reject an immediate retry too.
             if boottime() - since < REDIAL.most_seconds:
                 await self._pause(failures if self._backoff else 0)
                 failures = failures + 1 if self._backoff else 0

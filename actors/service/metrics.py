@@ -10,7 +10,7 @@ from raylite.policies.status import ActorStatus
 from raylite.policies.system import database_of
 
 Metric = tuple[str, float, dict[str, str]]
-"""A name, a value and tags. A metric always has the same tag names."""
+"""One sample of a metric: its name, value and tags. A metric always has the same tag names."""
 
 
 def measured(status: ActorStatus, responder: Responder) -> Iterator[Metric]:

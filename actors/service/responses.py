@@ -24,7 +24,7 @@ from raylite.policies.status import Tally, Work
 _EXPONENTS: Final = range(FASTEST_EXPONENT, 7)
 """The histogram's bucket bounds in seconds are 2 to these powers, from 0.24 ms to 64 s."""
 GUEST_TALLIED_TEXTS: Final = 64
-"""Statements whose statistics a guest keeps. A host has up to 2,000 guests."""
+"""The number of SQL statements whose statistics a guest keeps. It is small because a host has up to 2,000 guests."""
 
 
 class Responder:
@@ -32,7 +32,7 @@ class Responder:
 
     Attributes:
         work: The totals of all queries.
-        tallies: Statistics of the most time-consuming statements, keyed by their text without literals.
+        tallies: Statistics of the most time-consuming statements, keyed by their SQL without literals.
     """
 
     def __init__(self, actor: str, region: str, *, primary: bool) -> None:
@@ -130,7 +130,7 @@ class Responder:
         work.seconds += seconds
 
     def _tally(self, sql: str) -> Tally:
-        """Find or create the statistics of a text that is not cached."""
+        """Find or create the statistics of a SQL statement that is not cached."""
         text = without_literals(sql.strip()[: limits.TALLIED_CHARACTERS])
         if text not in self.tallies and len(self.tallies) >= self._tallied_texts:
             longest = nlargest(self._tallied_texts // 2, self.tallies.items(), lambda one: one[1].ms)

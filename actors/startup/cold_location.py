@@ -12,14 +12,19 @@ from raylite.policies.errors import NotAllowed
 from raylite.policies.system import SystemRecord
 
 COLD_OFF = "off"
+"""The address that turns cold storage off."""
 
 
 def cold_address(directory: DataDirectory, record: SystemRecord, given: str) -> str:
-    """Where cold storage is from here on: as given, else as before, else in the data directory; "" if it is off.
+    """Choose the system's cold storage, record it, and mark a new store as this system's. Return "" if it is off.
 
-    given: a folder that every node sees, an `s3://`, `gs://` or `az://` URL, or "off". A new place is marked as this
-    system's. Raises `ParameterError`, `NotAllowed` for a copy of a system that was given no place, `ForeignDirectory`
-    if it is another's, and what the store raises.
+    `given` is a folder that every node sees, an `s3://`, `gs://` or `az://` URL, "off", or "" for the default. The
+    store's errors propagate.
+
+    Raises:
+        ParameterError: The address is invalid.
+        NotAllowed: The data directory is a copy, and would use the original's cold storage by default.
+        ForeignDirectory: The store belongs to another system.
     """
     address = place_of_cold(directory, given)
     is_elsewhere = address != COLD_OFF and not Path(address).is_relative_to(directory.path)
@@ -36,7 +41,7 @@ def cold_address(directory: DataDirectory, record: SystemRecord, given: str) -> 
 
 
 def check_unclaimed(address: str) -> None:
-    """A new system gets a new place, and nothing is written for it before that is certain: raises `NotAllowed`."""
+    """Raise `NotAllowed` if cold storage belongs to a system. A new system checks this before it writes anything."""
     owner = None if address == COLD_OFF else marker.owner(open_store(address))
     if owner is not None:
         raise NotAllowed(
@@ -47,12 +52,12 @@ def check_unclaimed(address: str) -> None:
 
 
 def place_of_cold(directory: DataDirectory, given: str) -> str:
-    """Where cold storage is to be: as given, else as before, else in the data directory."""
+    """Return the address of cold storage: the given one, else the stored one, else a folder in the data directory."""
     return absolute(given) or directory.cold() or str(directory.path / "cold")
 
 
 def absolute(address: str) -> str:
-    """The same place, whatever the working directory is."""
+    """Return an address of cold storage that does not depend on the working directory."""
     return (
         address
         if address in ("", COLD_OFF) or "://" in address

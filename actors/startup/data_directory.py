@@ -1,7 +1,7 @@
-"""What a system is known by, on disk: made once, never again (docs/internals/formats.md).
+"""The metadata in a node's data directory, which identifies a system (docs/internals/formats.md).
 
-The directory of whoever founds a system has the original; every node with a follower gets a copy, so that the system
-can be started from any of them.
+The system's record is created once, in the directory of the process that bootstraps the system. Every node with a
+follower gets a copy, so that the system can be started from any of them.
 """
 
 from __future__ import annotations
@@ -30,7 +30,13 @@ T = TypeVar("T")
 
 
 class Journal(msgspec.Struct, frozen=True):
-    """A follower's directory on a disk. inode: two names of one directory on one machine have the same."""
+    """A follower's journal directory on a disk.
+
+    Attributes:
+        number: The follower's number.
+        system_id: The system that owns the journal.
+        inode: Identifies the directory itself, so that two paths of one directory on one machine compare equal.
+    """
 
     number: int
     system_id: str
@@ -39,10 +45,12 @@ class Journal(msgspec.Struct, frozen=True):
 
 
 class Holding(msgspec.Struct, frozen=True):
-    """What a node's data directory has of a system.
+    """The metadata and journals that one node's data directory contains.
 
-    members: first ones of the registry's database; next_follower: no follower has this number or a higher one, as far
-    as this directory knows.
+    Attributes:
+        record: The system's record.
+        members: The first members of the catalogue's log.
+        next_follower: A number above those of all followers, as far as this directory has recorded them.
     """
 
     record: SystemRecord | None = None
@@ -58,20 +66,20 @@ class _Versioned(msgspec.Struct, frozen=True):
 
 
 class _Numbers(msgspec.Struct, frozen=True):
-    """`followers.json`."""
+    """The content of `followers.json`: the next unused follower number."""
 
     next: int
 
 
 class DataDirectory:
-    """A system's directory on one node: `system.json`, `registry.json`, `cold.json`, `followers/`, …"""
+    """A system's directory on one node, with `system.json`, `registry.json`, `cold.json`, `followers/` and more."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
         self._lock: int | None = None
 
     def make(self) -> None:
-        """There is such a directory from here on; raises `ParameterError` if there cannot be."""
+        """Create the directory if it does not exist. Raise `ParameterError` if that fails."""
         try:
             self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
         except OSError as error:
@@ -81,7 +89,7 @@ class DataDirectory:
             ) from error
 
     def own(self) -> None:
-        """Become its one owner until this process ends; raises `Unreachable` if another process is, else as `make`."""
+        """Create the directory, and lock it until this process ends. Raise `Unreachable` if it is locked."""
         self.check_format()
         self.make()
         descriptor = os.open(self.path / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -97,14 +105,14 @@ class DataDirectory:
         self._lock = descriptor
 
     def disown(self) -> None:
-        """Let another process own it."""
+        """Release the directory's lock, if this object holds it."""
         if self._lock is not None:
             os.close(self._lock)
             self._lock = None
 
     def await_journals(self) -> None:
-        """Returns once no process has the followers' journals here; raises `Unreachable` if one keeps them."""
-        # Those of a cluster that was just killed are there for a while.
+        """Wait until no process has locked a follower's journal here. Raise `Unreachable` if one keeps its lock."""
+        # The processes of a cluster that was just killed keep their locks for a while.
         seconds = 3 * limits.DIRECTORY_LOCK_SECONDS
         for journal in self.holding().journals:
             try:
@@ -118,9 +126,9 @@ class DataDirectory:
             os.close(lock)
 
     def record(self, elsewhere: Iterable[Holding] = ()) -> SystemRecord:
-        """The system's record: this directory's, else a copy's on another node, else a new one.
+        """Store and return the system's record: this directory's, else that of another node, else a new one.
 
-        elsewhere: what the nodes have. Raises `ForeignDirectory` if any of it is another system's.
+        `elsewhere` has the contents of the other nodes. Raises `ForeignDirectory` if any belongs to another system.
         """
         holdings = tuple(elsewhere)
         copies = [one.record for one in (self.holding(), *holdings) if one.record is not None]
@@ -138,12 +146,12 @@ class DataDirectory:
         return record
 
     def keep(self, record: SystemRecord, members: Members | None, next_follower: int) -> None:
-        """Has the record, and the members if there are any, from here on; raises `ForeignDirectory`, `Corrupt`.
+        """Store the record, the catalogue's first members if given, and the next unused follower number.
 
-        next_follower: followers with lower numbers may exist from here on.
+        Raises `ForeignDirectory` or `Corrupt` if the directory has another record or other members.
         """
         self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
-        if self._read_record() is None:  # a disk that takes no more still has what it has
+        if self._read_record() is None:  # a start on a full disk must not write an existing record again
             with suppress(FileExistsError):
                 self._create("system.json", msgspec.json.encode(record))
         found = self._read_record()
@@ -168,12 +176,12 @@ class DataDirectory:
             self._replace("followers.json", msgspec.json.encode(_Numbers(next_follower)))
 
     def holding(self) -> Holding:
-        """What there is; raises `Corrupt`."""
+        """Return the directory's metadata and journals. Raises `Corrupt`."""
         return Holding(self._read_record(), self.registry_members(), self._next_follower(), self._journals())
 
     def check_format(self) -> None:
         """Raise `UnsupportedVersion` if the directory has a format that this release does not read."""
-        with suppress(Corrupt):  # `holding` reports damage
+        with suppress(Corrupt):  # `holding` reports corruption
             self._format()
 
     def _format(self) -> int | None:
@@ -197,20 +205,20 @@ class DataDirectory:
         return msgspec.structs.replace(found, version=RECORD_VERSION, rebuilt=rebuilt)
 
     def registry_members(self) -> Members | None:
-        """The first members of the registry's database, None before they are chosen."""
+        """Return the first members of the catalogue's log, or None before they are chosen."""
         return self._read("registry.json", Members)
 
     def set_registry_members(self, members: Members) -> None:
-        """Writes them, once and for all."""
+        """Store the first members of the catalogue's log. Raise `FileExistsError` if they are stored already."""
         self._create("registry.json", msgspec.json.encode(members))
 
     def cold(self) -> str:
-        """Where cold storage is, "" before that was chosen."""
+        """Return the stored address of cold storage, or "" before one was chosen."""
         found = self._read("cold.json", str) or ""
         return str(self.path / found) if found.startswith("./") else found
 
     def set_cold(self, address: str) -> None:
-        """Remembers where cold storage is from here on. A folder inside this directory is moved and copied with it."""
+        """Store the address of cold storage. A folder inside this directory gets a relative path."""
         inside = Path(address).is_relative_to(self.path)
         noted = f"./{Path(address).relative_to(self.path)}" if inside else address
         if noted != self._read("cold.json", str):
@@ -219,7 +227,7 @@ class DataDirectory:
             self._replace("home.json", msgspec.json.encode(self.path.stat().st_ino))
 
     def retention(self, given: float) -> float:
-        """For how many seconds cold storage keeps every state from here on: as given, for 0 as before."""
+        """Store and return cold storage's retention period in seconds. With 0, keep the previous period."""
         before = self._read("retention.json", float) or limits.COLD_RETENTION_SECONDS
         if given not in (0, before):
             self._replace("retention.json", msgspec.json.encode(given))
@@ -247,7 +255,7 @@ class DataDirectory:
 
     @property
     def is_copy(self) -> bool:
-        """Whether it was copied since its last start; one that was only moved within its disk is the same."""
+        """Whether the directory was copied since its last start. A move within its file system does not count."""
         home = self._read("home.json", int)
         if home is not None:
             return home != self.path.stat().st_ino
@@ -256,9 +264,9 @@ class DataDirectory:
         return original.is_absolute() and original != self.path and (original / "system.json").exists()
 
     def set_aside(self, system_id: str) -> None:
-        """Moves all that is here of that system, but cold storage, into a new folder beside it; nothing is deleted.
+        """Move a system's files, except for cold storage, into a new subdirectory. Nothing is deleted.
 
-        Cut anywhere, the next call moves the rest: what says whose it is goes last.
+        After an interruption, the next call moves the rest, because the files that name the system move last.
         """
         found = self.holding()
         if system_id not in {one.system_id for one in (found.record, *found.journals) if one is not None}:
@@ -275,7 +283,7 @@ class DataDirectory:
         return found.next if found else 0
 
     def _journals(self) -> tuple[Journal, ...]:
-        """The followers whose journals are here. One that was never opened has no owner yet, and holds nothing."""
+        """Return the journals in this directory. One that was never opened has no owner and no data, and is omitted."""
         folder = self.path / "followers"
         names = sorted(one.name for one in folder.iterdir()) if folder.is_dir() else []
         found = [_journal(folder / name, int(name)) for name in names if name.isdecimal()]
@@ -293,7 +301,7 @@ class DataDirectory:
             ) from error
 
     def _create(self, name: str, data: bytes) -> None:
-        """Writes a file that must not exist, whole or not at all, and syncs it; raises `FileExistsError`."""
+        """Create a file atomically, and fsync it. Raise `FileExistsError` if it exists."""
         temporary = self._write(name, data)
         try:
             os.link(temporary, self.path / name)
@@ -306,7 +314,7 @@ class DataDirectory:
         self._sync()
 
     def _write(self, name: str, data: bytes) -> Path:
-        """A synced file beside `name`."""
+        """Write and fsync a temporary file for `name`, and return its path."""
         temporary = self.path / f".{name}.{token_hex(4)}"
         with ExitStack() as undo:
             descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
@@ -327,7 +335,7 @@ def _new_record() -> SystemRecord:
 
 
 def _journal(path: Path, number: int) -> Journal | None:
-    """The journal in a follower's directory; None if it has no owner yet, raises `Corrupt` if that is unreadable."""
+    """Return the journal in a follower's directory, or None if it has no owner yet. Raises `Corrupt`."""
     try:
         owner = msgspec.json.decode((path / OWNER).read_bytes(), type=JournalOwner)
     except FileNotFoundError:

@@ -1,4 +1,4 @@
-"""The check of format versions that comes before a start writes anything."""
+"""Checks the format versions of stored data before a start writes anything."""
 
 from __future__ import annotations
 

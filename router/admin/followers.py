@@ -1,4 +1,4 @@
-"""Follower actors, and databases that have lost too many of them, as those who run a system see to them."""
+"""Operator commands for followers: replace one, rebalance them, and recover a database that has lost its quorum."""
 
 from __future__ import annotations
 
@@ -17,18 +17,25 @@ from raylite.router.client.process import process
 from raylite.router.execution.background import background
 
 Done = Callable[[int, int], None]
-"""Called with how many databases are seen to, and of how many."""
+"""A progress callback. It is called with the number of finished databases and the total."""
 
 
 def replace_follower(follower: str, other: str = "", done: Done | None = None) -> dict[str, str]:
-    """Puts another follower in this one's place in every database of the system, one after the other.
+    """Replace a follower in every database, one database at a time. Return the new member by database name.
 
-    Returns which one took the place, by the name of the database; those where it had none are missing. other: who is
-    to come, "" for whom the placement policy chooses. Writes go on meanwhile; a newcomer that misses much takes long.
-    Databases that are asleep and have it as a follower are woken.
-    Raises `InvalidName` for what is no follower of the system's; and once all databases were tried the first error of
-    one: `NotAllowed` if `other` is a member already, `Unreachable` if nobody can take the place or a primary does not
-    answer. What was done stays, and it can be called again.
+    The result omits the databases of which the follower was no member. Writes continue meanwhile, and a new member that
+    lacks much of a log takes long to catch up. A hibernating database that has the follower is woken. After an error
+    the finished replacements remain, and the call can be repeated.
+
+    Args:
+        follower: The follower to replace.
+        other: Its replacement, or "" to let the placement policy choose.
+        done: Called after each database.
+
+    Raises:
+        InvalidName: The system has no such follower.
+        NotAllowed: `other` is a member already. Like the next error, this is raised after all databases were tried.
+        Unreachable: No follower can serve as the replacement, or a primary did not respond.
     """
     for name in (follower, other or follower):
         _check(name)
@@ -48,7 +55,7 @@ def rebalance(done: Done | None = None) -> dict[str, str]:
 
 
 def _replace_all(work: Sequence[tuple[str, str]], other: str, done: Done | None) -> dict[str, str]:
-    """Replaces a follower in a database for each of these pairs, the first error comes last; who came, by database."""
+    """Replace the follower of each (database, follower) pair. Return the new members, or raise the first error."""
     replaced: dict[str, str] = {}
     failures: list[Error] = []
     for index, (name, follower) in enumerate(work, 1):
@@ -69,11 +76,20 @@ def _replace_all(work: Sequence[tuple[str, str]], other: str, done: Done | None)
 
 
 def recover(name: str, gone: Sequence[str] = ()) -> RebuiltDatabase:
-    """Rebuilds a database that has lost its quorum of followers; returns up to which bookmark. Others go on.
+    """Rebuild a database that has lost its quorum of followers, and return the bookmark that it reaches.
 
-    It then has all that cold storage and the longest log that is left have; what else was acknowledged is lost.
-    gone: followers that are lost for good. Raises `DatabaseNotFound`, `InvalidName`, `NotAllowed` while a quorum holds
-    it or may do so, `Unreachable` if cold storage is away: then nothing has changed.
+    The database then has everything in cold storage and in the longest remaining log. Any other acknowledged write is
+    lost. Other databases are not affected. After the errors below, nothing has changed.
+
+    Args:
+        name: The database's name.
+        gone: The followers that are permanently lost.
+
+    Raises:
+        DatabaseNotFound: The database does not exist.
+        InvalidName: A name in `gone` is not that of a follower.
+        NotAllowed: A quorum still holds the database's log, or may do so.
+        Unreachable: Cold storage did not respond.
     """
     for one in gone:
         _check(one)
@@ -83,14 +99,17 @@ def recover(name: str, gone: Sequence[str] = ()) -> RebuiltDatabase:
 
 
 async def _databases(follower: str) -> list[str]:
-    """The names of all databases that may have it as a follower, the registry's own first."""
+    """Return the names of all databases of which the follower may be a member, the catalogue first."""
     overview = await process.peers.registry(limits.START_SECONDS).overview()
     # The overview omits a replaced follower whose node is gone.
     if follower not in overview.actors and follower not in await backends.ray().followers():
         raise InvalidName(follower, "there is no such follower (`raylite status` lists the followers)")
     entries = await list_databases(process.peers.call, seconds=limits.START_SECONDS)
     asked = [one for one in entries if not one.asleep or _has(one, follower)]
-    return [REGISTRY_DATABASE, *(one.name for one in asked if one.members)]  # the others are only begun
+    return [
+        REGISTRY_DATABASE,
+        *(one.name for one in asked if one.members),
+    ]  # the others are still being created
 
 
 def _has(entry: DatabaseEntry, follower: str) -> bool:

@@ -140,25 +140,25 @@ class _Detached:
         await asyncio.sleep(seconds)
 
     def known(self, name: str) -> None:
-        """No route is cached."""
+        """Return None, because a detached router has no cached route."""
 
     def near(self, route: Route) -> None:
-        """No replica file is open."""
+        """Return None, because a detached router has no replica file open."""
 
     def start(self, actor: str, query: Query) -> None:
-        """No connection is open."""
+        """Return None, because a detached router has no open connection."""
 
     def ask_blocking(self, actor: str, query: Query, seconds: float) -> None:
-        """No connection is open."""
+        """Return None, because a detached router has no open connection."""
 
     def cancel(self, actors: Sequence[str], number: int) -> None:
-        """The query stops at its timeout."""
+        """Do nothing. Without a connection, the query stops at its timeout."""
 
     def responded(self, name: str) -> None:
-        """There is no lookup budget to refund."""
+        """Do nothing, because a detached router has no lookup budget to refund."""
 
     def open_replica(self, name: str, route: Route) -> None:
-        """The next session read repeats the request."""
+        """Do nothing. The next session read repeats the request for the replica."""
 
     async def missed(self, name: str) -> None:
-        """The next query reports the primary."""
+        """Do nothing. The next query reports the silent primary."""

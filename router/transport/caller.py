@@ -29,11 +29,12 @@ FORKED = (
     "using raylite in a child process forked from an already connected process",
     'Connect only after the fork, or use a Ray task or the "spawn" start method of multiprocessing.',
 )
-"""Arguments of `NotAllowed`. A forked child shares its parent's sockets and has none of its threads."""
+"""The arguments of `NotAllowed` in a forked child, which shares its parent's sockets and has none of its threads."""
 LEFT = (
     "using a database handle that was closed by `raylite.shutdown()` or `ray.shutdown()`",
     "Connect again to get a new handle.",
 )
+"""The arguments of `NotAllowed` for a handle that is used after a shutdown."""
 
 
 class Caller:
@@ -67,7 +68,7 @@ class Caller:
         return answer
 
     def ask_blocking(self, actor: str, query: Query, seconds: float) -> Answer | None:
-        """See `ConnectionPool.ask_blocking`."""
+        """Run a query over a blocking socket. Return None if the event loop must run it instead."""
         return self._pool.ask_blocking(actor, query, seconds)
 
     def cancel(self, actors: Sequence[str], number: int) -> None:
@@ -100,7 +101,7 @@ class Caller:
         )
 
     async def connection(self, actor: str) -> Connection:
-        """See `ConnectionPool.connection`."""
+        """Return the connection to an actor, and dial it if necessary."""
         return await self._pool.connection(actor)
 
     def known(self, name: str) -> Route | None:
@@ -119,19 +120,19 @@ class Caller:
         return await self._routes.fetch(name)
 
     async def await_change(self, name: str, failed: Route | None, seconds: float) -> None:
-        """See `Directory.await_change`."""
+        """Wait at most `seconds` for a new route of a database that did not respond on the route `failed`."""
         await self._routing.await_change(name, seconds, had_route=failed is not None)
 
     def responded(self, name: str) -> None:
-        """See `Directory.responded`."""
+        """Record that a database has responded after `await_change`."""
         self._routing.responded(name)
 
     def open_replica(self, name: str, route: Route) -> None:
-        """See `Directory.open_replica`."""
+        """Ask the registry, in the background, to start the replica in `route.on_demand`."""
         self._replica_requests.request(name, route)
 
     async def missed(self, name: str) -> None:
-        """See `Directory.missed`."""
+        """Tell the registry that the database's primary is not responding. Never raises."""
         await self._routing.report_silent(name)
 
     async def _send_as_call(self, actor: str, payload: Payload, seconds: float) -> Payload | None:

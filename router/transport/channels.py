@@ -27,7 +27,7 @@ class GuestConnection(Connection):
     _is_used = False
 
     def post(self, message: Payload, on_reply: OnReply | asyncio.Future[Payload | None]) -> None:
-        """See `Connection.post`."""
+        """Send a request, and record whether it opens or ends a transaction or belongs to a transfer."""
         self._is_used = True
         if not isinstance(message, Query):
             self._transferred_at = boottime()

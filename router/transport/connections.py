@@ -71,7 +71,10 @@ class ConnectionPool:
             raise Unreachable(actor, f"the attempt to connect to this actor {outcome}") from None
 
     async def connection(self, actor: str) -> Connection:
-        """As `acquire`, without a timeout. Waiters share one dial, which outlives a cancelled waiter."""
+        """Return the connection to the actor, without a timeout.
+
+        Waiters share one dial, which outlives a cancelled waiter.
+        """
         if (connection := self.get(actor)) is not None:
             return connection
         dial = self._dials.get(actor)

@@ -21,12 +21,17 @@ from raylite.router.transport.read_reports import ReadReporter
 from raylite.router.transport.routing_table import RoutingTableWatcher
 
 _REMEMBERED_DATABASES: Final = 1024
-"""Only databases with dedicated actors count. `close_dead_replicas` closes the file of one that was evicted."""
+"""The number of dedicated databases whose local replica is cached. `close_dead_replicas` closes evicted files."""
 
 
 @dataclass(slots=True)
 class _Found:
-    """The result of a search. A miss holds until `until`. `called_at` is when a read last went to the actor."""
+    """The cached result of looking for a database's replica on this node.
+
+    Attributes:
+        until: The time until which a miss is trusted.
+        called_at: When a read was last sent to the actor.
+    """
 
     actor: str
     copy: ReplicaReader | None

@@ -8,9 +8,9 @@ from raylite.policies.catalogue import Placement
 from raylite.policies.lru import SqlCache
 
 BURST_LOOKUPS: Final = 8
-"""Lookups that the failures of one process can cause at once."""
+"""The number of registry lookups that the failures of one host or actor can cause at once."""
 LOOKUPS_PER_SECOND: Final = 2.0
-"""Lookups that they can cause after that."""
+"""The rate of registry lookups for one host or actor once its burst is used up."""
 REPORT_SECONDS: Final = 2.0
 """The shortest time between two reports of one silent process."""
 _PROCESSES: Final = 1024

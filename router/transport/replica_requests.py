@@ -18,7 +18,7 @@ from raylite.policies.system import REGISTRY
 from raylite.router.query.ports import Route
 
 REQUESTS_IN_FLIGHT: Final = 16
-"""Further requests are dropped. The database's next session read repeats them."""
+"""The limit of concurrent requests for replicas. The next session read repeats a request that was dropped."""
 REPEAT_SECONDS: Final = 5.0
 """Time after which a replica that has not appeared is requested again."""
 
@@ -37,7 +37,7 @@ def wanted_region(entry: RouteEntry, region: str, regions: Regions) -> str:
 
 
 class ReplicaRequests:
-    """Sends each request once, in the background. No query waits for it."""
+    """Sends each request for a replica once, in the background. No query waits for it."""
 
     def __init__(self, call: Call) -> None:
         self._call, self._loop = call, asyncio.get_running_loop()

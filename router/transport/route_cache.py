@@ -1,4 +1,4 @@
-"""Each database's copies, ranked by the routing policy for one client region."""
+"""Each database's primary and replicas, ranked by the routing policy for one client region."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def candidates(
     round_trips_ms: Mapping[str, float],
     silent_hosts: Collection[str] = (),
 ) -> tuple[Candidate, ...]:
-    """List the copies for a routing policy, primary last. A guest has the round trip of its host."""
+    """List the replicas and then the primary for a routing policy. A guest has the round trip of its host."""
 
     def candidate(one: Placement) -> Candidate:
         known = health.get(one.actor) or assumed_health(entry, one)

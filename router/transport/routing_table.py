@@ -32,7 +32,7 @@ from raylite.router.transport.route_feed import RouteFeed
 PUBLICATION_SECONDS: Final = 2.0
 """Time after a response of the registry in which older changes may still arrive, even after one that agrees."""
 DISPUTE_SECONDS: Final = 0.25
-"""Time that the routing actor has to catch up before the registry is asked to settle a dispute."""
+"""Time that the routing actor has to catch up before the registry is asked to resolve a dispute."""
 RECHECK_SECONDS: Final = 1.0
 """The shortest time between two lookups of a database that keeps failing."""
 LOOKUPS_IN_FLIGHT: Final = 32
