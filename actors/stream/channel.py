@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from typing import TYPE_CHECKING, Final
+from typing import Final, Protocol
 
 from raylite.actors.stream.codec import ProtocolViolation
 from raylite.actors.stream.connection import Connection
@@ -18,13 +18,35 @@ from raylite.actors.stream.trunk_codec import (
 )
 from raylite.policies import limits
 
-if TYPE_CHECKING:
-    from raylite.actors.stream.trunk import Trunk
-
 WINDOW_BYTES: Final = limits.PEER_INFLIGHT_BYTES
 """The bytes that a channel may send ahead of its reader. Fewer would slow replication between regions."""
 _CREDIT_BYTES: Final = WINDOW_BYTES // 8
 """Credit is returned in steps of this size, so that small messages need no frames for it."""
+
+
+class Multiplexer(Protocol):
+    """What a channel needs from its trunk."""
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the socket takes no more data for now."""
+        ...
+
+    def send(self, kind: int, number: int, payload: bytes | bytearray | memoryview = b"") -> None:
+        """Queue a frame for the next flush."""
+        ...
+
+    def schedule(self, channel: Channel) -> None:
+        """Give a turn to a channel that has a backlog."""
+        ...
+
+    def add_buffered(self, size: int) -> None:
+        """Add to the bytes that the channels buffer."""
+        ...
+
+    def remove(self, channel: Channel, reason: str) -> None:
+        """Forget a channel that has ended, and tell its connection."""
+        ...
 
 
 class Channel(asyncio.Transport):
@@ -53,7 +75,7 @@ class Channel(asyncio.Transport):
 
     connection: Connection
 
-    def __init__(self, trunk: Trunk, number: int) -> None:
+    def __init__(self, trunk: Multiplexer, number: int) -> None:
         super().__init__()
         self.number, self.buffered_bytes = number, 0
         self._trunk = trunk
