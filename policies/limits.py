@@ -6,6 +6,8 @@ docs/reference/limits.md.
 
 from __future__ import annotations
 
+from raylite.policies.errors import name_rules
+
 # What a caller may send
 SQL_BYTES = 1_000_000
 """Maximum length of one SQL statement."""
@@ -36,7 +38,7 @@ DATABASE_BYTES = 256 << 30
 """Maximum size of a database."""
 BUSY_SECONDS = 1.0
 """Time that a statement waits for a file lock that another connection holds."""
-NAME_CHARACTERS = 64
+NAME_CHARACTERS = name_rules.NAME_CHARACTERS
 """Maximum length of a database name."""
 
 # Replication

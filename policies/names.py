@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 
 from raylite.policies.errors import InvalidName
-from raylite.policies.name_rules import broken_rule
+from raylite.policies.errors.name_rules import broken_rule
 
 REGION_CHARACTERS = 63
 """Ray's own limit for the value of a node label."""

@@ -12,11 +12,10 @@ from typing import Protocol
 from raylite.actors.stream.hello import Endpoint
 from raylite.policies.catalogue import DatabaseEntry, DatabasePage, Fork
 from raylite.policies.hosting import GuestBookmarks
-from raylite.policies.placement.draining import DrainStatus
 from raylite.policies.quorum import Members
 from raylite.policies.rebuilt import RebuiltDatabase
 from raylite.policies.routes import RouteChanges
-from raylite.policies.status import ActorStatus, Overview, Restored, TimeSpan, Verified
+from raylite.policies.status import ActorStatus, DrainStatus, Overview, Restored, TimeSpan, Verified
 from raylite.policies.tokens import Token
 
 

@@ -63,12 +63,11 @@ from raylite.policies.errors import (
 )
 from raylite.policies.hosting import HostReport, PlacementMode
 from raylite.policies.names import database_name
-from raylite.policies.placement.draining import DrainStatus
 from raylite.policies.placement.followers import crowded, primary_region
 from raylite.policies.placement.replication import Replication
 from raylite.policies.quorum import Member, Members
 from raylite.policies.rebuilt import Rebuilt, RebuiltDatabase, Recovery
-from raylite.policies.status import ActorStatus, CopyCheck, Overview, Tally, UnderWay
+from raylite.policies.status import ActorStatus, CopyCheck, DrainStatus, Overview, Tally, UnderWay
 from raylite.policies.system import (
     REGISTRY_DATABASE,
     PrimaryConfig,

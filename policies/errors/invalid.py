@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raylite.policies.errors.base import Error
-from raylite.policies.name_rules import broken_rule, is_database_id
+from raylite.policies.errors.name_rules import broken_rule, is_database_id
 
 _NOT_APPLIED = "Nothing was applied."
 

@@ -10,7 +10,8 @@ from raylite.actors.ports.actors import RegistryMethods
 from raylite.actors.ports.rpc import Call, remote
 from raylite.policies import limits
 from raylite.policies.errors import DrainIncomplete, NotAllowed, ParameterError, Unavailable
-from raylite.policies.placement.draining import DrainStatus, find_node
+from raylite.policies.placement.draining import find_node
+from raylite.policies.status import DrainStatus
 from raylite.policies.system import REGISTRY
 from raylite.router import backends
 from raylite.router.client.catalogue import ask_registry, check_str

@@ -24,12 +24,11 @@ from raylite.policies.config import RANGES, changed_settings
 from raylite.policies.errors import DatabaseNotFound, Error, InvalidName, QueryNotFound
 from raylite.policies.head import HeadStatus
 from raylite.policies.hosting import HOST_PREFIX, is_copy
-from raylite.policies.placement.draining import DrainStatus
 from raylite.policies.placement.node_report import NodeReport
 from raylite.policies.placement.replication import Replication
 from raylite.policies.rebuilt import RebuiltDatabase
 from raylite.policies.restarts import Restart
-from raylite.policies.status import ActorStatus, Restored, UnderWay, Verified
+from raylite.policies.status import ActorStatus, DrainStatus, Restored, UnderWay, Verified
 from raylite.policies.system import REGISTRY
 from raylite.router.admin.followers import rebalance, recover, replace_follower
 from raylite.router.cli import migrations, output

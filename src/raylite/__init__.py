@@ -48,9 +48,8 @@ from raylite.router.execution import exit_order as _exit_order  # noqa: F401 - i
 if TYPE_CHECKING:
     from raylite.policies.config import Config
     from raylite.policies.features.vectors import VectorIndex
-    from raylite.policies.placement.draining import DrainStatus
     from raylite.policies.placement.node_report import HeldNode, NodeReport
-    from raylite.policies.status import Restored, TimeSpan, Verified
+    from raylite.policies.status import DrainStatus, Restored, TimeSpan, Verified
     from raylite.router.admin.draining import drain_node, undrain_node
     from raylite.router.admin.held_nodes import held_nodes
     from raylite.router.admin.routing_policy import set_routing_policy
@@ -84,9 +83,8 @@ if TYPE_CHECKING:
 # These names are imported on first use, so that `import raylite` and `raylite --help` do not pay for importing Ray.
 _LAZY: Final = {
     "policies.config": ("Config",),
-    "policies.placement.draining": ("DrainStatus",),
     "policies.placement.node_report": ("HeldNode", "NodeReport"),
-    "policies.status": ("Restored", "TimeSpan", "Verified"),
+    "policies.status": ("DrainStatus", "Restored", "TimeSpan", "Verified"),
     "policies.features.vectors": ("VectorIndex",),
     "router.client.api": (
         "connect",

@@ -16,7 +16,7 @@ from types import ModuleType
 from typing import Any, Final, cast
 
 MOVED_MODULES: Final = {
-    "policies.draining": "policies.placement.draining",
+    "policies.draining": "policies.status",
     "policies.node_report": "policies.placement.node_report",
     "policies.vectors": "policies.features.vectors",
     "router.client.askers": "router.execution.askers",

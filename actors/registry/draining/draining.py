@@ -23,8 +23,8 @@ from raylite.actors.registry.followers.surveyor import NodeSurveyor
 from raylite.actors.registry.repair.audit import FollowerAudit
 from raylite.policies import limits
 from raylite.policies.errors import DrainIncomplete, Error, NotAllowed
-from raylite.policies.placement.draining import DrainStatus, has_other_node
-from raylite.policies.status import Overview
+from raylite.policies.placement.draining import has_other_node
+from raylite.policies.status import DrainStatus, Overview
 from raylite.policies.system import REGISTRY, ROUTING, Node, Settings, Site
 
 _NO_OTHER_NODE = "there is no other node that raylite may use"

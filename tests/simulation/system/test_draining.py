@@ -17,8 +17,7 @@ from raylite.actors.platform.machine import boottime
 from raylite.actors.registry.repair.audit import followers_of
 from raylite.policies import limits
 from raylite.policies.errors import DrainIncomplete, NotAllowed, TransactionLost, Unreachable
-from raylite.policies.placement.draining import DrainStatus
-from raylite.policies.status import BLOCKED
+from raylite.policies.status import BLOCKED, DrainStatus
 from raylite.policies.system import REGISTRY, ROUTING
 from raylite.router.admin.draining import next_status
 

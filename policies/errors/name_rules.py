@@ -1,11 +1,14 @@
-"""The rule for database names. It is separate from `names`, because the error classes need it too."""
+"""The rule for database names, which the advice of `DatabaseNotFound` quotes.
+
+It is here so that the errors import no other policy. `policies.names` validates names with it.
+"""
 
 from __future__ import annotations
 
 import re
 from typing import Final
 
-from raylite.policies.limits import NAME_CHARACTERS
+NAME_CHARACTERS: Final = 64
 
 _DATABASE: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]*")
 _ID: Final = re.compile(r"[0-9a-f]{32}|[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
