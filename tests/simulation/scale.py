@@ -142,7 +142,7 @@ class LostRegion:
         return self._present
 
     async def width(self) -> int:
-        """As `DatabaseWaker.width`."""
+        """As `Registry._max_repairs`."""
         return limits.WOKEN_AT_ONCE * self._nodes
 
     async def until_healed(self) -> tuple[int, float]:
@@ -213,7 +213,7 @@ def show_routing(catalogue: Catalogue) -> None:
         asyncio.run(route_publisher.flush())
 
     cluster = FakeCluster()
-    route_publisher = RoutePublisher(awake, cluster, versions)
+    route_publisher = RoutePublisher(awake, cluster, versions, detector=None)
     took, _ = timed(lambda: asyncio.run(route_publisher.publish()))
     whole, pickled = timed(lambda: pickle.dumps(cluster.table, protocol=5), 3)
     print(f"the whole routing table: {took + whole:.0f} ms of the registry, {len(pickled) / 1e6:.1f} MB")
