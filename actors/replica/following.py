@@ -33,11 +33,11 @@ class LogSubscription:
         service: Service,
         database: str,
         log: core.ReplicaLog,
-        copy: ReplicaDatabase,
+        local: ReplicaDatabase,
         visible: VisiblePosition,
     ) -> None:
         self.log = log
-        self._service, self._database, self._copy, self._visible = service, database, copy, visible
+        self._service, self._database, self._local, self._visible = service, database, local, visible
         self._heard_at: float | None = None
         self._on_demand = False
         self._link = Link(
@@ -83,8 +83,8 @@ class LogSubscription:
             case m.Append():
                 self._on_demand = payload.on_demand
                 if payload.newest is not None:
-                    self._copy.set_catch_up_target(payload.newest)
-                if self._copy.disk_full is not None:
+                    self._local.set_catch_up_target(payload.newest)
+                if self._local.disk_full is not None:
                     return None
                 effects = self.log.receive(payload)
             case m.Diverged():
@@ -109,7 +109,7 @@ class LogSubscription:
         if not changes:
             return reply
         try:
-            applied = self._copy.apply(changes)
+            applied = self._local.apply(changes)
         except Exception as error:  # noqa: BLE001 - it is judged as if the thread had met it
             return self._applied(changes, reply, error)
         return (
@@ -143,30 +143,30 @@ class LogSubscription:
             self._service.hold(self._wait_for_space(error))
             return None
         if error is not None:
-            if not self._copy.closing:
+            if not self._local.closing:
                 self._crash(error)
             return None
         for change in changes:
             if isinstance(change, core.Publish):
                 self._visible.advance(change)
-        if self._copy.is_wal_over_limit:
+        if self._local.is_wal_over_limit:
             self._rebuild("a long-running read blocked checkpoints until the WAL reached its size limit")
-        elif self._copy.is_checkpoint_due:
-            self._service.hold(self._copy.checkpoint())
+        elif self._local.is_checkpoint_due:
+            self._service.hold(self._local.checkpoint())
         return reply
 
     async def _wait_for_space(self, error: StorageFull) -> None:
         """Discard the entries that are not visible, and pause. The primary then asks where to resume its stream."""
-        if self._copy.disk_full is not None:
+        if self._local.disk_full is not None:
             return
-        self._copy.disk_full = error
+        self._local.disk_full = error
         try:
-            self.log.roll_back(await self._copy.discard_unpublished())
+            self.log.roll_back(await self._local.discard_unpublished())
         except Corrupt as corruption:
             self._crash(corruption)
             return
         await asyncio.sleep(limits.FULL_RETRY_SECONDS)
-        self._copy.resume()
+        self._local.resume()
         if self._on_demand and self.connection is not None:  # such a primary stops probing a silent replica
             self.connection.close("the replica asks for the log again after its disk was full")
 
@@ -176,7 +176,7 @@ class LogSubscription:
 
     def _rebuild(self, reason: str) -> None:
         """Discard an unusable database file and crash the replica, whose next process starts with an empty file."""
-        self._copy.discard()
+        self._local.discard()
         self._service.around.crash(
             Unreachable(
                 self._service.name, reason, "The replica restarts and rebuilds its copy automatically."
@@ -186,7 +186,7 @@ class LogSubscription:
     async def _send_heartbeats(self) -> None:
         """Send heartbeats to in-process readers, and report a silent primary to the registry."""
         while True:
-            self._copy.heartbeat()
+            self._local.heartbeat()
             await asyncio.sleep(limits.LEASE_SECONDS / 4)
             if self._on_demand or self._heard_at is None:
                 continue

@@ -75,7 +75,7 @@ class Replica(Service):
         )
         self._reads = PendingReads(self.crash_soon)
         workers = Workers(config.database, around.crash, self.hosting.resources)
-        self._copy = ReplicaDatabase(config.database_id, config.database, settings, workers, self._reads)
+        self._local = ReplicaDatabase(config.database_id, config.database, settings, workers, self._reads)
         self._visible = VisiblePosition(origin(config.database_id))
         self._subscription: LogSubscription | None = None
         self._exports: Exports | None = None
@@ -95,18 +95,18 @@ class Replica(Service):
 
     async def _start(self) -> None:
         config = self.config
-        certain = await self._copy.open(self.path(config.directory), self._check_history)
+        certain = await self._local.open(self.path(config.directory), self._check_history)
         self._visible.position = certain
         log = core.ReplicaLog(config.database_id, certain)
         if self.settings.cold:
             self._past = ReplicaTimeTravel(self.settings, config.database_id, self.path("past"))
-        self._exports = Exports(self.name, await threads.run(Spool, self._copy.spool), self._snapshot)
+        self._exports = Exports(self.name, await threads.run(Spool, self._local.spool), self._snapshot)
         self._cursors = Cursors(
-            config.database, self._copy.spool, self.settings.config, self.served, self._on_corrupt_cursor
+            config.database, self._local.spool, self.settings.config, self.served, self._on_corrupt_cursor
         )
         self.idleness.holds += self._exports.any_open, self._cursors.any_open
         if not self.is_fenced:
-            self._subscription = LogSubscription(self, config.database, log, self._copy, self._visible)
+            self._subscription = LogSubscription(self, config.database, log, self._local, self._visible)
         self._open_finished.set()
 
     async def _check_history(self, position: Bookmark) -> Bookmark | None:
@@ -152,7 +152,7 @@ class Replica(Service):
 
     def _progress(self) -> tuple[Bookmark, History]:
         """See `watchers.Progress`."""
-        if self._subscription is None or not self._copy.can_serve:
+        if self._subscription is None or not self._local.can_serve:
             raise Unreachable(self.name, "the replica has not caught up with the primary yet")
         return self._visible.position, self._subscription.log.history
 
@@ -169,7 +169,13 @@ class Replica(Service):
         """
         self._check_running()
         subscription = self._subscription
-        if subscription is None or not self._copy.can_serve or query.primary or query.at or query.transaction:
+        if (
+            subscription is None
+            or not self._local.can_serve
+            or query.primary
+            or query.at
+            or query.transaction
+        ):
             return None
         if query.bookmark:
             bookmark, history = Bookmark.parse(query.bookmark), subscription.log.history
@@ -179,7 +185,7 @@ class Replica(Service):
             history.check(bookmark)
         seconds = min(query.seconds, self.settings.config.max_query_seconds)
         arrived = boottime() - waited
-        found = self._copy.reads.read_inline(query, seconds - waited)
+        found = self._local.reads.read_inline(query, seconds - waited)
         if found is not None and not (found[0].forward or isinstance(found[0].error, Corrupt)):
             return self.served.answer(query, *found, arrived)
         return self._respond(Request(query, arrived, seconds), found)
@@ -189,7 +195,7 @@ class Replica(Service):
         query, request.cursor = request.query, self._cursor(request.query)
         try:
             with self.idleness.ended(query):
-                execution, position = found or await self._reads.run(self._copy.reads, request)
+                execution, position = found or await self._reads.run(self._local.reads, request)
             self._check_running()
             if isinstance(execution.error, Corrupt):
                 return await self._forward_and_rebuild(query, request.deadline, execution.error)
@@ -221,7 +227,7 @@ class Replica(Service):
         """Forward a query that found corruption. Unless the primary finds it too, restart with an empty database."""
         answer = await self._forward(query, deadline)
         if not self.is_fenced and not (isinstance(answer, Failure) and answer.error == Corrupt.__name__):
-            self._copy.discard()
+            self._local.discard()
             self.around.crash(error)
         return answer
 
@@ -231,7 +237,7 @@ class Replica(Service):
     def _on_corrupt_cursor(self, error: Corrupt) -> None:
         """Restart with an empty database. The cursor that found corruption has sent rows, so it cannot be forwarded."""
         if not self.is_fenced:
-            self._copy.discard()
+            self._local.discard()
             self.crash_soon(error)
 
     async def _snapshot(self, request: OpenExport) -> Taken:
@@ -241,17 +247,17 @@ class Replica(Service):
                 self.name, f"the replica has not caught up with {request.bookmark or 'the primary'} yet"
             )
         self._check_running()
-        return Taken(*await self._copy.snapshot())
+        return Taken(*await self._local.snapshot())
 
     async def _has_reached(self, bookmark_text: str) -> bool:
         """Wait briefly for a bookmark, and return whether it is visible. Raise `BookmarkError` if it never can be."""
         if self._subscription is None:
             return False
         if not bookmark_text:
-            return self._copy.can_serve
+            return self._local.can_serve
         bookmark, history = Bookmark.parse(bookmark_text), self._subscription.log.history
         history.check_database(bookmark)
-        if not await self._visible.wait_for(bookmark, lambda: self._copy.can_serve):
+        if not await self._visible.wait_for(bookmark, lambda: self._local.can_serve):
             return False
         history.check(bookmark)
         return True
@@ -279,7 +285,7 @@ class Replica(Service):
     @property
     def position(self) -> Bookmark | None:
         """The newest entry that readers see, or None while the replica cannot serve reads."""
-        return self._visible.position if self._copy.can_serve else None
+        return self._visible.position if self._local.can_serve else None
 
     @property
     def memory_bytes(self) -> int:
@@ -288,8 +294,8 @@ class Replica(Service):
 
     def fence(self) -> None:
         """See `Service.fence`. The replica serves no more reads and applies no more entries."""
-        self._copy.closing = True
-        self._copy.stop_reads()
+        self._local.closing = True
+        self._local.stop_reads()
         if self._cursors is not None:
             self._cursors.stop()
         if self.watchers is not None:
@@ -310,12 +316,12 @@ class Replica(Service):
             await self._exports.stop()
         if self._cursors is not None:
             await self._cursors.close()
-        await self._copy.close()
+        await self._local.close()
         await self.hosting.release()
 
     async def check(self) -> CopyCheck:
         """Read the whole database file and check it. Raise `Unreachable` if it is not open yet."""
-        return await self._copy.check(self.name, self.region)
+        return await self._local.check(self.name, self.region)
 
     async def count_reads(self, database_id: str, counts: ReadCounts) -> None:
         """Add a client's in-process reads to the statistics, unless they are of an earlier database with this name."""
@@ -328,19 +334,19 @@ class Replica(Service):
 
     async def status(self) -> ActorStatus:
         """Return the replica's state, position, lag and problems."""
-        subscription, copy = self._subscription, self._copy
+        subscription, local = self._subscription, self._local
         connected = subscription is not None and subscription.connection is not None
         problems = self.port_problems() + (() if connected else ("no connection to the primary",))
-        if copy.disk_full is not None:
+        if local.disk_full is not None:
             problems = (
                 *problems,
-                f"the replica cannot apply writes because its disk is full: {copy.disk_full.summary}. Free space "
+                f"the replica cannot apply writes because its disk is full: {local.disk_full.summary}. Free space "
                 "on that disk. The replica then resumes automatically",
             )
-        lag_ms = self._visible.recent_lag_ms if connected and copy.disk_full is None else None
+        lag_ms = self._visible.recent_lag_ms if connected and local.disk_full is None else None
         return ActorStatus(
-            self.name, "replica", self.region, os.getpid(), "serving" if copy.can_serve else "catching up",
-            subscription.log.epoch if subscription else 0, str(self._visible.position), lag_ms, copy.wal_bytes,
+            self.name, "replica", self.region, os.getpid(), "serving" if local.can_serve else "catching up",
+            subscription.log.epoch if subscription else 0, str(self._visible.position), lag_ms, local.wal_bytes,
             problems=problems, idle_seconds=self.idleness.seconds, work=self.served.work,
             under_way=len(self.under_way()), confirm_lag_ms=self._visible.lag_ms,
         )  # fmt: skip

@@ -282,7 +282,7 @@ def test_replicas_do_not_miss_an_idle_primary_and_a_fenced_one_serves_nothing() 
         await world.call(OTHER, "assign", Assignments(50, (guest,)))
         await world.call(OTHER, "call_guest", "replica:shop:enam", "up")
         replica = system.actors[OTHER].service.find_guest("replica:shop:enam")
-        assert replica._copy.is_open
+        assert replica._local.is_open
         node = system.nodes["node-1"]
         system.begin("own", lambda _, around: Replica(own, system.settings_on(node), around), node)
         await world.rest(2.0)

@@ -140,11 +140,11 @@ def test_commit_during_a_run_is_not_missed():
     async def use(system, driver):
         db = await prepared(driver, "shop")
         session = await near_session(driver)
-        system.service(REPLICA)._copy.reads.read_inline = lambda *_: None
+        system.service(REPLICA)._local.reads.read_inline = lambda *_: None
         starts = delay_reads(ALL, 0.0)
         consumer = Consumer(session.prepare(ALL))
         await consumer.reaches([])
-        source = system.service(REPLICA)._copy
+        source = system.service(REPLICA)._local
         position = source.position
         source.position = lambda deadline: machine.here.sleep(0.5) or position(deadline)
         await insert(db, 1)
