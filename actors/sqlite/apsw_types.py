@@ -143,6 +143,14 @@ class Connection(Protocol):
         """Register an aggregate function."""
         ...
 
+    def create_module(self, name: str, datasource: None) -> None:
+        """Remove a virtual table module."""
+        ...
+
+    def load_extension(self, filename: str) -> None:
+        """Load a shared library as a SQLite extension."""
+        ...
+
     def set_busy_timeout(self, milliseconds: int) -> None:
         """Set how long to wait for a lock."""
         ...

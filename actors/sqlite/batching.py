@@ -58,7 +58,7 @@ class Batcher:
         self.sink: BatchSink | None = None
 
     def first_batch(self, statement: Statement, rows: Iterator[Row], run: StatementRun) -> Iterator[Row]:
-        """Yield the rows of the first batch, then run the statement to its end. See `Tracer.split`."""
+        """Yield the rows of the first batch, then run the statement to its end. See `Tracer.select_first_batch`."""
         counted = self._trace.result_limits
         max_rows, max_bytes = counted.batch_limits(statement.batch_bytes)
         for row in rows:
@@ -69,7 +69,7 @@ class Batcher:
             return
         later = chain((row,), rows)
         if self.sink is None:
-            if self._trace.is_impatient:
+            if self._trace.has_budget:
                 self._trace.aside = run.compiled.sql
                 raise Interrupted("the query")
             yield from later
@@ -92,12 +92,12 @@ class Batcher:
             raise
 
     def _start_cursor(self, sink: BatchSink, statement: Statement, run: StatementRun) -> None:
-        if self._authorizer.asked:  # SQLite compiled the statement again, so the schema may have changed
+        if self._authorizer.was_called:  # SQLite compiled the statement again, so the schema may have changed
             run.compiled = msgspec.structs.replace(run.compiled, columns=self._columns(statement))
         first = StatementRun(run.compiled, run.started, 0)
         first.rows, first.duration = run.rows, boottime() - run.started
         seconds = sink.start(first.result(self._size.bytes_now()))
-        self._trace.deadline.check_cursor = sink.check
+        self._trace.deadline.poll_cursor = sink.check
         if seconds is not None:
             self._trace.deadline.extend(seconds)
 

@@ -16,61 +16,61 @@ class Commits:
     """Defers each commit from SQLite's WAL hook, which must not do any work, until `on_commit` can be called.
 
     Attributes:
-        holds: Whether the running query's commit is held until `release`. Such a query commits at most once.
-        broken: True while `on_commit` runs, and permanently if it raised.
-        noted: Called with each commit's frame count before `on_commit`.
+        is_holding: Whether the running query's commit is held until `release_held`. Such a query commits at most once.
+        is_undelivered: True while `on_commit` runs, and permanently if it raised.
+        on_frames: Called with each commit's frame count before `on_commit`.
         begun: The number of commits that other connections may be able to see.
         ended: How many of those were delivered or turned out to change nothing.
     """
 
     def __init__(self, on_commit: OnCommit | None) -> None:
-        self.broken = False
+        self.is_undelivered = False
         self.begun = self.ended = 0
-        self.noted: Callable[[int], None] = lambda frames: None
+        self.on_frames: Callable[[int], None] = lambda frames: None
         self._on_commit = on_commit
         self._reported: int | None = None
         self._held: int | None = None
-        self.holds = False
+        self.is_holding = False
 
     @property
     def lost(self) -> bool:
         """Whether a commit was never delivered, so that no query may follow. Valid between queries."""
-        return self.broken or self._held is not None
+        return self.is_undelivered or self._held is not None
 
-    def begins(self) -> bool:
-        """SQLite's commit hook. From here on, other connections may see the commit before it is delivered."""
+    def on_commit_start(self) -> bool:
+        """Count a commit in SQLite's commit hook. From then on, other connections may see it before its delivery."""
         self.begun += 1
         return False
 
-    def hook(self, _connection: apsw.Connection, _database: str, frames: int) -> int:
-        """SQLite's WAL hook."""
+    def on_wal_commit(self, _connection: apsw.Connection, _database: str, frames: int) -> int:
+        """Record the WAL's frame count after a commit. This is SQLite's WAL hook."""
         self._reported = frames
         return apsw.SQLITE_OK
 
-    def settle(self) -> bool:
+    def deliver_reported(self) -> bool:
         """Deliver or hold the commit that the WAL hook reported. Return whether there was one."""
         frames, self._reported = self._reported, None
         if frames is None:
             if self._held is None:
                 self.ended = self.begun
             return False
-        self.noted(frames)
-        if self.holds:
+        self.on_frames(frames)
+        if self.is_holding:
             self._held = frames
         else:
             self._deliver(frames, ())
             self.ended = self.begun
         return True
 
-    def release(self, done: Sequence[Execution]) -> None:
+    def release_held(self, done: Sequence[Execution]) -> None:
         """Deliver the held commit, if any, with the outcomes of its queries."""
-        frames, self._held, self.holds = self._held, None, False
+        frames, self._held, self.is_holding = self._held, None, False
         if frames is not None:
             self._deliver(frames, done)
         self.ended = self.begun
 
     def _deliver(self, frames: int, done: Sequence[Execution]) -> None:
         if self._on_commit is not None:
-            self.broken = True
+            self.is_undelivered = True
             self._on_commit(frames, done)
-            self.broken = False
+            self.is_undelivered = False

@@ -12,8 +12,8 @@ from apsw import sqlite_extra
 from raylite.actors.sqlite.apsw_types import Connection
 from raylite.policies import limits
 
-STATEMENTS_KEPT: Final = 256
-HOSTED_STATEMENTS_KEPT: Final = 48
+CACHED_STATEMENTS: Final = 256
+HOSTED_CACHED_STATEMENTS: Final = 48
 """The statement cache of a connection in a host. A statement takes a few kilobytes, also while the database is idle."""
 _OVERWRITE_PAGES: Final = 256
 _REGEXP: Final = sqlite_extra.path("regexp") if sqlite_extra.has("regexp") else None
@@ -21,7 +21,7 @@ _REGEXP: Final = sqlite_extra.path("regexp") if sqlite_extra.has("regexp") else 
 
 
 def connect(
-    path: str, flags: int, *, waits_for_locks: bool = True, statements: int = STATEMENTS_KEPT
+    path: str, flags: int, *, waits_for_locks: bool = True, statements: int = CACHED_STATEMENTS
 ) -> Connection:
     """Open a connection with foreign keys, REGEXP and raylite's limits. Closing it does not checkpoint.
 

@@ -21,17 +21,17 @@ class D1Limits:
     """Switches one connection between raylite's rules and D1's.
 
     Attributes:
-        last: The dialect of the previous query.
+        last_dialect: The dialect of the previous query.
     """
 
     def __init__(self, connection: Connection, authorizer: Authorizer, internal: InternalSql) -> None:
         self._connection, self._authorizer, self._internal = connection, authorizer, internal
         self._usual = {limit: connection.limit(limit) for limit in d1_rules.LIMITS}
-        self.last = Dialect.RAYLITE
+        self.last_dialect = Dialect.RAYLITE
 
     def enforce(self, dialect: Dialect) -> AbstractContextManager[None]:
         """Return a context in which the rules of `dialect` apply."""
-        before, self.last = self.last, dialect
+        before, self.last_dialect = self.last_dialect, dialect
         return _NO_CHANGE if dialect is Dialect.RAYLITE else self._enforce_d1(before)
 
     @contextmanager
@@ -42,16 +42,16 @@ class D1Limits:
         # Load the schema first: SQLite's limits also apply to it, and it may exceed D1's.
         self._internal.read_schema()
         self._limit(d1_rules.LIMITS)
-        self._authorizer.d1 = True
+        self._authorizer.applies_d1_rules = True
         try:
             yield
         finally:
-            self._authorizer.d1 = False
+            self._authorizer.applies_d1_rules = False
             self._limit(self._usual)
 
-    def lift(self, *, lifted: bool) -> None:
+    def set_suspended(self, *, is_suspended: bool) -> None:
         """Suspend or restore D1's limits. A schema change needs them suspended, because it reloads the schema."""
-        self._limit(self._usual if lifted else d1_rules.LIMITS)
+        self._limit(self._usual if is_suspended else d1_rules.LIMITS)
 
     def _limit(self, given: dict[int, int]) -> None:
         for limit, value in given.items():

@@ -14,14 +14,14 @@ class D1Metadata:
 
     def __init__(self, connection: Connection, internal: InternalSql) -> None:
         self._connection, self._internal = connection, internal
-        self._page_bytes = internal.number("PRAGMA page_size")
+        self._page_bytes = internal.select_integer("PRAGMA page_size")
         self._size = self._rowid = 0
 
-    def restart(self) -> None:
+    def start_query(self) -> None:
         """Record the state before a query's first statement."""
         self._size, self._rowid = self._bytes(), self._connection.last_insert_rowid()
 
-    def take(self, changes: int, *, readonly: bool) -> tuple[int, bool]:
+    def measure_statement(self, changes: int, *, readonly: bool) -> tuple[int, bool]:
         """Return the size in bytes after a statement, and whether the statement changed the database."""
         if readonly:
             return self._size, False
@@ -31,4 +31,6 @@ class D1Metadata:
         return size, changed
 
     def _bytes(self) -> int:
-        return (self._internal.number(PAGE_COUNT) - self._internal.number(FREELIST_COUNT)) * self._page_bytes
+        return (
+            self._internal.select_integer(PAGE_COUNT) - self._internal.select_integer(FREELIST_COUNT)
+        ) * self._page_bytes

@@ -86,12 +86,12 @@ _VECTOR_FUNCTIONS: Final = frozenset(
 _RESERVED_PREFIX: Final = "_cf_"
 
 
-def function_passes(name: str) -> bool:
+def allows_function(name: str) -> bool:
     """Return whether D1's dialect may call this function."""
     return name.lower() in _FUNCTIONS or name in _ALTER_TABLE_FUNCTIONS or name.lower() in _VECTOR_FUNCTIONS
 
 
-def pragma_passes(name: str, argument: str | None) -> bool:
+def allows_pragma(name: str, argument: str | None) -> bool:
     """Return whether D1's dialect allows this PRAGMA with this argument. `name` must be in lower case."""
     if name in _PRAGMAS_WITH_REQUIRED_ARGUMENT:
         return argument is not None
@@ -99,11 +99,11 @@ def pragma_passes(name: str, argument: str | None) -> bool:
     return shape is not None and (argument is None or shape.fullmatch(argument) is not None)
 
 
-def module_passes(name: str) -> bool:
+def allows_module(name: str) -> bool:
     """Return whether D1's dialect may create a virtual table with this module."""
     return name.lower() in _MODULES
 
 
-def name_passes(name: str) -> bool:
+def allows_name(name: str) -> bool:
     """Return whether D1's dialect allows this name for a table, index, view or trigger."""
     return not name.lower().startswith(_RESERVED_PREFIX)

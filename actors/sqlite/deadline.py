@@ -24,8 +24,8 @@ class Deadline:
     Attributes:
         ends_at: The `boottime` at which the query times out. Infinite between queries.
         error: Why the query was stopped, if it was.
-        check_import: Set during an import. It is polled, and raises to abort the import.
-        check_cursor: Set while a cursor is filled. It is polled, and raises once the cursor is closed.
+        poll_job: Set during an import or table load. It is polled, and raises to abort that job.
+        poll_cursor: Set while a cursor is filled. It is polled, and raises once the cursor is closed.
         pause: Set in a host. The progress handler calls it, and it blocks while the query must wait for its turn.
     """
 
@@ -35,8 +35,8 @@ class Deadline:
         self._number = 0
         self.ends_at = math.inf
         self.error: Error | None = None
-        self.check_import: Callable[[], None] | None = None
-        self.check_cursor: Callable[[], None] | None = None
+        self.poll_job: Callable[[], None] | None = None
+        self.poll_cursor: Callable[[], None] | None = None
         self.pause: Callable[[], None] | None = None
 
     @property
@@ -46,13 +46,13 @@ class Deadline:
 
     def start(self, now: float, seconds: float, number: int) -> None:
         """Start timing a query. `number` identifies it for cancellation."""
-        self.error = self.check_import = None
+        self.error = self.poll_job = None
         self._started_at, self._number = now, number
         self.ends_at = now + max(0.0, seconds)
 
     def clear(self) -> None:
         """Stop timing, because the query has ended."""
-        self.ends_at, self.check_import, self.check_cursor = math.inf, None, None
+        self.ends_at, self.poll_job, self.poll_cursor = math.inf, None, None
 
     def extend(self, seconds: float) -> None:
         """Let the query run until `seconds` after its start."""
@@ -74,7 +74,7 @@ class Deadline:
         if self._number in cancelled_queries:
             self.error = Cancelled("the query")
             return True
-        if (check := self.check_import or self.check_cursor) is not None:
+        if (check := self.poll_job or self.poll_cursor) is not None:
             try:
                 check()
             except Error as error:
@@ -96,7 +96,7 @@ class Deadline:
 
     def _timeout_error(self) -> Error:
         took, allowed = boottime() - self._started_at, max(0.0, self.ends_at - self._started_at)
-        advice = _QUERY_ADVICE if self.check_import is None else _IMPORT_ADVICE
+        advice = _QUERY_ADVICE if self.poll_job is None else _IMPORT_ADVICE
         return timeout_error(took, allowed, advice)
 
 

@@ -24,14 +24,14 @@ _FRAME_HEADER_BYTES: Final = 24
 def digest(connection: Connection, internal: InternalSql, page_bytes: int) -> tuple[int, str]:
     """Return the page count and the BLAKE2b digest of the database's image. No transaction may be open."""
     for _ in range(_ATTEMPTS):
-        internal.number(PAGE_COUNT)
+        internal.select_integer(PAGE_COUNT)
         version = connection.data_version()
         frames, copied = connection.wal_checkpoint("main", apsw.SQLITE_CHECKPOINT_NOOP)
         frames = frames if frames > copied else 0
         salts = _wal_header(connection) if frames else b""
-        internal.repeatable("BEGIN")
+        internal.execute_idempotent("BEGIN")
         try:
-            pages = internal.number(PAGE_COUNT)
+            pages = internal.select_integer(PAGE_COUNT)
             if connection.data_version() != version:  # the frame count is of another snapshot
                 continue
             found = _hash_pages(connection, pages, frames, page_bytes)
@@ -39,7 +39,7 @@ def digest(connection: Connection, internal: InternalSql, page_bytes: int) -> tu
             if not frames or _wal_header(connection) == salts:
                 return pages, found
         finally:
-            internal.repeatable("ROLLBACK")
+            internal.execute_idempotent("ROLLBACK")
     raise Unreachable("cannot compute the database's digest", "the database changed during every attempt")
 
 

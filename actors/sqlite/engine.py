@@ -30,8 +30,8 @@ from raylite.actors.sqlite.authorizer import SCHEMA_WORDS, Authorizer, changes_r
 from raylite.actors.sqlite.batching import Batcher, BatchSink
 from raylite.actors.sqlite.commits import Commits, OnCommit
 from raylite.actors.sqlite.connection import (
-    HOSTED_STATEMENTS_KEPT,
-    STATEMENTS_KEPT,
+    CACHED_STATEMENTS,
+    HOSTED_CACHED_STATEMENTS,
     connect,
     enforce_foreign_keys,
     enforces_foreign_keys,
@@ -42,19 +42,19 @@ from raylite.actors.sqlite.d1_limits import D1Limits
 from raylite.actors.sqlite.d1_metadata import D1Metadata
 from raylite.actors.sqlite.deadline import Deadline
 from raylite.actors.sqlite.digest import digest
-from raylite.actors.sqlite.errors import CAUGHT, translate
+from raylite.actors.sqlite.errors import QUERY_ERRORS, translate
 from raylite.actors.sqlite.execution import Apart, Execution
 from raylite.actors.sqlite.extension import Extension
 from raylite.actors.sqlite.functions import add_functions
 from raylite.actors.sqlite.internal_sql import (
     BEGIN,
-    CALL_RELEASE,
-    CALL_ROLLBACK_TO,
-    CALL_SAVEPOINT,
     COMMIT,
     RELEASE,
     ROLLBACK_TO,
     SAVEPOINT,
+    SUB_RELEASE,
+    SUB_ROLLBACK_TO,
+    SUB_SAVEPOINT,
     InternalSql,
 )
 from raylite.actors.sqlite.point_statements import PointStatements
@@ -66,9 +66,9 @@ from raylite.actors.sqlite.trace import Tracer
 from raylite.actors.sqlite.undecoded_text import (
     Decode,
     as_raw_text,
-    bytewise,
     can_wrap,
-    replacing,
+    decode_bytewise,
+    decode_replacing,
     unwrapped,
     wrapped,
 )
@@ -106,7 +106,7 @@ E = TypeVar("E", bound=Extension)
 
 
 class Engine:
-    """One connection, used by one thread unless a member says otherwise.
+    """Runs queries on one SQLite connection. It is used by one thread unless a member says otherwise.
 
     Between calls, every commit has been delivered. Unless `is_open`, no transaction is open and all settings have their
     defaults.
@@ -131,21 +131,23 @@ class Engine:
         extensions: Extensions,
         *,
         reader: bool,
-        authoritative: bool = False,
-        beside: bool = False,
+        errors_are_final: bool = False,
+        on_primary: bool = False,
         in_process: bool = False,
         hosted: bool = False,
     ) -> None:
         """Use `writer`, `reader`, `beside`, `in_process_reader` or `past`."""
-        self.path, self._reader, self._authoritative = path, reader, authoritative
-        self._beside = beside
+        self.path, self._is_reader, self._errors_are_final = path, reader, errors_are_final
+        self._on_primary = on_primary
         self.under_way: Query | None = None
         self.is_open = self.on_loop = False
         self.commands: dict[str, Callable[[Statement], Job]] = {}
-        self._has_settings = self._has_written = self._has_savepoint = self._wrote_before_call = False
-        self._row_id = self._row_id_before_call = 0
+        self._has_settings = self._has_written = self._has_savepoint = self._wrote_before_subtransaction = (
+            False
+        )
+        self._row_id_before_transaction = self._row_id_before_subtransaction = 0
         self._counters = (0, 0, 0)
-        statements = HOSTED_STATEMENTS_KEPT if hosted else STATEMENTS_KEPT
+        statements = HOSTED_CACHED_STATEMENTS if hosted else CACHED_STATEMENTS
         self.authorizer = Authorizer()
         self._commits = Commits(on_commit)
         if not in_process:
@@ -163,13 +165,13 @@ class Engine:
                 self._commits,
                 config,
                 reader,
-                elsewhere=reader and not authoritative,
+                is_remote=reader and not errors_are_final,
                 statements=statements,
             )
             if not in_process:  # an in-process reader forwards queries that need them to its replica
                 add_functions(self.connection)
-                self.connection.create_scalar_function("changes", self.trace.changed, 0)
-            if beside:
+                self.connection.create_scalar_function("changes", self.trace.session_changes, 0)
+            if on_primary:
                 self.connection.create_scalar_function("total_changes", lambda: self._counters[2], 0)
             self._extensions = self.trace.extensions = tuple(create(self) for create in extensions)
             self._cursor, self.plain_cursor = self._new_cursor(), self.connection.cursor()
@@ -216,7 +218,7 @@ class Engine:
         A query that would write is forwarded, or rejected if it has `only_reads`. All other errors are final.
         """
         flags = apsw.SQLITE_OPEN_READONLY
-        return cls(path, flags, None, config, extensions, reader=True, authoritative=True, beside=True)
+        return cls(path, flags, None, config, extensions, reader=True, errors_are_final=True, on_primary=True)
 
     @classmethod
     def in_process_reader(
@@ -231,7 +233,7 @@ class Engine:
 
         A query that would write is forwarded. All other errors are final.
         """
-        return cls(*immutable(path), None, config, extensions, reader=True, authoritative=True)
+        return cls(*immutable(path), None, config, extensions, reader=True, errors_are_final=True)
 
     # Queries
 
@@ -267,35 +269,36 @@ class Engine:
             )
         trace.on_loop, self._batcher.sink = self.on_loop, sink
         trace.start(query.mode, seconds, query.number, refusal, patience, query.recalls)
-        self._commits.holds = query.mode is not Mode.SCRIPT
+        self._commits.is_holding = query.mode is not Mode.SCRIPT
         try:
-            if query.dialect is Dialect.RAYLITE is self._d1_limits.last:  # saves three calls in a point read
+            # This test saves three calls in a point read.
+            if query.dialect is Dialect.RAYLITE is self._d1_limits.last_dialect:
                 self._run(query)
             else:
                 with self._d1_limits.enforce(query.dialect):
                     self._run(query)
-        except CAUGHT as caught:
-            if self._commits.broken:
+        except QUERY_ERRORS as caught:
+            if self._commits.is_undelivered:
                 raise
-            problem = self._failed(caught)
+            problem = self._handle_failure(caught)
         trace.end()
         self._batcher.sink = None
-        if trace.forward and query.only_reads and self._beside:
+        if trace.forward and query.only_reads and self._on_primary:
             trace.forward, problem = False, refusal
         if trace.wrote and not self.is_open and not (problem and query.transaction):
             self.publish_counters()
-        self._has_settings = self._has_settings or self.authorizer.settings
+        self._has_settings = self._has_settings or self.authorizer.saw_setting
         self._has_written = self.is_open and (self._has_written or trace.wrote)
         if self._has_settings and not self.is_open:
             self.internal.restore_settings()
             self._has_settings = False
         if trace.forward or trace.aside:
-            self._commits.release(())
+            self._commits.release_held(())
             return Execution([], trace.wrote, None, trace.forward, trace.aside)
-        done, trace.done = trace.done, []  # results may be large, so do not retain them
+        done, trace.finished = trace.finished, []  # results may be large, so do not retain them
         size = self._size.bytes_now()
         execution = Execution([one.result(size) for one in done], trace.wrote, problem)
-        self._commits.release([execution])
+        self._commits.release_held([execution])
         return execution
 
     def execute_group(self, queries: Sequence[Query], seconds: float) -> list[Execution]:
@@ -308,9 +311,9 @@ class Engine:
         """
         if self._commits.lost:
             raise Apart(None)
-        ran: list[tuple[list[StatementRun], bool]] = []
-        committed, held, row_id = False, 0, self.trace.last_row_id
-        self._commits.holds = True
+        finished: list[tuple[list[StatementRun], bool]] = []
+        committed, result_bytes, row_id = False, 0, self.trace.last_row_id
+        self._commits.is_holding = True
         try:
             self._begin()
             for query in queries:
@@ -318,43 +321,46 @@ class Engine:
                 check(query)
                 self.trace.start(query.mode, seconds, query.number, recalls=query.recalls)
                 with self._d1_limits.enforce(query.dialect):
-                    self._run_within(query)
+                    self._run_with_hooks(query)
                 if self.trace.wrote and self.violates_foreign_key:
                     raise apsw.ConstraintError("a query in the group commit violates a deferred foreign key")
-                held += self.trace.result_limits.bytes
-                if held > limits.GROUP_COMMIT_BYTES:
+                result_bytes += self.trace.result_limits.bytes
+                if result_bytes > limits.GROUP_COMMIT_BYTES:
                     raise LimitExceeded(
-                        "the total size of a group commit's results", held, limits.GROUP_COMMIT_BYTES, "bytes"
+                        "the total size of a group commit's results",
+                        result_bytes,
+                        limits.GROUP_COMMIT_BYTES,
+                        "bytes",
                     )
-                ran.append((self.trace.done, self.trace.wrote))
+                finished.append((self.trace.finished, self.trace.wrote))
             self._commit()
             committed = True
-        except CAUGHT:
-            self.trace.drop()
+        except QUERY_ERRORS:
+            self.trace.discard_current()
             self._clean_up()
         self.trace.end()
-        cause, self.under_way = self.under_way if len(ran) < len(queries) else None, None
-        changed, size = self._commits.settle(), self._size.bytes_now()
+        cause, self.under_way = self.under_way if len(finished) < len(queries) else None, None
+        changed, size = self._commits.deliver_reported(), self._size.bytes_now()
         if not (committed or changed):
             self._forget_writes(row_id)
-            self._commits.release(())
+            self._commits.release_held(())
             raise Apart(cause)
         self.publish_counters()
         executions: list[Execution] = []
-        for done, wrote in ran:
+        for done, wrote in finished:
             if changed:
                 mark_changed(done)
             executions.append(Execution([one.result(size) for one in done], wrote))
-        self._commits.release(executions)
+        self._commits.release_held(executions)
         return executions
 
     def is_point_query(self, query: Query) -> bool:
         """Return whether the query is one statement that cannot take long. See `PointStatements`."""
-        return self._has_usual_plan(query) and self._points.contains(query.statements[0])
+        return self._has_default_plan(query) and self._points.contains(query.statements[0])
 
     def learn_plan(self, query: Query) -> None:
         """Record for `is_point_query` that the query has just run without an error."""
-        if self._has_usual_plan(query):
+        if self._has_default_plan(query):
             self._points.learn(query.statements[0])
 
     # Interactive transactions
@@ -363,9 +369,9 @@ class Engine:
         """Roll back the interactive transaction, if one is open."""
         if self.is_open:
             self.is_open = False
-            self._forget_writes(self._row_id)
+            self._forget_writes(self._row_id_before_transaction)
             if self.connection.in_transaction:
-                self.internal.repeatable("ROLLBACK")
+                self.internal.execute_idempotent("ROLLBACK")
             if self._has_settings:
                 self.internal.restore_settings()
             self._has_settings = self._has_written = False
@@ -378,11 +384,11 @@ class Engine:
         """
         self.under_way = query
         self._announce_transaction()
-        self._wrote_before_call, self._has_written = self._has_written, False
-        self._row_id_before_call = self.trace.last_row_id
+        self._wrote_before_subtransaction, self._has_written = self._has_written, False
+        self._row_id_before_subtransaction = self.trace.last_row_id
         try:
-            self.internal.repeatable(CALL_SAVEPOINT)
-        except CAUGHT as caught:
+            self.internal.execute_idempotent(SUB_SAVEPOINT)
+        except QUERY_ERRORS as caught:
             self._abandon(caught)
 
     def end_call(self, *, keep: bool) -> None:
@@ -392,16 +398,16 @@ class Engine:
             return
         try:
             if not keep:
-                self.internal.repeatable(CALL_ROLLBACK_TO)
-                self._forget_writes(self._row_id_before_call)
-            self.internal.repeatable(CALL_RELEASE)
+                self.internal.execute_idempotent(SUB_ROLLBACK_TO)
+                self._forget_writes(self._row_id_before_subtransaction)
+            self.internal.execute_idempotent(SUB_RELEASE)
             if self._has_settings:
                 self.internal.restore_settings()
                 enforce_foreign_keys(self.connection, True)  # the PRAGMA has no effect in a transaction
                 self._has_settings = False
-        except CAUGHT as caught:
+        except QUERY_ERRORS as caught:
             self._abandon(caught)
-        self._has_written = self._wrote_before_call or (keep and self._has_written)
+        self._has_written = self._wrote_before_subtransaction or (keep and self._has_written)
 
     @property
     def violates_foreign_key(self) -> bool:
@@ -445,16 +451,16 @@ class Engine:
         trace.start_job(seconds, poll, keeps_results=keeps_results)
         try:
             self._run_job(job)
-        except CAUGHT as caught:
-            problem = self.authorizer.refusal or self._error(caught)
-            trace.drop()
-            trace.done.clear()
+        except QUERY_ERRORS as caught:
+            problem = self.authorizer.refusal or self._translate_error(caught)
+            trace.discard_current()
+            trace.finished.clear()
             self._clean_up()
         trace.end()
-        done, trace.done = trace.done, []
-        if changed := self._commits.settle():
+        done, trace.finished = trace.finished, []
+        if changed := self._commits.deliver_reported():
             mark_changed(done)
-        if self.authorizer.settings or not enforces_foreign_keys(self.connection):
+        if self.authorizer.saw_setting or not enforces_foreign_keys(self.connection):
             self.internal.restore_settings()
         size = self._size.bytes_now()
         return Execution([one.result(size) for one in done], changed, problem)
@@ -479,7 +485,7 @@ class Engine:
 
         def before_statement(cursor: apsw.Cursor, sql: str, bindings: object) -> bool:
             after_compile(cursor)
-            return self.trace.begin(cursor, sql, bindings)
+            return self.trace.before_statement(cursor, sql, bindings)
 
         self.connection.set_authorizer(authorize)
         self._cursor.set_exec_trace(before_statement)
@@ -487,7 +493,7 @@ class Engine:
             yield
         finally:
             self.connection.set_authorizer(self.authorizer)
-            self._cursor.set_exec_trace(self.trace.begin)
+            self._cursor.set_exec_trace(self.trace.before_statement)
 
     def replace(
         self, source: apsw.Connection, on_progress: Callable[[int], None] = lambda pages: None
@@ -500,18 +506,19 @@ class Engine:
         if self._commits.lost:
             raise self.lost_commit_error()
         try:
-            overwrite(self.connection, source, on_progress, self._commits.begins)
+            overwrite(self.connection, source, on_progress, self._commits.on_commit_start)
             self._points.is_schema_checked = False
             for extension in self._extensions:
                 extension.on_open()
-            self.internal.repeatable("SELECT 1")  # SQLite calls the WAL hook only after a statement succeeds
-        except CAUGHT as caught:
+            # SQLite calls the WAL hook only after a statement succeeds.
+            self.internal.execute_idempotent("SELECT 1")
+        except QUERY_ERRORS as caught:
             self._clean_up()
-            self._commits.settle()
+            self._commits.deliver_reported()
             if isinstance(caught, Error):
                 raise
             raise translate(caught, self.path) from caught
-        self._commits.settle()
+        self._commits.deliver_reported()
 
     # State and maintenance
 
@@ -550,7 +557,7 @@ class Engine:
 
         It is infinite between queries, and while a commit is being delivered, which can wait for the followers.
         """
-        return math.inf if self._commits.broken else self.trace.deadline.ends_at
+        return math.inf if self._commits.is_undelivered else self.trace.deadline.ends_at
 
     def expire(self) -> None:
         """Make the running statement time out at SQLite's next step. Any thread may call this."""
@@ -564,7 +571,7 @@ class Engine:
             if frames >= 0:
                 return frames, copied
             # SQLite opens the WAL on the first read.
-            self.internal.number("SELECT count(*) FROM sqlite_schema")
+            self.internal.select_integer("SELECT count(*) FROM sqlite_schema")
         raise Corrupt("the database file", self.path, "SQLite cannot find the database's WAL file")
 
     @property
@@ -597,17 +604,17 @@ class Engine:
     @property
     def known_bytes(self) -> int:
         """The size of the database after the last commit or query. Any thread may read this."""
-        return self._size.known
+        return self._size.known_bytes
 
     @property
     def page_count(self) -> int:
         """The size of the database in pages."""
-        return self.internal.number("PRAGMA page_count")
+        return self.internal.select_integer("PRAGMA page_count")
 
     def integrity_check(self) -> list[str]:
         """Return the problems that `PRAGMA integrity_check` finds. This reads the whole database."""
         try:
-            found = [str(row[0]) for row in self.internal.repeatable("PRAGMA integrity_check")]
+            found = [str(row[0]) for row in self.internal.execute_idempotent("PRAGMA integrity_check")]
         except (apsw.CorruptError, apsw.NotADBError) as error:
             return [str(error)]
         except apsw.Error as error:
@@ -634,12 +641,12 @@ class Engine:
     # The write transaction
 
     def _begin(self) -> None:
-        self.internal.once(BEGIN)
+        self.internal.execute(BEGIN)
 
     def _commit(self) -> None:
         """Commit, together with what the extensions have pending. The caller then delivers the commit."""
         self._flush_extensions()
-        self.internal.once(COMMIT)
+        self.internal.execute(COMMIT)
 
     def _prepare_extensions(self) -> bool:
         """Call `before_write`, and return whether an extension records writes."""
@@ -669,18 +676,18 @@ class Engine:
     def _atomic(self, sql: str) -> Generator[None]:
         """Run the block in a transaction of its own, if none is open and the statement `sql` can write."""
         needs_transaction = not self.connection.in_transaction and first_word(sql) in _WRITE_WORDS
-        before = len(self.trace.done)
+        before = len(self.trace.finished)
         if needs_transaction:
             self._begin()
         try:
             yield
             if needs_transaction:
                 self._commit()
-        except CAUGHT:
-            del self.trace.done[before:]  # they will be rolled back
+        except QUERY_ERRORS:
+            del self.trace.finished[before:]  # they will be rolled back
             raise
-        if needs_transaction and self._commits.settle():
-            for run in self.trace.done[before:]:
+        if needs_transaction and self._commits.deliver_reported():
+            for run in self.trace.finished[before:]:
                 run.changed |= run.size is None  # D1 measures its own flag
 
     @contextlib.contextmanager
@@ -702,12 +709,13 @@ class Engine:
         if self.is_open and (self.trace.mode is Mode.COMMIT or not is_there):
             self.roll_back()  # after some errors SQLite has already rolled back
         elif self.is_open and self._has_savepoint:
-            self.internal.repeatable(ROLLBACK_TO)
-            self.internal.repeatable(RELEASE)
+            self.internal.execute_idempotent(ROLLBACK_TO)
+            self.internal.execute_idempotent(RELEASE)
         elif is_there and not self.is_open:
-            self.internal.repeatable("ROLLBACK")
+            self.internal.execute_idempotent("ROLLBACK")
         self._has_savepoint = False
-        self.internal.repeatable("SELECT 1")  # SQLite calls the WAL hook only after a statement succeeds
+        # SQLite calls the WAL hook only after a statement succeeds.
+        self.internal.execute_idempotent("SELECT 1")
 
     def _forget_writes(self, row_id: int) -> None:
         """Reset what a rollback does not: the schema check, and the last rowid, which becomes `row_id` again."""
@@ -722,36 +730,36 @@ class Engine:
 
     # Running a query
 
-    def _has_usual_plan(self, query: Query) -> bool:
-        """PRAGMA settings change the programs that SQLite compiles."""
+    def _has_default_plan(self, query: Query) -> bool:
+        """Return whether the query is one plain statement, and no PRAGMA setting can have changed its program."""
         is_single = query.mode is Mode.RUN and len(query.statements) == 1 and not query.statements[0].tables
         return is_single and not self._has_settings
 
     def _run(self, query: Query) -> None:
         if query.transaction:
-            self._run_inside(query)
+            self._run_transaction_step(query)
         elif query.mode is Mode.SCRIPT:
             self._run_script(query.statements[0].sql)
         elif query.mode is not Mode.RUN or query.statements[0].tables:
             self._run_batch(query)
-        elif self._reader:
+        elif self._is_reader:
             self._run_statements(query)
         elif query.statements[0].sql in self.commands and query.dialect is Dialect.RAYLITE:
             self._run_command(query.statements[0])
         else:
-            self._run_within(query)
+            self._run_with_hooks(query)
 
     def _run_batch(self, query: Query) -> None:
-        if self._reader:
-            self.internal.once("BEGIN")
+        if self._is_reader:
+            self.internal.execute("BEGIN")
             self._run_statements(query)
-            self.internal.once(COMMIT)
+            self.internal.execute(COMMIT)
         else:
             self._begin()
-            self._run_within(query)
+            self._run_with_hooks(query)
             self._commit()
-        if self._commits.settle():
-            mark_changed(self.trace.done)
+        if self._commits.deliver_reported():
+            mark_changed(self.trace.finished)
 
     def _run_command(self, statement: Statement) -> None:
         job = self.commands[statement.sql](statement)
@@ -759,10 +767,10 @@ class Engine:
         self._run_job(job)
         self.trace.skip(statement.sql)
 
-    def _run_inside(self, query: Query) -> None:
+    def _run_transaction_step(self, query: Query) -> None:
         """Run the next query of an interactive transaction. The first query opens the transaction."""
         if not query.step:
-            self._row_id = self.trace.last_row_id
+            self._row_id_before_transaction = self.trace.last_row_id
             self._begin()
             self.is_open = True
         if not self.is_open:
@@ -773,24 +781,24 @@ class Engine:
             self.trace.wrote = self._has_written
             self._commit()
             self.is_open = False
-            self._commits.settle()
-        elif self._may_keep_a_part(query):
-            self.internal.once(SAVEPOINT)
+            self._commits.deliver_reported()
+        elif self._needs_savepoint(query):
+            self.internal.execute(SAVEPOINT)
             self._has_savepoint = True
             enforced = enforces_foreign_keys(self.connection)
             try:
-                self._run_within(query)
-            except CAUGHT:
+                self._run_with_hooks(query)
+            except QUERY_ERRORS:
                 enforce_foreign_keys(self.connection, enforced)  # a savepoint does not restore settings
                 raise
-            self.internal.once(RELEASE)
+            self.internal.execute(RELEASE)
             self._has_savepoint = False
         else:
-            self.authorizer.savepoints = True
-            self._run_within(query)
-        mark_changed(self.trace.done)
+            self.authorizer.allows_savepoints = True
+            self._run_with_hooks(query)
+        mark_changed(self.trace.finished)
 
-    def _may_keep_a_part(self, query: Query) -> bool:
+    def _needs_savepoint(self, query: Query) -> bool:
         """Return whether a failure could leave some changes.
 
         That is so with several statements, with OR FAIL, and if an extension can reject a statement that has run.
@@ -799,8 +807,8 @@ class Engine:
             return True
         return self.watching(sql) is not _NO_CONTEXT
 
-    def _run_within(self, query: Query) -> None:
-        """Run a query's statements, between the extensions' hooks if one of them records writes."""
+    def _run_with_hooks(self, query: Query) -> None:
+        """Run a query's statements. If an extension records writes, they run in a transaction and between its hooks."""
         for extension in self._extensions:
             if extension.records_writes and self._prepare_extensions():
                 break
@@ -816,16 +824,16 @@ class Engine:
     def _run_statements(self, query: Query) -> None:
         """Run the query's statements in the open transaction, or in autocommit mode if there is none."""
         if query.dialect is Dialect.D1:
-            self.trace.measure(self._d1_metadata, self._d1_limits)
+            self.trace.apply_d1_rules(self._d1_metadata, self._d1_limits)
         if query.mode is Mode.MANY:
             self._run_many(query.statements[0])
-            self.trace.row = 0  # a later failure is not caused by the last row
+            self.trace.row_number = 0  # a later failure is not caused by the last row
             return
         for statement in query.statements:
             if statement.is_own:
-                self.trace.result_limits.apply_own_limits()
+                self.trace.result_limits.apply_default_limits()
             if statement.batch_bytes and query.mode is Mode.RUN:
-                self.trace.split = partial(self._batcher.first_batch, statement)
+                self.trace.select_first_batch = partial(self._batcher.first_batch, statement)
             try:
                 if statement.raw_text:
                     self._run_raw_text(statement)
@@ -838,8 +846,8 @@ class Engine:
                 if query.dialect is not Dialect.D1 or failed is None or not can_wrap(statement.sql):
                     raise
                 self.trace.result_limits.discard(failed.rows)
-                self.trace.drop()
-                self._run_undecoded(statement, replacing)
+                self.trace.discard_current()
+                self._run_undecoded(statement, decode_replacing)
 
     def _run_with_tables(self, statement: Statement) -> None:
         """Run a SELECT, and continue its result with whole tables. See `Statement.tables`."""
@@ -850,18 +858,18 @@ class Engine:
                 yield [()]
                 yield self.plain_cursor.execute(f"SELECT * FROM {quoted(table)}", can_cache=False)
 
-        self.trace.text(statement.sql)
+        self.trace.set_sql(statement.sql)
         selected = self._cursor.execute(statement.sql, statement.params, can_cache=False)
-        self.trace.take(chain.from_iterable(sources()))
+        self.trace.collect_rows(chain.from_iterable(sources()))
         self.trace.finish()
 
     def _run_raw_text(self, statement: Statement) -> None:
         if can_wrap(statement.sql):
-            self._run_undecoded(statement, bytewise)
+            self._run_undecoded(statement, decode_bytewise)
             return
-        self.trace.split = None
+        self.trace.select_first_batch = None
         self._run_one(statement)
-        run = self.trace.done[-1]
+        run = self.trace.finished[-1]
         run.rows = [*map(as_raw_text, run.rows)]
 
     def _run_undecoded(self, statement: Statement, decode: Decode) -> None:
@@ -869,11 +877,11 @@ class Engine:
         trace = self.trace
 
         def compile_only(cursor: apsw.Cursor, sql: str, bindings: object) -> bool:
-            return trace.begin(cursor, sql, bindings) and not cursor.has_vdbe
+            return trace.before_statement(cursor, sql, bindings) and not cursor.has_vdbe
 
-        if self._reader:
+        if self._is_reader:
             self.internal.read_schema()
-        trace.text(statement.sql)
+        trace.set_sql(statement.sql)
         probe = self.connection.cursor()
         probe.set_exec_trace(compile_only)
         try:
@@ -883,26 +891,28 @@ class Engine:
                 raise
         if trace.current is not None:
             sql = wrapped(trace.current.compiled.sql, len(trace.current.compiled.columns))
-            trace.take(unwrapped(self.plain_cursor.execute(sql, statement.params, can_cache=False), decode))
+            trace.collect_rows(
+                unwrapped(self.plain_cursor.execute(sql, statement.params, can_cache=False), decode)
+            )
         trace.finish()
 
     def _run_many(self, statement: Statement) -> None:
         """Run a statement with each parameter row. The single result has no rows and sums the changes."""
-        done = self.trace.done
+        done = self.trace.finished
         for number, row in enumerate(statement.rows):
-            self.trace.row = number + 1
+            self.trace.row_number = number + 1
             one = Statement(statement.sql, row)
             if not self.trace.repeat(self.plain_cursor, one):
                 self._run_one(one)
             done[0].rows.clear()
             if number:
                 done[0].add(done.pop())
-            elif self.trace.repeat_all(self.plain_cursor, statement):
+            elif self.trace.repeat_for_remaining_rows(self.plain_cursor, statement):
                 return
 
     def _run_one(self, statement: Statement) -> None:
         """Run a statement that is not in the tracer's cache."""
-        if self._reader:
+        if self._is_reader:
             self._compile_and_run(statement)
         else:
             with self.watching(statement.sql):
@@ -911,26 +921,26 @@ class Engine:
     def _compile_and_run(self, statement: Statement) -> None:
         sql, params = statement.sql, statement.params
         self._points.is_schema_checked = False  # a schema change is never a cached statement
-        self.trace.text(sql)
+        self.trace.set_sql(sql)
         compiled = keeps_compiled(sql)
-        if self._reader and not compiled:  # a PRAGMA, maybe
+        if self._is_reader and not compiled:  # a PRAGMA, maybe
             self.internal.read_schema()
-        kept, before = compiled and is_small(params), len(self.trace.done)
-        self.authorizer.foreign_keys = None
-        self.trace.take(self._cursor.execute(sql, params, can_cache=kept))
+        kept, before = compiled and is_small(params), len(self.trace.finished)
+        self.authorizer.foreign_keys_value = None
+        self.trace.collect_rows(self._cursor.execute(sql, params, can_cache=kept))
         if self.is_open:
             self._apply_foreign_keys_pragma()
         # A comment that follows the statement has ended it already.
-        if self.trace.running or len(self.trace.done) == before:
+        if self.trace.has_current or len(self.trace.finished) == before:
             self.trace.finish()
         if compiled:
-            self.trace.describe(statement)
+            self.trace.refresh_columns(statement)
         if kept:
-            self.trace.remember()
+            self.trace.cache_last()
 
     def _apply_foreign_keys_pragma(self) -> None:
         """Apply the statement that just ran if it set `foreign_keys`, which SQLite ignores inside a transaction."""
-        value = self.authorizer.foreign_keys
+        value = self.authorizer.foreign_keys_value
         if value is None or is_on(value) == enforces_foreign_keys(self.connection):
             return
         if not is_on(value) and (self._has_written or self.trace.wrote):
@@ -946,7 +956,7 @@ class Engine:
             self._run_sql(script)
             return
         self._points.is_schema_checked = False
-        self.trace.text(script)
+        self.trace.set_sql(script)
         # SQLite would compile the next statement before the previous one is committed, and a PRAGMA acts at that time.
         for sql in _split(script):
             self._announce_transaction()
@@ -956,60 +966,60 @@ class Engine:
     def _run_sql(self, sql: str) -> None:
         """Run any number of statements without parameters."""
         self._points.is_schema_checked = False
-        self.trace.text(sql)
+        self.trace.set_sql(sql)
         self._run_traced(sql)
 
     def _run_traced(self, sql: str) -> None:
-        self.trace.take(self._cursor.execute(sql, can_cache=False))
-        if self.trace.running:
+        self.trace.collect_rows(self._cursor.execute(sql, can_cache=False))
+        if self.trace.has_current:
             self.trace.finish()
 
     # Failures
 
-    def _failed(self, caught: Exception) -> Error | None:
-        if self.trace.mode is Mode.SCRIPT and self._next_does_not_compile(caught):
+    def _handle_failure(self, caught: Exception) -> Error | None:
+        if self.trace.mode is Mode.SCRIPT and self._is_compile_error_of_next(caught):
             self.trace.finish()
-        error, refusal = self._error(caught), self.authorizer.refusal
-        if self.trace.row and isinstance(error, StatementError | ParameterError):
-            error = type(error)(f"row {self.trace.row}: {error.message}", *error.args[1:])
-        self.trace.drop()
+        error, refusal = self._translate_error(caught), self.authorizer.refusal
+        if self.trace.row_number and isinstance(error, StatementError | ParameterError):
+            error = type(error)(f"row {self.trace.row_number}: {error.message}", *error.args[1:])
+        self.trace.discard_current()
         self._clean_up()
         may_succeed_on_writer = isinstance(caught, apsw.Error) and isinstance(error, _FORWARDED_ERRORS)
-        if self._reader and not self._authoritative and may_succeed_on_writer:
+        if self._is_reader and not self._errors_are_final and may_succeed_on_writer:
             self.trace.forward = True
-        elif self._beside and isinstance(caught, apsw.ReadOnlyError):
+        elif self._on_primary and isinstance(caught, apsw.ReadOnlyError):
             # A function or virtual table can write from within a statement that SQLite reports as read-only.
             self.trace.forward = True
-        return self._with_kept(refusal or error)
+        return self._note_partial_commit(refusal or error)
 
-    def _error(self, caught: Exception) -> Error:
+    def _translate_error(self, caught: Exception) -> Error:
         if isinstance(caught, apsw.InterruptError):
             return self.trace.deadline.error or Interrupted("the query")
         return translate(caught, self.path)
 
-    def _next_does_not_compile(self, caught: Exception) -> bool:
+    def _is_compile_error_of_next(self, caught: Exception) -> bool:
         """Return whether the error came from compiling the script's next statement, by compiling it again."""
-        rest = self.trace.rest()
-        if not self.trace.running or not isinstance(caught, apsw.Error) or not rest.strip():
+        rest = self.trace.remaining_sql()
+        if not self.trace.has_current or not isinstance(caught, apsw.Error) or not rest.strip():
             return False
         cursor = self.connection.cursor()
-        cursor.set_exec_trace(_never)
+        cursor.set_exec_trace(_abort_statement)
         try:
             cursor.execute(rest, can_cache=False)
         except apsw.Error as error:
             return type(error) is type(caught) and str(error) == str(caught)
         return False
 
-    def _with_kept(self, error: Error) -> Error | None:
-        """Return the error, wrapped in `PartlyApplied` if part of the query was committed, or None if a batch was."""
-        done = self.trace.done
+    def _note_partial_commit(self, error: Error) -> Error | None:
+        """Return the error to report: `PartlyApplied` if part of the query was committed, or None if a batch was."""
+        done = self.trace.finished
         if self.trace.mode in (Mode.BATCH, Mode.MANY):
-            if self._commits.settle():  # the error came after the commit
+            if self._commits.deliver_reported():  # the error came after the commit
                 mark_changed(done)
                 return None
             done.clear()
             return error
-        if self._commits.settle():
+        if self._commits.deliver_reported():
             kept = "The rows written before the failing row were committed, as OR FAIL specifies."
         elif any(one.changed for one in done):
             kept = f"Statement {len(done) + 1} failed. The statements before it were committed."
@@ -1030,26 +1040,29 @@ class Engine:
     def _set_up(self) -> None:
         connection = self.connection
         connection.set_authorizer(self.authorizer)
-        self.internal.repeatable("PRAGMA synchronous=OFF")
-        self.internal.repeatable("PRAGMA wal_autocheckpoint=0")  # this clears the WAL hook, so it comes first
-        connection.set_commit_hook(self._commits.begins)
-        connection.set_wal_hook(self._commits.hook)
-        mode = self.internal.repeatable("PRAGMA journal_mode")
-        if mode != [("wal",)] and not self._authoritative:
+        self.internal.execute_idempotent("PRAGMA synchronous=OFF")
+        # This clears the WAL hook, so it comes first.
+        self.internal.execute_idempotent("PRAGMA wal_autocheckpoint=0")
+        connection.set_commit_hook(self._commits.on_commit_start)
+        connection.set_wal_hook(self._commits.on_wal_commit)
+        mode = self.internal.execute_idempotent("PRAGMA journal_mode")
+        if mode != [("wal",)] and not self._errors_are_final:
             connection.close(True)
             reason = f"the file's journal mode is {mode[0][0]!r}, not WAL as raylite requires"
             raise Corrupt("the database file", self.path, reason)
-        self._size = DatabaseSize(self.path, connection, self.internal, self._reader)
-        self.internal.repeatable(f"PRAGMA max_page_count={limits.DATABASE_BYTES // self._size.page_bytes}")
-        self._commits.noted = self._size.committed
+        self._size = DatabaseSize(self.path, connection, self.internal, self._is_reader)
+        self.internal.execute_idempotent(
+            f"PRAGMA max_page_count={limits.DATABASE_BYTES // self._size.page_bytes}"
+        )
+        self._commits.on_frames = self._size.update_from_commit
 
     def _new_cursor(self) -> Cursor:
         cursor = self.connection.cursor()
-        cursor.set_exec_trace(self.trace.begin)
+        cursor.set_exec_trace(self.trace.before_statement)
         return cursor
 
 
-def _never(_cursor: apsw.Cursor, _sql: str, _bindings: object) -> bool:
+def _abort_statement(_cursor: apsw.Cursor, _sql: str, _bindings: object) -> bool:
     return False
 
 

@@ -32,12 +32,12 @@ _DISK_ERRORS: Final = (apsw.FullError, apsw.IOError)
 _BUSY_ERRORS: Final = (apsw.BusyError, apsw.LockedError, apsw.ProtocolError, apsw.CantOpenError)
 _MEMORY_LIMIT_NAME: Final = "the memory that the statement needs"
 
-CAUGHT: Final = (apsw.Error, Error, UnicodeDecodeError, MemoryError)
+QUERY_ERRORS: Final = (apsw.Error, Error, UnicodeDecodeError, MemoryError)
 """The exceptions that a query's SQL, its values or the disk can cause. Any other exception is a bug in raylite."""
 
 
 def translate(error: Exception, path: str) -> Error:
-    """Return the raylite error for one of the `CAUGHT` exceptions. `path` is the database file."""
+    """Return the raylite error for one of the `QUERY_ERRORS` exceptions. `path` is the database file."""
     match error:
         case Error():
             return error
@@ -54,12 +54,12 @@ def translate(error: Exception, path: str) -> Error:
 
 
 def _from_sqlite(error: apsw.Error, path: str) -> Error:
-    message, code = str(error), code_of(error)
+    message, code = str(error), result_code(error)
     if isinstance(error, apsw.ConstraintError):
         return ConstraintError(message, code, -1)
     if code == apsw.SQLITE_CORRUPT_VTAB:  # an FTS5 table's content was changed without its index
         message += ". A virtual table's index does not match its content, so rebuild the index"
-        return StatementError(message, code, offset_of(error))
+        return StatementError(message, code, error_offset(error))
     if isinstance(error, _CORRUPT_ERRORS) or code in _READ_ERROR_CODES:
         return Corrupt("the database file", path, message)
     if isinstance(error, apsw.NoMemError):
@@ -73,16 +73,16 @@ def _from_sqlite(error: apsw.Error, path: str) -> Error:
             f": the limits are {limits.SQL_BYTES:,} bytes per SQL statement, {limits.ROW_BYTES:,} per row and "
             f"{limits.VALUE_BYTES:,} per value, or less per value in a result with many columns"
         )
-    return StatementError(message, code, offset_of(error))
+    return StatementError(message, code, error_offset(error))
 
 
-def code_of(error: apsw.Error) -> int:
+def result_code(error: apsw.Error) -> int:
     """Return SQLite's extended result code, or SQLITE_ERROR for an error that APSW raised itself."""
     code: int = getattr(error, "extendedresult", apsw.SQLITE_ERROR)
     return code
 
 
-def offset_of(error: apsw.Error) -> int:
+def error_offset(error: apsw.Error) -> int:
     """Return the error's byte offset in the statement, or -1 if SQLite reports none."""
     offset: int = getattr(error, "error_offset", -1)
     return offset

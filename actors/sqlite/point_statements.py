@@ -1,4 +1,4 @@
-"""Recognizes point statements, whose SQLite program has no loop, trigger or function call.
+"""Recognize point statements, whose SQLite program has no loop, trigger or function call.
 
 Such a statement touches a fixed number of rows whatever its parameters are. It can therefore run on the event loop
 although it cannot be restarted: interrupting a write would roll back the whole transaction.
@@ -74,7 +74,7 @@ class PointStatements:
     def _forget_old_schema(self) -> bool:
         if self.is_schema_checked:
             return False
-        version = self._internal.number(SCHEMA_VERSION)
+        version = self._internal.select_integer(SCHEMA_VERSION)
         self.is_schema_checked = True
         if version == self._schema_version:
             return False

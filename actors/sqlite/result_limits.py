@@ -72,7 +72,7 @@ class ResultLimits:
             self.rows -= 1
             self.bytes -= row_bytes(row) + self._name_bytes_per_row
 
-    def apply_own_limits(self) -> None:
+    def apply_default_limits(self) -> None:
         """Give the current query at least the default limits, because it is raylite's own."""
         self._max_rows = max(self._max_rows, DEFAULT_CONFIG.result_rows)
         self._max_bytes = max(self._max_bytes, DEFAULT_CONFIG.result_bytes)

@@ -24,11 +24,11 @@ class DatabaseSize:
     def __init__(self, path: str, connection: Connection, internal: InternalSql, reader: bool) -> None:
         self._path, self._connection, self._internal, self._reader = path, connection, internal, reader
         self._wal: int | None = None
-        self.page_bytes = internal.number("PRAGMA page_size")
-        self._pages = internal.number(PAGE_COUNT)
+        self.page_bytes = internal.select_integer("PRAGMA page_size")
+        self._pages = internal.select_integer(PAGE_COUNT)
         self._version = connection.data_version()
 
-    def committed(self, frames: int) -> None:
+    def update_from_commit(self, frames: int) -> None:
         """Read the new size from the WAL's commit frame. This takes 1 us, whereas a PRAGMA takes 10 us."""
         if self._wal is None:
             self._wal = os.open(f"{self._path}-wal", os.O_RDONLY | os.O_CLOEXEC)
@@ -44,12 +44,12 @@ class DatabaseSize:
         if self._reader and self._connection.data_version() != self._version:
             # The query has already succeeded, so a failure here only leaves the size stale.
             with contextlib.suppress(apsw.Error):
-                self._pages = self._internal.number(PAGE_COUNT)
+                self._pages = self._internal.select_integer(PAGE_COUNT)
                 self._version = self._connection.data_version()
         return self._pages * self.page_bytes
 
     @property
-    def known(self) -> int:
+    def known_bytes(self) -> int:
         """The size in bytes after the last commit or query. Any thread may read this."""
         return self._pages * self.page_bytes
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from raylite.actors.sqlite.connection import STATEMENTS_KEPT
+from raylite.actors.sqlite.connection import CACHED_STATEMENTS
 from raylite.policies import limits
 
 
@@ -33,7 +33,7 @@ class CompiledStatement(msgspec.Struct, frozen=True):
 class StatementCache(dict[str, CompiledStatement]):
     """Statements by SQL text. Each is also in APSW's statement cache, so it can run without the execution trace."""
 
-    def __init__(self, statements: int = STATEMENTS_KEPT) -> None:
+    def __init__(self, statements: int = CACHED_STATEMENTS) -> None:
         super().__init__()
         self._capacity = statements // 2  # stay well within APSW's cache
 

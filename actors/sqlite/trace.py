@@ -1,7 +1,7 @@
 """Follow a query statement by statement through APSW's and SQLite's callbacks.
 
-APSW calls `Tracer.begin` after it compiles a statement and before it runs it, also within a script. That is where a
-statement can be rejected, and where the previous one is known to have finished.
+APSW calls `Tracer.before_statement` after it compiles a statement and before it runs it, also within a script. That is
+where a statement can be rejected, and where the previous one is known to have finished.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from raylite.actors.sqlite.authorizer import (
     keeps_compiled,
 )
 from raylite.actors.sqlite.commits import Commits
-from raylite.actors.sqlite.connection import STATEMENTS_KEPT
+from raylite.actors.sqlite.connection import CACHED_STATEMENTS
 from raylite.actors.sqlite.d1_limits import D1Limits
 from raylite.actors.sqlite.d1_metadata import D1Metadata
 from raylite.actors.sqlite.deadline import Deadline
@@ -46,7 +46,7 @@ from raylite.policies.sql.validation import is_small
 _PROGRESS_STEPS: Final = 100_000
 """SQLite steps between deadline checks, about a millisecond. Each check takes the GIL."""
 _EVENT_LOOP_STEPS: Final = 250
-"""The same for a query that blocks an event loop. One step can be slow, such as a function of a long string."""
+"""SQLite steps between deadline checks on an event loop. One step can be slow, such as a function of a long string."""
 _CHECK_INTERVAL_ROWS: Final = 16
 """Parameter rows of a MANY query between deadline checks."""
 
@@ -61,7 +61,7 @@ _TIME_FUNCTIONS: Final = re.compile(
 )
 """Functions that can receive a time zone modifier as a parameter."""
 _COUNTED_ONLY: Final = StatementRun(CompiledStatement("", (), False, False, False, True, 0), 0.0, 0)
-"""Stands for a statement of an import that has no result. Describing each one would cost more than running it."""
+"""A placeholder for a job's statement that has no result. Describing each one would cost more than running it."""
 
 
 class ChangeCounter(Protocol):
@@ -77,23 +77,23 @@ class ChangeCounter(Protocol):
 class Tracer:
     """Tracks the query that runs on one connection. Only the engine's thread may call it.
 
-    `elsewhere` is True for a reader whose writer is in another process.
+    `is_remote` is True for a reader whose writer is in another process.
 
     Attributes:
-        done: The statements that have finished.
+        finished: The statements that have finished.
         wrote, forward, aside: See `Execution`.
         recalls: See `Query`.
-        row: The number of the current parameter row of a MANY query, or 0.
+        row_number: The number of the current parameter row of a MANY query, or 0.
         last_row_id: The rowid of the last insert by any session.
         writer_changes: The value of `changes()` on a reader.
         change_counter: Counts the clients' changes on the writer. An extension replaces it to hide its own writes.
         extensions: The engine's extensions.
         on_loop: Whether the next query blocks an event loop.
-        split: Selects the rows of a read that its result keeps. A write is never split, because the outcome that is
-            stored for its retries must be complete.
+        select_first_batch: Selects the rows of a read that its result keeps. A write is never split into batches,
+            because the outcome that is stored for its retries must be complete.
         consumed: The length of the SQL text that belongs to statements that have started.
         began: The offset of the last statement that started.
-        loaded, scanned: The statements run and the rows scanned by an import.
+        job_statements, job_rows_scanned: The statements run and the rows scanned by a job.
     """
 
     def __init__(
@@ -104,11 +104,11 @@ class Tracer:
         config: Config,
         reader: bool,
         *,
-        elsewhere: bool = False,
-        statements: int = STATEMENTS_KEPT,
+        is_remote: bool = False,
+        statements: int = CACHED_STATEMENTS,
     ) -> None:
         self._connection, self._authorizer, self._commits = connection, authorizer, commits
-        self._reader, self._elsewhere = reader, elsewhere
+        self._is_reader, self._is_remote = reader, is_remote
         self.extensions: Sequence[Extension] = ()
         self.deadline = Deadline(connection)
         self.result_limits = ResultLimits(connection, self.deadline, config)
@@ -117,23 +117,23 @@ class Tracer:
         self.change_counter: ChangeCounter = connection
         self._current: StatementRun | None = None
         self._scanned = 0
-        self._patient_until = math.inf
+        self._budget_ends_at = math.inf
         self.aside = ""
-        self._text, self._length = "", 0
-        self.mode, self._script, self._loading = Mode.RUN, False, False
+        self._sql, self._sql_length = "", 0
+        self.mode, self._is_script, self._in_job = Mode.RUN, False, False
         self._keeps_results = False
-        self.loaded = self.scanned = self.began = self.last_row_id = 0
+        self.job_statements = self.job_rows_scanned = self.began = self.last_row_id = 0
         self.recalls: tuple[int, int] | None = None
-        self.done: list[StatementRun] = []
+        self.finished: list[StatementRun] = []
         self.wrote = self.forward = False
         self._refusal: Error | None = None
         self._d1_metadata: D1Metadata | None = None
         self._d1_limits: D1Limits | None = None
-        self._lifted: D1Limits | None = None
-        self.consumed = self.row = 0
+        self._suspended_limits: D1Limits | None = None
+        self.consumed = self.row_number = 0
         self.set_profiling(True)
         self._steps, self.on_loop = 0, False
-        self.split: Callable[[Iterator[Row], StatementRun], Iterator[Row]] | None = None
+        self.select_first_batch: Callable[[Iterator[Row], StatementRun], Iterator[Row]] | None = None
 
     def start(
         self,
@@ -161,31 +161,30 @@ class Tracer:
         elif self.recalls is not None:
             self._connection.set_last_insert_rowid(self.last_row_id)
         self.recalls = recalls
-        self._d1_metadata = self._lifted = self.split = None
+        self._d1_metadata = self._suspended_limits = self.select_first_batch = None
         self.result_limits.start()
         authorizer = self._authorizer
-        authorizer.vacuum = authorizer.settings = authorizer.schema = authorizer.effects = (
-            authorizer.savepoints
-        ) = False
+        authorizer.allows_vacuum = authorizer.allows_savepoints = False
+        authorizer.saw_setting = authorizer.saw_schema_change = authorizer.saw_side_effect = False
         authorizer.refusal = None
-        self._refusal, self._current, self.row = refusal, None, 0
+        self._refusal, self._current, self.row_number = refusal, None, 0
         now = boottime()
         self.deadline.start(now, seconds, number)
-        self._patient_until = math.inf if mode is Mode.SCRIPT else now + patience
+        self._budget_ends_at = math.inf if mode is Mode.SCRIPT else now + patience
         steps = _EVENT_LOOP_STEPS if self.on_loop else _PROGRESS_STEPS
         if steps != self._steps:
             self._steps = steps
             self._connection.set_progress_handler(self._on_progress, steps)
         self.aside = ""
-        self.mode, self._script, self._loading = mode, mode is Mode.SCRIPT, False
-        self.done = []
+        self.mode, self._is_script, self._in_job = mode, mode is Mode.SCRIPT, False
+        self.finished = []
         self.wrote = self.forward = False
 
-    def measure(self, metadata: D1Metadata, d1_limits: D1Limits) -> None:
+    def apply_d1_rules(self, metadata: D1Metadata, d1_limits: D1Limits) -> None:
         """Treat the current query as a D1 query."""
         self._d1_metadata, self._d1_limits = metadata, d1_limits
         self.result_limits.apply_d1_limits()
-        metadata.restart()
+        metadata.start_query()
 
     def start_job(self, seconds: float, poll: Callable[[], None] | None, *, keeps_results: bool) -> None:
         """Start a job: many statements in one transaction, which by default are counted and return no results.
@@ -193,9 +192,9 @@ class Tracer:
         `seconds` is the timeout of the whole job. `poll` is called during long statements, and raises to abort it.
         """
         self.start(Mode.SCRIPT, seconds)
-        self._loading, self.loaded, self.scanned = True, 0, 0
+        self._in_job, self.job_statements, self.job_rows_scanned = True, 0, 0
         self._keeps_results = keeps_results
-        self.deadline.check_import = poll
+        self.deadline.poll_job = poll
 
     def skip(self, sql: str) -> None:
         """Record a statement that succeeded without being run by SQLite."""
@@ -206,23 +205,22 @@ class Tracer:
     def end(self) -> None:
         """End the query and clear its deadline."""
         self.deadline.clear()
-        self._text, self._patient_until, self.split = "", math.inf, None
+        self._sql, self._budget_ends_at, self.select_first_batch = "", math.inf, None
 
-    def text(self, sql: str) -> None:
+    def set_sql(self, sql: str) -> None:
         """Record the SQL text that SQLite runs next."""
-        self._authorizer.schema = self._authorizer.effects = (
-            False  # set by statements that the previous one compiled
-        )
-        if self._lifted is not None:
-            self._lifted.lift(lifted=False)
-            self._lifted = None
-        self._text, self._length, self.consumed, self.began = sql, len(sql), 0, 0
+        # The previous statement may have compiled others, which set these flags.
+        self._authorizer.saw_schema_change = self._authorizer.saw_side_effect = False
+        if self._suspended_limits is not None:
+            self._suspended_limits.set_suspended(is_suspended=False)
+            self._suspended_limits = None
+        self._sql, self._sql_length, self.consumed, self.began = sql, len(sql), 0, 0
 
-    def rest(self) -> str:
+    def remaining_sql(self) -> str:
         """Return the SQL text that follows the statements that have started."""
-        return self._text[self.consumed :]
+        return self._sql[self.consumed :]
 
-    def begin(self, cursor: apsw.Cursor, sql: str, bindings: object) -> bool:
+    def before_statement(self, cursor: apsw.Cursor, sql: str, bindings: object) -> bool:
         """APSW's execution trace. Return whether the statement may run."""
         if self._current is not None:
             self.finish()
@@ -232,47 +230,58 @@ class Tracer:
             return True
         now = boottime()
         self.deadline.check(now)
-        if self._script and not self._loading:
+        if self._is_script and not self._in_job:
             self.result_limits.add_script_statement()
         authorizer = self._authorizer
         authorizer.refusal = None
-        if authorizer.schema or PREFIX in sql.lower():
+        if authorizer.saw_schema_change or PREFIX in sql.lower():
             self._inspect(sql, cursor)
         columns = tuple([name for name, _ in cursor.get_description()])
-        if self._loading and not (columns or self._keeps_results or is_vacuum(sql)):
+        if self._in_job and not (columns or self._keeps_results or is_vacuum(sql)):
             self._current = _COUNTED_ONLY
             return True
         readonly = (
-            cursor.is_readonly and not authorizer.effects and (columns != () or not changes_triggers(sql))
+            cursor.is_readonly
+            and not authorizer.saw_side_effect
+            and (columns != () or not changes_triggers(sql))
         )
-        counts_changes, names = not authorizer.schema and keeps_compiled(sql), sum(map(len, columns))
+        counts_changes, names = (
+            not authorizer.saw_schema_change and keeps_compiled(sql),
+            sum(map(len, columns)),
+        )
         compiled = CompiledStatement(
-            sql, columns, readonly, authorizer.schema, reads_rows(sql, readonly), counts_changes, names
+            sql,
+            columns,
+            readonly,
+            authorizer.saw_schema_change,
+            reads_rows(sql, readonly),
+            counts_changes,
+            names,
         )
         values = (
-            cast("tuple[Value, ...]", bindings) if self._elsewhere and isinstance(bindings, tuple) else ()
+            cast("tuple[Value, ...]", bindings) if self._is_remote and isinstance(bindings, tuple) else ()
         )
         is_local = not _TIME_ZONE_MODIFIERS.isdisjoint(values) and _TIME_FUNCTIONS.search(sql)
-        if self._elsewhere and (is_local or _NEEDS_WRITER.search(sql)):
+        if self._is_remote and (is_local or _NEEDS_WRITER.search(sql)):
             self.forward = True
             return False
         if not readonly:
-            if self._reader:
+            if self._is_reader:
                 self.forward = True
                 return False
             self.start_write()
             if is_vacuum(sql):
                 self._allow_vacuum()
-        elif now > self._patient_until and not self.wrote:
+        elif now > self._budget_ends_at and not self.wrote:
             self.aside = sql
             return False
-        if self.consumed != self._length and not self._script:
-            self._check_alone()
+        if self.consumed != self._sql_length and not self._is_script:
+            self._check_single_statement()
         self._current = StatementRun(compiled, now, self._connection.total_changes())
         if compiled.changes_schema and self._d1_metadata is not None and self._d1_limits is not None:
-            self._lifted = self._d1_limits
-            self._lifted.lift(lifted=True)
-        authorizer.schema = authorizer.effects = authorizer.asked = False
+            self._suspended_limits = self._d1_limits
+            self._suspended_limits.set_suspended(is_suspended=True)
+        authorizer.saw_schema_change = authorizer.saw_side_effect = authorizer.was_called = False
         self.result_limits.add_columns(compiled)
         return True
 
@@ -283,14 +292,18 @@ class Tracer:
             raise self._refusal.with_traceback(None)
         self.wrote = True
 
-    def take(self, cursor: Iterable[Row]) -> None:
+    def collect_rows(self, cursor: Iterable[Row]) -> None:
         """Run the cursor to completion and collect its rows, within the result limits."""
         rows, add_row = iter(cursor), self.result_limits.add_row
-        if self.split is not None and self._current is not None and self._current.compiled.readonly:
-            rows = self.split(rows, self._current)
+        if (
+            self.select_first_batch is not None
+            and self._current is not None
+            and self._current.compiled.readonly
+        ):
+            rows = self.select_first_batch(rows, self._current)
         try:
             for row in rows:
-                if self._loading and not self._keeps_results:
+                if self._in_job and not self._keeps_results:
                     continue
                 assert self._current is not None, "a row arrived outside a statement"
                 self._current.rows.append(row)
@@ -302,47 +315,47 @@ class Tracer:
             if self.result_limits.is_wide:
                 self.result_limits.restore_value_limit()
 
-    def remember(self) -> None:
+    def cache_last(self) -> None:
         """Cache the statement that just finished, so that `repeat` can run it."""
-        self._cache.add(self._text, self.done[-1].compiled)
+        self._cache.add(self._sql, self.finished[-1].compiled)
 
     def repeat(self, cursor: Cursor, statement: Statement) -> bool:
         """Run a cached statement without inspecting it again. Return False if it must take the full path."""
-        known = self._cache.get(statement.sql)
-        if known is None or not is_small(statement.params):
+        cached = self._cache.get(statement.sql)
+        if cached is None or not is_small(statement.params):
             return False
         if (
-            self._elsewhere
+            self._is_remote
             and not _TIME_ZONE_MODIFIERS.isdisjoint(statement.params)
             and _TIME_FUNCTIONS.search(statement.sql)
         ):
             return False
-        if self._lifted is not None:
-            self._lifted.lift(lifted=False)
-            self._lifted = None
+        if self._suspended_limits is not None:
+            self._suspended_limits.set_suspended(is_suspended=False)
+            self._suspended_limits = None
         now = boottime()
         self.deadline.check(now)
-        if now > self._patient_until if known.readonly else self._refusal is not None:
+        if now > self._budget_ends_at if cached.readonly else self._refusal is not None:
             return False
-        self.wrote = self.wrote or not known.readonly
-        self._authorizer.asked = False
-        self._current = StatementRun(known, now, self._connection.total_changes())
-        if known.columns:
-            self.result_limits.add_columns(known)
-        self.take(cursor.execute(statement.sql, statement.params))
+        self.wrote = self.wrote or not cached.readonly
+        self._authorizer.was_called = False
+        self._current = StatementRun(cached, now, self._connection.total_changes())
+        if cached.columns:
+            self.result_limits.add_columns(cached)
+        self.collect_rows(cursor.execute(statement.sql, statement.params))
         self.finish()
-        if self._authorizer.asked:  # SQLite recompiled it, so the cached facts may be stale
+        if self._authorizer.was_called:  # SQLite recompiled it, so the cached facts may be stale
             del self._cache[statement.sql]
-            self.describe(statement)
+            self.refresh_columns(statement)
         return True
 
-    def repeat_all(self, cursor: Cursor, statement: Statement) -> bool:
+    def repeat_for_remaining_rows(self, cursor: Cursor, statement: Statement) -> bool:
         """Run a statement with its remaining parameter rows. Return False if each must run separately.
 
         The first row has just run. Profiling is off for the others, because it takes longer than each run.
         """
-        known, first, connection = self._cache.get(statement.sql), self.done[0], self._connection
-        if known is None or known.readonly or known.columns or self._d1_metadata is not None:
+        cached, first, connection = self._cache.get(statement.sql), self.finished[0], self._connection
+        if cached is None or cached.readonly or cached.columns or self._d1_metadata is not None:
             return False
         if not is_small([one for row in statement.rows for one in row]):
             return False
@@ -350,9 +363,9 @@ class Tracer:
 
         def remaining() -> Iterator[Row]:
             nonlocal own
-            for self.row, row in enumerate(statement.rows[1:], 2):
+            for self.row_number, row in enumerate(statement.rows[1:], 2):
                 # SQLite clears a pending interrupt between two runs.
-                if self.deadline.error or not self.row % _CHECK_INTERVAL_ROWS:
+                if self.deadline.error or not self.row_number % _CHECK_INTERVAL_ROWS:
                     self.deadline.check(boottime())
                 yield row
                 own += connection.changes()
@@ -370,13 +383,13 @@ class Tracer:
         first.last_row_id = self.last_row_id = connection.last_insert_rowid()
         return True
 
-    def describe(self, statement: Statement) -> None:
+    def refresh_columns(self, statement: Statement) -> None:
         """Refresh the columns of the last statement if a schema change made SQLite recompile it.
 
         SQLite reports columns only before or during a run, so the statement is prepared again and aborted.
         """
-        current = self.done[-1]
-        if not (self._authorizer.asked and current.compiled.columns):
+        current = self.finished[-1]
+        if not (self._authorizer.was_called and current.compiled.columns):
             return
 
         def read_columns(cursor: apsw.Cursor, _sql: str, _bindings: object) -> bool:
@@ -392,10 +405,10 @@ class Tracer:
     def finish(self) -> None:
         """Record that the current statement succeeded."""
         current, self._current = self._current, None
-        if current is not None and self._loading:
-            self.loaded += 1
-            self.scanned += self._scanned
-            is_reported = current.compiled.columns or self.loaded <= limits.FILE_RESULT_STATEMENTS
+        if current is not None and self._in_job:
+            self.job_statements += 1
+            self.job_rows_scanned += self._scanned
+            is_reported = current.compiled.columns or self.job_statements <= limits.FILE_RESULT_STATEMENTS
             if not (self._keeps_results and is_reported):
                 return
             if current.compiled.columns:  # the number of the other reports is limited already
@@ -411,25 +424,25 @@ class Tracer:
         if self.recalls is None or current.last_row_id != self.recalls[0]:
             self.last_row_id = current.last_row_id
         current.scanned = self._scanned
-        current.changed = self._commits.settle()
+        current.changed = self._commits.deliver_reported()
         if self._d1_metadata is not None:
-            current.size, current.changed = self._d1_metadata.take(
+            current.size, current.changed = self._d1_metadata.measure_statement(
                 current.changes, readonly=current.compiled.readonly
             )
-        self.done.append(current)
+        self.finished.append(current)
 
-    def changed(self) -> int:
+    def session_changes(self) -> int:
         """Implement SQL's `changes()`. Sessions share the connection, so each sees the count of its own last write.
 
         Inside a trigger, and after a write in the same query, this is SQLite's value.
         """
         current = self._current
-        wrote = any(changes_rows(one.compiled.sql) and not one.compiled.readonly for one in self.done)
+        wrote = any(changes_rows(one.compiled.sql) and not one.compiled.readonly for one in self.finished)
         if self.recalls is None or wrote or current is None or not _CHANGES.search(current.compiled.sql):
-            return self.writer_changes if self._reader else self.change_counter.changes()
+            return self.writer_changes if self._is_reader else self.change_counter.changes()
         return self.recalls[1]
 
-    def drop(self) -> None:
+    def discard_current(self) -> None:
         """Discard the current statement, which failed."""
         self._current = None
 
@@ -439,12 +452,12 @@ class Tracer:
         return self._current
 
     @property
-    def is_impatient(self) -> bool:
-        """Whether the query may be put `aside`."""
-        return self._patient_until < math.inf
+    def has_budget(self) -> bool:
+        """Whether the query has a time budget, after which it must restart on another connection."""
+        return self._budget_ends_at < math.inf
 
     @property
-    def running(self) -> bool:
+    def has_current(self) -> bool:
         """Whether a statement has started and is not known to have finished."""
         return self._current is not None
 
@@ -464,17 +477,17 @@ class Tracer:
 
     def _allow_vacuum(self) -> None:
         # SQLite would compile a later statement while the authorizer still permits what VACUUM needs.
-        ends_script = self._script and not self._loading and is_empty(self.rest())
+        ends_script = self._is_script and not self._in_job and is_empty(self.remaining_sql())
         if self.mode is not Mode.RUN and not ends_script:
             raise NotAllowed(
-                "VACUUM before the end of a script" if self._script else "VACUUM in a batch",
+                "VACUUM before the end of a script" if self._is_script else "VACUUM in a batch",
                 'Run it by itself: `db.execute("VACUUM")`, or `raylite execute NAME --command VACUUM`.',
             )
-        self._authorizer.vacuum = True
-        self._commits.begins()  # VACUUM does not call the commit hook
+        self._authorizer.allows_vacuum = True
+        self._commits.on_commit_start()  # VACUUM does not call the commit hook
 
-    def _check_alone(self) -> None:
-        rest = self.rest()
+    def _check_single_statement(self) -> None:
+        rest = self.remaining_sql()
         if self._has_statement(rest):
             instead = (
                 "Send the statements one at a time. To send several together, use `batch()` or `exec()` in Python, "
@@ -496,11 +509,11 @@ class Tracer:
         """SQLite's progress handler. Returning True interrupts the statement."""
         now = boottime()
         # SQLite also calls the handler after a statement has committed, and would then report it as interrupted.
-        if self._commits.ended < self._commits.begun and not self._authorizer.vacuum:
+        if self._commits.ended < self._commits.begun and not self._authorizer.allows_vacuum:
             return False
         if self.deadline.should_stop(now):
             return True
-        if now > self._patient_until and self._current is not None and not self.wrote:
+        if now > self._budget_ends_at and self._current is not None and not self.wrote:
             self.aside = self._current.compiled.sql
             return True
         return False

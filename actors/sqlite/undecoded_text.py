@@ -1,4 +1,4 @@
-"""Reads TEXT values that are not valid UTF-8. APSW cannot return them, so the query is wrapped to select blobs."""
+"""Read TEXT values that are not valid UTF-8. APSW cannot return them, so the query is wrapped to select blobs."""
 
 from __future__ import annotations
 
@@ -46,16 +46,16 @@ def unwrapped(rows: Iterable[Row], decode: Decode) -> Iterator[Row]:
     return (tuple(map(untagged, row)) for row in rows)
 
 
-def replacing(text: bytes) -> str:
+def decode_replacing(text: bytes) -> str:
     """Decode as D1 does, with U+FFFD for each invalid sequence."""
     return text.decode(errors="replace")
 
 
-def bytewise(text: bytes) -> str:
+def decode_bytewise(text: bytes) -> str:
     """Decode for `Statement.raw_text`, with one character for each byte."""
     return text.decode("latin-1")
 
 
 def as_raw_text(row: Row) -> Row:
     """Convert a row that APSW has decoded to the form of `Statement.raw_text`."""
-    return tuple([bytewise(one.encode()) if isinstance(one, str) else one for one in row])
+    return tuple([decode_bytewise(one.encode()) if isinstance(one, str) else one for one in row])

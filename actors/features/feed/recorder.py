@@ -70,8 +70,11 @@ class Recorder(Extension):
 
     def before_write(self) -> None:
         """Read the settings again if a rollback has changed the schema."""
-        if self.records_writes and (version := self._internal.number(SCHEMA_VERSION)) != self._schema_version:
-            self._use(self._store.read_settings() or _NO_FEED, version)
+        if (
+            self.records_writes
+            and (version := self._internal.select_integer(SCHEMA_VERSION)) != self._schema_version
+        ):
+            self._apply_settings(self._store.read_settings() or _NO_FEED, version)
 
     def on_transaction(self) -> None:
         """Make the next changes a new transaction for consumers, even if they share a commit with earlier ones."""
@@ -101,15 +104,15 @@ class Recorder(Extension):
     def around_statement(self, sql: str) -> Generator[None]:
         """Record how a schema statement changes the recorded tables."""
         self._read_insert()
-        before = self._schema.names() if first_word(sql) == "ALTER" else None
+        before = self._schema.table_names() if first_word(sql) == "ALTER" else None
         yield
         rename = None
-        if before is not None and len(gone := before - (after := self._schema.names())) == 1:
+        if before is not None and len(gone := before - (after := self._schema.table_names())) == 1:
             rename = Rename(gone.pop(), (after - before).pop())
-        settings, entries = self._schema.followed(self._settings, sql.strip(), rename)
+        settings, entries = self._schema.after_schema_change(self._settings, sql.strip(), rename)
         if settings != self._settings:
             self._store.write_settings(settings)
-        self._use(settings, self._internal.number(SCHEMA_VERSION))
+        self._apply_settings(settings, self._internal.select_integer(SCHEMA_VERSION))
         for entry in entries:
             self._buffer.add(entry)
             if entry.old is None and entry.new is not None:
@@ -126,13 +129,13 @@ class Recorder(Extension):
         """Change the settings within the open transaction, and apply the retention limits in full."""
         self.on_open()
         before = self._store.read_settings()
-        settings, gaps = self._schema.altered(before or _NO_FEED, alteration)
+        settings, gaps = self._schema.after_alteration(before or _NO_FEED, alteration)
         if settings == (before or _NO_FEED) and alteration.keep_bytes is alteration.keep_seconds is None:
             return
         if before is None:
             self._store.create()
         transaction = machine.here.token(TRANSACTION_BYTES)
-        # Trim first, because a database at its size limit has no room for another row.
+        # Trim first, because a database at its size limit has no space for another row.
         self._store.append(transaction, [], settings, limits.DATABASE_BYTES)
         self._store.write_settings(settings)
         for gap in gaps:
@@ -157,7 +160,7 @@ class Recorder(Extension):
         except UnicodeDecodeError:
             raise _invalid_text(table) from None
 
-    def _use(self, settings: Settings, schema_version: int) -> None:
+    def _apply_settings(self, settings: Settings, schema_version: int) -> None:
         is_on, connection = bool(settings.tables or settings.absent), self._connection
         if is_on != self._has_hooks:
             connection.preupdate_hook(self._on_row if is_on else None)
@@ -173,19 +176,19 @@ class Recorder(Extension):
         self._settings, self._schema_version, self.records_writes = settings, schema_version, is_on
 
     def _on_row(self, update: apsw.PreUpdate) -> None:
-        """SQLite's preupdate hook. It cannot fail its statement, so `after_write` raises the error."""
-        found = self._tables.get(update.table_name)
-        if found is None or self._failure is not None or update.database_name != "main":
+        """Buffer one row change. SQLite's preupdate hook cannot fail its statement, so `after_write` raises errors."""
+        recorded = self._tables.get(update.table_name)
+        if recorded is None or self._failure is not None or update.database_name != "main":
             return
         try:
             self._read_insert()
             old, new = cast("Row | None", update.old), cast("Row | None", update.new)
-            if old is None and new is not None and found.may_lack_defaults(new):
-                self._unread_insert = found, new, update.rowid_new
+            if old is None and new is not None and recorded.may_lack_defaults(new):
+                self._unread_insert = recorded, new, update.rowid_new
             else:
-                self._buffer.add(RowEntry(found.corrected(old), found.corrected(new)), found.table)
+                self._buffer.add(RowEntry(recorded.corrected(old), recorded.corrected(new)), recorded.table)
         except UnicodeDecodeError:
-            self._failure = _invalid_text(found.table)
+            self._failure = _invalid_text(recorded.table)
         except Exception as error:  # noqa: BLE001 - raised by `after_write`
             self._failure = error
 
@@ -197,7 +200,7 @@ class Recorder(Extension):
             self._unread_insert = None
 
     def _has_pending(self) -> bool:
-        """SQLite's commit hook. Returning True rolls the transaction back."""
+        """Return whether changes have not been appended. This is a commit hook, so True rolls the transaction back."""
         return bool(self._buffer) or self._failure is not None or self._unread_insert is not None
 
 

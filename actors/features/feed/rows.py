@@ -7,7 +7,7 @@ from typing import Final
 import apsw
 
 from raylite.actors.sqlite.apsw_types import Row
-from raylite.actors.sqlite.internal_sql import InternalSql, private
+from raylite.actors.sqlite.internal_sql import InternalSql, cacheable
 from raylite.policies.features.feed import Table
 from raylite.policies.sql.tokens import quoted
 
@@ -54,18 +54,20 @@ class RecordedTable:
 
     def stored_row(self, inserted: Row, rowid: int) -> Row:
         """Read a row for which `may_lack_defaults` was true. Call this after its insert and before its next change."""
-        return self._internal.bound(self._select, *([inserted[index] for index in self._key] or [rowid]))[0]
+        return self._internal.execute_with(
+            self._select, *([inserted[index] for index in self._key] or [rowid])
+        )[0]
 
     def _inspect(self) -> None:
         table, name = self.table, apsw.format_sql_value(self.table.name)
-        columns = self._internal.once(f"PRAGMA main.table_xinfo({name})")
+        columns = self._internal.execute(f"PRAGMA main.table_xinfo({name})")
         defaults = [index for index, one in enumerate(columns) if str(one[4] or "NULL").upper() != "NULL"]
         if not defaults:
             return
         self._last_default = defaults[-1]
         self._reals = [index for index in defaults if _has_real_affinity(table.types[index])]
-        if self._internal.once(f"PRAGMA main.table_list({name})")[0][4]:  # WITHOUT ROWID
-            key = [one for one in self._internal.once(f"PRAGMA main.index_xinfo({name})") if one[5]]
+        if self._internal.execute(f"PRAGMA main.table_list({name})")[0][4]:  # WITHOUT ROWID
+            key = [one for one in self._internal.execute(f"PRAGMA main.index_xinfo({name})") if one[5]]
             self._key = [table.columns.index(str(one[2])) for one in key]
             terms = [f"{quoted(str(one[2]))} = ? COLLATE {quoted(str(one[4]))}" for one in key]
         else:
@@ -73,7 +75,7 @@ class RecordedTable:
             terms = [f"{one} = ?" for one in _ROWID_NAMES if one not in taken][:1]
         if terms:  # the running statement may be halfway through updating the indexes
             source = f"{quoted(table.name)} NOT INDEXED"
-            self._select = private(f"SELECT * FROM {source} WHERE {' AND '.join(terms)}")
+            self._select = cacheable(f"SELECT * FROM {source} WHERE {' AND '.join(terms)}")
 
 
 def _has_real_affinity(declared: str) -> bool:

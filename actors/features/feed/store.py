@@ -12,7 +12,7 @@ import msgspec
 from raylite.actors.platform import machine
 from raylite.actors.sqlite.apsw_types import Connection
 from raylite.actors.sqlite.connection import enforce_foreign_keys, enforces_foreign_keys
-from raylite.actors.sqlite.internal_sql import InternalSql, private
+from raylite.actors.sqlite.internal_sql import InternalSql, cacheable
 from raylite.policies import limits
 from raylite.policies.features.feed import (
     CHANGES_TABLE,
@@ -34,13 +34,13 @@ _CREATE: Final = f"""
 _EXISTS: Final = f"SELECT 1 FROM sqlite_schema WHERE name = '{SETTINGS_TABLE}'"
 _READ_SETTINGS: Final = f"SELECT settings FROM {SETTINGS_TABLE}"
 _WRITE_SETTINGS: Final = f"UPDATE {SETTINGS_TABLE} SET settings = ?"
-_ENDS: Final = private(f"""
+_ENDS: Final = cacheable(f"""
     SELECT anchor, (SELECT max(position) FROM {CHANGES_TABLE}),
         (SELECT time_us FROM {CHANGES_TABLE} WHERE position > anchor ORDER BY position LIMIT 1)
     FROM (SELECT min(position) AS anchor FROM {CHANGES_TABLE})
 """)
-_APPEND: Final = private(f"INSERT INTO {CHANGES_TABLE} VALUES (?, ?, ?, ?, ?)")
-_NEXT_ANCHOR: Final = private(f"""
+_APPEND: Final = cacheable(f"INSERT INTO {CHANGES_TABLE} VALUES (?, ?, ?, ?, ?)")
+_NEXT_ANCHOR: Final = cacheable(f"""
     SELECT position FROM {CHANGES_TABLE} WHERE length(body) > 0 AND position < coalesce((
         SELECT min(position) FROM {CHANGES_TABLE}
         WHERE body IS NOT NULL AND (
@@ -81,19 +81,19 @@ class FeedStore:
 
     def read_settings(self) -> Settings | None:
         """Return the settings, or None if the database has no feed."""
-        if not self._internal.once(_EXISTS):
+        if not self._internal.execute(_EXISTS):
             return None
-        return msgspec.json.decode(str(self._internal.once(_READ_SETTINGS)[0][0]), type=Settings)
+        return msgspec.json.decode(str(self._internal.execute(_READ_SETTINGS)[0][0]), type=Settings)
 
     def create(self) -> None:
         """Create the tables."""
         with self._uncounted(), _writable_schema(self._connection):
-            self._internal.once(_CREATE)
+            self._internal.execute(_CREATE)
 
     def write_settings(self, settings: Settings) -> None:
         """Replace the settings."""
         with self._uncounted():
-            self._internal.bound(_WRITE_SETTINGS, msgspec.json.encode(settings).decode())
+            self._internal.execute_with(_WRITE_SETTINGS, msgspec.json.encode(settings).decode())
 
     def append(
         self,
@@ -111,12 +111,12 @@ class FeedStore:
             trim_bytes: How much more to trim than is appended. A small write must stay short after a long pause.
         """
         now_us = machine.wall_us()
-        anchor, start, oldest_us = cast("tuple[int, int, int | None]", self._internal.bound(_ENDS)[0])
+        anchor, start, oldest_us = cast("tuple[int, int, int | None]", self._internal.execute_with(_ENDS)[0])
         with self._uncounted():
             head = start
             for body, continues in parts:
                 head += ROW_OVERHEAD_BYTES + len(body)
-                self._internal.bound(_APPEND, head, transaction, now_us, continues, body)
+                self._internal.execute_with(_APPEND, head, transaction, now_us, continues, body)
             slack_seconds = min(settings.keep_seconds / _SLACK_SHARE, _SLACK_SECONDS)
             expired_us = now_us - settings.keep_seconds * 1e6
             is_old = oldest_us is not None and oldest_us < expired_us - slack_seconds * 1e6
@@ -127,13 +127,15 @@ class FeedStore:
 
     def _trim(self, transaction: bytes, furthest: int, excess: int, expired_us: float) -> None:
         """Trim the oldest rows, up to the position `furthest`, while they start before `excess` or have expired."""
-        for (anchor,) in self._internal.bound(_NEXT_ANCHOR, transaction, furthest, excess, expired_us):
+        for (anchor,) in self._internal.execute_with(_NEXT_ANCHOR, transaction, furthest, excess, expired_us):
             # A user's table can reference the feed. Its actions and triggers must not run without the authorizer.
             enforced = enforces_foreign_keys(self._connection)
             enforce_foreign_keys(self._connection, False)
             try:
-                self._internal.bound(f"DELETE FROM {CHANGES_TABLE} WHERE position < ?", anchor)
-                self._internal.bound(f"UPDATE {CHANGES_TABLE} SET body = NULL WHERE position = ?", anchor)
+                self._internal.execute_with(f"DELETE FROM {CHANGES_TABLE} WHERE position < ?", anchor)
+                self._internal.execute_with(
+                    f"UPDATE {CHANGES_TABLE} SET body = NULL WHERE position = ?", anchor
+                )
             finally:
                 enforce_foreign_keys(self._connection, enforced)
 

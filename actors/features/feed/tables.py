@@ -37,25 +37,25 @@ class FeedTables:
     def __init__(self, internal: InternalSql) -> None:
         self._internal = internal
 
-    def names(self) -> set[str]:
+    def table_names(self) -> set[str]:
         """Return the names of all tables."""
-        return {str(name) for (name,) in self._internal.once(_NAMES)}
+        return {str(name) for (name,) in self._internal.execute(_NAMES)}
 
-    def altered(self, settings: Settings, alteration: Alteration) -> tuple[Settings, list[GapEntry]]:
+    def after_alteration(self, settings: Settings, alteration: Alteration) -> tuple[Settings, list[GapEntry]]:
         """Return the settings after an alteration, and the entries that announce it. Raises `Invalid`."""
         tables = {folded(one.name): one for one in settings.tables}
         absent = {folded(name): name for name in settings.absent}
         disabled = {folded(name): name for name in settings.disabled}
         gaps = []
         for name in alteration.enable:
-            table = tables[folded(name)] = self._required(name)
+            table = tables[folded(name)] = self._require_table(name)
             if disabled.pop(folded(name), None) is not None:
                 gaps.append(GapEntry(table.name))
         for name in alteration.disable:
             key = folded(name)
             if key in tables or key in absent:
                 disabled[key] = tables.pop(key).name if key in tables else absent.pop(key)
-            elif key not in disabled and not self._internal.bound(_DEFINITION, name):
+            elif key not in disabled and not self._internal.execute_with(_DEFINITION, name):
                 raise StatementError(f"no such table: {name}")
         if alteration.enable and len(tables) > limits.FEED_TABLES:
             advice = "Enable the change feed for fewer tables."
@@ -67,7 +67,7 @@ class FeedTables:
         size = min(size, limits.DATABASE_BYTES)
         return Settings((*tables.values(),), (*absent.values(),), (*disabled.values(),), seconds, size), gaps
 
-    def followed(
+    def after_schema_change(
         self, settings: Settings, sql: str, rename: Rename | None
     ) -> tuple[Settings, list[SchemaEntry]]:
         """Return the settings after the schema statement `sql`, and the entries that announce it.
@@ -82,7 +82,7 @@ class FeedTables:
         entries, absent = [], [*settings.absent]
         for old in settings.tables:
             is_renamed = rename is not None and rename.old == old.name
-            new = self._ordinary(rename.new if rename and is_renamed else old.name, old)
+            new = self._describe_table(rename.new if rename and is_renamed else old.name, old)
             if new is None or is_renamed:
                 absent.append(old.name)
             if new is not None:
@@ -90,7 +90,7 @@ class FeedTables:
             if new is None or (new.name, new.columns) != (old.name, old.columns):
                 entries.append(SchemaEntry(old, new, sql))
         for name in settings.absent:
-            if folded(name) not in tables and (new := self._ordinary(name)) is not None:
+            if folded(name) not in tables and (new := self._describe_table(name)) is not None:
                 tables[folded(name)] = new
                 entries.append(SchemaEntry(None, new, sql))
         followed = replace(
@@ -101,12 +101,12 @@ class FeedTables:
         )
         return followed, entries
 
-    def _required(self, name: str) -> Table:
+    def _require_table(self, name: str) -> Table:
         if folded(name).startswith(_RESERVED) or is_internal(name):
             raise NotAllowed(
                 f"a change feed of the internal table {name!r}", "Choose one of your own tables."
             )
-        if (table := self._ordinary(name)) is not None:
+        if (table := self._describe_table(name)) is not None:
             return table
         if (kind := self._kind(name)) is None:
             raise StatementError(f"no such table: {name}")
@@ -115,9 +115,9 @@ class FeedTables:
             "Choose the ordinary table that holds the data.",
         )
 
-    def _ordinary(self, name: str, known: Table | None = None) -> Table | None:
+    def _describe_table(self, name: str, known: Table | None = None) -> Table | None:
         """Describe the ordinary table with this name, if there is one. `known` saves the work if it is current."""
-        found = self._internal.bound(_DEFINITION, name)
+        found = self._internal.execute_with(_DEFINITION, name)
         if not found or found[0][1] != "table":
             return None
         name, sql = str(found[0][0]), str(found[0][2])
@@ -125,7 +125,7 @@ class FeedTables:
             return known
         if self._kind(name) != "table":
             return None
-        columns = self._internal.once(f"PRAGMA main.table_xinfo({apsw.format_sql_value(name)})")
+        columns = self._internal.execute(f"PRAGMA main.table_xinfo({apsw.format_sql_value(name)})")
         for _, column, *_, hidden in columns:
             if hidden == _VIRTUAL_COLUMN:  # APSW cannot read the rows of such a table in the preupdate hook
                 raise NotAllowed(
@@ -137,5 +137,5 @@ class FeedTables:
         return Table(name, names, types, [column for _, column in key], sql)
 
     def _kind(self, name: str) -> str | None:
-        found = self._internal.once(f"PRAGMA main.table_list({apsw.format_sql_value(name)})")
+        found = self._internal.execute(f"PRAGMA main.table_list({apsw.format_sql_value(name)})")
         return str(found[0][2]) if found else None

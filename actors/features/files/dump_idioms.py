@@ -1,4 +1,4 @@
-"""Give their meaning to the statements with which SQL dumps restore SQLite's own tables.
+"""Carry out the statements with which SQL dumps restore SQLite's own tables.
 
 A dump restores a virtual table as ordinary shadow tables plus a row that it inserts into `sqlite_schema`. The schema
 table is never writable for a file's SQL. Instead, that one form of INSERT is parsed here, and the row is added only if
@@ -35,7 +35,7 @@ _CONTENT_ERRORS: Final = (apsw.SQLError, apsw.CorruptError, apsw.ConstraintError
 
 
 class DumpIdioms:
-    """Handles those statements for one file."""
+    """Carries out the statements of one SQL dump that restore virtual tables and SQLite's own tables."""
 
     def __init__(self, connection: Connection, internal: InternalSql) -> None:
         self._connection, self._internal = connection, internal
@@ -106,20 +106,20 @@ class DumpIdioms:
         )
 
     def _insert_schema_row(self, name: str, sql: str) -> None:
-        version, text = self._internal.number(SCHEMA_VERSION), apsw.format_sql_value
+        version, text = self._internal.select_integer(SCHEMA_VERSION), apsw.format_sql_value
         self._connection.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 0)
         self._connection.config(apsw.SQLITE_DBCONFIG_WRITABLE_SCHEMA, 1)
         try:
-            self._internal.once(
+            self._internal.execute(
                 f"INSERT INTO sqlite_schema VALUES ('table', {text(name)}, {text(name)}, 0, {text(sql)})"
             )
-            self._internal.once(
+            self._internal.execute(
                 f"PRAGMA schema_version={version + 1}"
             )  # other connections reload their schema
         finally:
             self._connection.config(apsw.SQLITE_DBCONFIG_WRITABLE_SCHEMA, 0)
             self._connection.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 1)
-        self._internal.once("PRAGMA writable_schema=RESET")
+        self._internal.execute("PRAGMA writable_schema=RESET")
 
     def _as_user(self, sql: str) -> list[Row]:
         """Run SQL under the authorizer. A virtual table compiles SQL of its own, which its arguments can influence."""

@@ -45,7 +45,7 @@ class FileForeignKeys:
 
     def begin(self) -> None:
         """Start deferring violations. The transaction must be open."""
-        self._internal.once(f"PRAGMA {DEFER_FOREIGN_KEYS}=ON")
+        self._internal.execute(f"PRAGMA {DEFER_FOREIGN_KEYS}=ON")
         self._initial_tables = self._tables()
 
     def switch(self, *, on: bool, in_transaction: bool) -> None:
@@ -86,9 +86,9 @@ class FileForeignKeys:
                 enforce_foreign_keys(self._connection, True)
         if self._is_on and self._connection.status(apsw.SQLITE_DBSTATUS_DEFERRED_FKS)[0]:
             self._needs_check = True
-            self._internal.once(f"PRAGMA {DEFER_FOREIGN_KEYS}=OFF; PRAGMA {DEFER_FOREIGN_KEYS}=ON")
+            self._internal.execute(f"PRAGMA {DEFER_FOREIGN_KEYS}=OFF; PRAGMA {DEFER_FOREIGN_KEYS}=ON")
 
-    def note(self, action: int, first: str | None, second: str | None) -> None:
+    def record_action(self, action: int, first: str | None, second: str | None) -> None:
         """Record an action that SQLite compiles, including those of triggers and foreign keys."""
         if action in _WRITES:
             self._changed_tables.add((first or "").lower())
@@ -117,10 +117,10 @@ class FileForeignKeys:
             child for child, parent in self._references() if {child.lower(), parent.lower()} & changed
         }
         for child in sorted(children):
-            if not self._internal.once(f"SELECT 1 FROM {quoted(child)} LIMIT 1"):
+            if not self._internal.execute(f"SELECT 1 FROM {quoted(child)} LIMIT 1"):
                 continue  # the check would reject a key without a unique index even though no row uses it
             check = f"SELECT * FROM pragma_foreign_key_check({apsw.format_sql_value(child)}) LIMIT 1"
-            for _, rowid, parent, _ in self._internal.once(check):
+            for _, rowid, parent, _ in self._internal.execute(check):
                 row = "a row" if rowid is None else f"rowid {rowid!r}"
                 message = f"FOREIGN KEY constraint failed: {row} of {child!r} has no parent in {parent!r}"
                 raise ConstraintError(message, apsw.SQLITE_CONSTRAINT_FOREIGNKEY, -1)
@@ -146,7 +146,7 @@ class FileForeignKeys:
         enforce_foreign_keys(self._connection, on)
 
     def _references(self) -> list[tuple[str, str]]:
-        return [(str(child), str(parent)) for child, parent in self._internal.once(_REFERENCES)]
+        return [(str(child), str(parent)) for child, parent in self._internal.execute(_REFERENCES)]
 
     def _tables(self) -> set[str]:
-        return {str(name).lower() for (name,) in self._internal.once(_TABLES)}
+        return {str(name).lower() for (name,) in self._internal.execute(_TABLES)}

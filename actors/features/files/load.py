@@ -10,14 +10,14 @@ from typing import Final
 import apsw
 
 from raylite.actors.features.files.load_state import Load
-from raylite.actors.features.files.sqlite_file import adopt
+from raylite.actors.features.files.sqlite_file import import_sqlite_file
 from raylite.actors.features.files.table_load import TableLoader
 from raylite.actors.features.files.transaction import FileTransaction
 from raylite.actors.platform.transfer_files import translated
 from raylite.actors.sqlite.authorizer import USE_SAVEPOINT, USE_TRANSACTION
 from raylite.actors.sqlite.connection import immutable
 from raylite.actors.sqlite.engine import Engine, Job
-from raylite.actors.sqlite.errors import CAUGHT, translate
+from raylite.actors.sqlite.errors import QUERY_ERRORS, translate
 from raylite.actors.sqlite.execution import Execution
 from raylite.policies import limits
 from raylite.policies.errors import Error, NotAllowed, ParameterError, StatementError
@@ -69,14 +69,14 @@ def _load_sql(engine: Engine, load: Load, seconds: float) -> Error | None:
             for statement in _statements(load):
                 location = f"line {statement.line} of"
                 _run_statement(engine, transaction, statement)
-                location, load.done, load.statements = "", statement.end, engine.trace.loaded
+                location, load.done, load.statements = "", statement.end, engine.trace.job_statements
                 load.check()
             location = "at the end of"
             transaction.finish()
 
     if (error := _run_job(engine, load, run_file, seconds)) is not None:
         return _located(error, f"{location} {load.name}") if location else error
-    load.changes, load.rows_read = counter.total_changes() - changes_before, engine.trace.scanned
+    load.changes, load.rows_read = counter.total_changes() - changes_before, engine.trace.job_rows_scanned
     return None
 
 
@@ -96,13 +96,13 @@ def _run_statement(engine: Engine, transaction: FileTransaction, statement: File
 
 def _load_sqlite_file(engine: Engine, load: Load) -> Error | None:
     try:
-        if engine.internal.number(_USER_OBJECTS):
+        if engine.internal.select_integer(_USER_OBJECTS):
             return NotAllowed(
                 "importing a SQLite file into a database that is not empty",
                 "Import the file into a new database.",
             )
-        adopt(load, engine)
-    except CAUGHT as caught:
+        import_sqlite_file(load, engine)
+    except QUERY_ERRORS as caught:
         if engine.lost_commit:
             raise
         return translate(caught, engine.path)
@@ -110,7 +110,7 @@ def _load_sqlite_file(engine: Engine, load: Load) -> Error | None:
 
 
 def opened(path: Path) -> apsw.Connection:
-    """A whole database file that nobody writes, to be read from here on also if it is removed; raises `Unreachable`."""
+    """Open a database file that never changes. It stays readable even if it is removed. Raises `Unreachable`."""
     try:
         return apsw.Connection(*immutable(path))
     except apsw.Error as error:
@@ -123,7 +123,7 @@ def _statements(load: Load) -> Iterator[FileStatement]:
 
 
 def _located(error: Error, where: str) -> Error:
-    """Prefix a statement's error with its place in the file."""
+    """Prefix a statement's error with its line in the file."""
     if isinstance(error, StatementError):
         message = error.message
         if len(message) > _MESSAGE_CHARACTERS:  # SQLite quotes a whole token, such as an unclosed string

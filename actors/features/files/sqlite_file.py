@@ -16,16 +16,16 @@ from raylite.actors.sqlite.engine import Engine
 from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.policies.errors import Error, ParameterError
 
-_WANTED: Final = (("page_size", PAGE_SIZE), ("encoding", "UTF-8"))
+_REQUIRED_SETTINGS: Final = (("page_size", PAGE_SIZE), ("encoding", "UTF-8"))
 """Settings that cannot change under the open connections of the primary and its replicas."""
-_AS_SQL: Final = "Dump the file as SQL with `sqlite3 FILE .dump`, then import the dump."
+_DUMP_ADVICE: Final = "Dump the file as SQL with `sqlite3 FILE .dump`, then import the dump."
 IMPORT_INTACT: Final = "Import an intact copy, or salvage the data with `sqlite3 FILE .recover`."
-_RESERVED_AT: Final = 20
+_RESERVED_BYTES_OFFSET: Final = 20
 _PROGRESS_STEPS: Final = 100_000
 _CONSTRAINT_PROBLEMS: Final = ("CHECK constraint failed", "NULL value in")
 
 
-def adopt(load: Load, engine: Engine) -> None:
+def import_sqlite_file(load: Load, engine: Engine) -> None:
     """Replace the database with the file in one commit, in bounded memory. An error leaves the database unchanged.
 
     Raises:
@@ -39,7 +39,7 @@ def adopt(load: Load, engine: Engine) -> None:
     # The file is our own copy. On a read-only connection, SQLite would overlook an unparsable schema.
     source = apsw.Connection(str(load.path), flags=apsw.SQLITE_OPEN_READWRITE)
     try:
-        _examine(load, source)
+        _prepare(load, source)
         size = load.path.stat().st_size
         engine.replace(source, watch)
         load.done = size
@@ -47,30 +47,30 @@ def adopt(load: Load, engine: Engine) -> None:
         source.close(True)
 
 
-def _examine(load: Load, source: apsw.Connection) -> None:
-    """Raise unless the file passes SQLite's checks. The file is treated as untrusted."""
+def _prepare(load: Load, source: apsw.Connection) -> None:
+    """Check the untrusted file, remove its change feed, and reduce its vector indexes to requests."""
     stopped: list[Error] = []
 
     def check() -> bool:
         try:
             load.check()
-        except Error as error:  # a progress handler can only say stop: it is raised below
+        except Error as error:  # a progress handler cannot raise, so the error is raised below
             stopped.append(error)
         return bool(stopped)
 
     with translated(load.path), load.path.open("rb") as file:
-        if file.read(_RESERVED_AT + 1)[_RESERVED_AT:] != b"\0":
+        if file.read(_RESERVED_BYTES_OFFSET + 1)[_RESERVED_BYTES_OFFSET:] != b"\0":
             raise ParameterError(
                 "cannot import the SQLite file, because it reserves bytes in each page for an extension, "
                 "such as encryption or checksums",
-                _AS_SQL,
+                _DUMP_ADVICE,
             )
     source.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 1)
     source.config(apsw.SQLITE_DBCONFIG_TRUSTED_SCHEMA, 0)
     source.set_progress_handler(check, _PROGRESS_STEPS)
     add_file_functions(source)
     try:
-        _judge(viewed(source))
+        _check_content(viewed(source))
         remove_feed(viewed(source))  # the writer trusts the feed's tables, so a file must not supply them
         reduce_indexes(viewed(source))
         check_definitions(viewed(source))
@@ -82,13 +82,13 @@ def _examine(load: Load, source: apsw.Connection) -> None:
         source.set_progress_handler(None)
 
 
-def _judge(source: Connection) -> None:
-    for name, wanted in _WANTED:
+def _check_content(source: Connection) -> None:
+    for name, wanted in _REQUIRED_SETTINGS:
         [(found,)] = source.execute(f"PRAGMA {name}")
         if found != wanted:
             raise ParameterError(
                 f"cannot import the SQLite file: its {name} is {found!r}, but raylite requires {wanted!r}",
-                _AS_SQL,
+                _DUMP_ADVICE,
             )
     problems = [str(row[0]) for row in source.execute("PRAGMA integrity_check(3)")]
     if problems != ["ok"]:

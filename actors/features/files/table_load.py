@@ -15,7 +15,7 @@ from raylite.actors.platform.machine import boottime
 from raylite.actors.platform.transfer_files import translated
 from raylite.actors.sqlite.connection import enforce_foreign_keys, enforces_foreign_keys
 from raylite.actors.sqlite.engine import Engine
-from raylite.actors.sqlite.errors import code_of
+from raylite.actors.sqlite.errors import result_code
 from raylite.policies import limits
 from raylite.policies.errors import ConstraintError, ParameterError, StatementError
 from raylite.policies.features.table_load import COMMITTED, LENGTH_BYTES, Chunk, Staged, TableLoad
@@ -128,7 +128,7 @@ class TableLoader:
             return
         [(definition,)] = self._select(_TABLE, table)
         if self._select(_TRIGGERS, table) or _REPLACE.search(str(definition)) or self._select(_ORPHAN, table):
-            self._engine.internal.once("PRAGMA defer_foreign_keys=ON")
+            self._engine.internal.execute("PRAGMA defer_foreign_keys=ON")
         else:
             enforce_foreign_keys(self._connection, False)
 
@@ -192,7 +192,7 @@ def _decode(encoded: bytes, kind: type[T]) -> T:
 
 def _at_rows(rows: str, error: apsw.Error) -> StatementError:
     kind = ConstraintError if isinstance(error, apsw.ConstraintError) else StatementError
-    return kind(f"{rows}: {error}", code_of(error), -1)
+    return kind(f"{rows}: {error}", result_code(error), -1)
 
 
 def _staged_rows_lost(staged: Staged) -> ParameterError:

@@ -47,8 +47,8 @@ class FileTransaction:
         self, action: int, first: str | None, second: str | None, database: str | None, trigger: str | None
     ) -> int:
         """Act as SQLite's authorizer: note the action, and leave the decision to the engine's authorizer."""
-        if not self._authorizer.own:
-            self._keys.note(action, first, second)
+        if not self._authorizer.is_bypassed:
+            self._keys.record_action(action, first, second)
         return self._authorizer(action, first, second, database, trigger)
 
     def execute(self, sql: str) -> None:

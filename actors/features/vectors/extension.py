@@ -13,7 +13,7 @@ from raylite.actors.features.vectors.functions import VectorFunctions
 from raylite.actors.features.vectors.indexer import VectorIndexer
 from raylite.actors.sqlite.authorizer import changes_triggers
 from raylite.actors.sqlite.engine import Engine
-from raylite.actors.sqlite.errors import CAUGHT
+from raylite.actors.sqlite.errors import QUERY_ERRORS
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.sqlite.extension import Extension
 from raylite.policies.errors import Error
@@ -59,7 +59,7 @@ class VectorExtension(Extension):
         try:
             with self._trusted():
                 self._may_have_indexes = self.is_due = self._indexer.has_catalog()
-        except CAUGHT:  # the first step looks again, and reports an error that persists
+        except QUERY_ERRORS:  # the first step looks again, and reports an error that persists
             self.is_due = True
 
     def on_compile(self, sql: str, cursor: apsw.Cursor) -> None:

@@ -23,14 +23,14 @@ _OBJECTS: Final = (
     f"SELECT lower(type), CAST(name AS TEXT) FROM sqlite_schema WHERE {_IS_INTERNAL} ORDER BY type = 'table'"
 )
 _DEFINITIONS: Final = "SELECT CAST(name AS BLOB), CAST(sql AS BLOB) FROM sqlite_schema WHERE sql NOT NULL"
-_DAMAGED: Final = (apsw.SQLError, msgspec.ValidationError, ValueError)
+_CORRUPTION_ERRORS: Final = (apsw.SQLError, msgspec.ValidationError, ValueError)
 
 
 def take_indexes(connection: Connection) -> list[IndexRequest] | None:
     """Remove the indexes and return their requests, or None if nothing was removed. vec1 must not be loaded.
 
     Raises:
-        ParameterError: The tables that describe the indexes are damaged.
+        ParameterError: The tables that describe the indexes are corrupt.
     """
     try:
         if not list(connection.execute(_OBJECTS)):
@@ -39,7 +39,7 @@ def take_indexes(connection: Connection) -> list[IndexRequest] | None:
         requests = [catalog.request_of(connection, one) for one in builds]
         requests += filter(None, catalog.requests(connection))
         _drop_objects(connection)
-    except _DAMAGED as error:
+    except _CORRUPTION_ERRORS as error:
         raise ParameterError(
             f"the tables that describe the vector indexes are damaged: {error}",
             f"Drop the tables whose names begin with {PREFIX}, and create the indexes again after the import.",
@@ -89,7 +89,7 @@ def _module(sql: str) -> str:
 
 
 def _drop_objects(connection: Connection) -> None:
-    """Without its module, a virtual table can only be deleted from the schema. It has no pages of its own."""
+    """Drop the objects of all indexes. Without vec1, its tables are deleted from the schema, and own no pages."""
     defensive = connection.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, -1)
     connection.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 0)
     connection.execute(

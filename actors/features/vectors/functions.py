@@ -64,12 +64,12 @@ class VectorFunctions(Extension):
 
         vec1 runs a statement for each bucket that it scans, and each callback would have to take the GIL.
         """
-        before, self._authorizer.own = self._authorizer.own, True
+        before, self._authorizer.is_bypassed = self._authorizer.is_bypassed, True
         self._set_profiling(False)
         try:
             yield
         finally:
-            self._authorizer.own = before
+            self._authorizer.is_bypassed = before
             self._set_profiling(True)
 
     def _indexes(self) -> str:
@@ -137,7 +137,7 @@ class VectorFunctions(Extension):
         return msgspec.json.encode([*ranked, *padding, *pending]).decode()
 
     def _rowids(self, source: str, *params: Value) -> list[int]:
-        """One JSON text is cheaper than many rows, because each row releases the GIL."""
+        """Select rowids as one JSON text, which is cheaper than many rows, because each row releases the GIL."""
         sql = f"SELECT json_group_array(id) FROM (SELECT rowid AS id FROM {source})"
         [(found,)] = self._connection.execute(sql, params)
         return msgspec.json.decode(cast("str", found), type=list[int])

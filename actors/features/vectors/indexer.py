@@ -39,7 +39,7 @@ _RENAME_REQUEST: Final = f"""UPDATE OR REPLACE {REQUESTS} AS r SET table_name = 
     AND NOT (r.table_name = t.name AND r.column_name = c.name)"""
 
 RequestedColumn = Row
-"""What a rename leaves unchanged: the table's rowid in the schema, the column's number, and the number of columns."""
+"""A column's identity across renames: its table's rowid in the schema, its number, and the table's column count."""
 
 
 class VectorIndexer:
@@ -58,7 +58,7 @@ class VectorIndexer:
         return any(catalog.has_table(self._connection, one) for one in (BUILDS, REQUESTS))
 
     def step(self) -> bool:
-        """Do one piece of work. Return False if there was none.
+        """Do one bounded unit of index maintenance. Return False if there was nothing to do.
 
         Only reads may run before the commit. vec1 buffers new entries and writes them at the next savepoint or
         commit. If that write fails at a savepoint, vec1 frees the buffer twice and the process crashes.
@@ -66,7 +66,7 @@ class VectorIndexer:
         builds = catalog.builds(self._connection)
         if (obsolete := next((one for one in builds if _is_obsolete(one, builds)), None)) is not None:
             self._drop(obsolete)
-        elif (outdated := self._outdated(builds)) is not None:
+        elif (outdated := self._find_outdated(builds)) is not None:
             self._recover(outdated, builds)
         elif waiting := catalog.requests(self._connection, limit=1):
             self._run(f"DELETE FROM {REQUESTS} WHERE rowid = (SELECT min(rowid) FROM {REQUESTS})")
@@ -75,7 +75,7 @@ class VectorIndexer:
                 self._apply(waiting[0], builds)
         elif (unreadable := next((one for one in builds if not self._is_readable(one)), None)) is not None:
             self._repair(unreadable)
-        elif behind := [one for one in builds if self._is_behind(one)]:
+        elif behind := [one for one in builds if self._has_backlog(one)]:
             self._turn += 1
             self._update(behind[self._turn % len(behind)])
         else:
@@ -102,7 +102,7 @@ class VectorIndexer:
             if build.table:
                 self._run_all(vector_schema.trigger_statements(self._connection, build))
 
-    def _outdated(self, builds: list[Build]) -> Build | None:
+    def _find_outdated(self, builds: list[Build]) -> Build | None:
         """Return a build whose triggers were outdated when the database opened. `follow_schema` prevents it later."""
         if not self._has_current_triggers:
             for build in builds:
@@ -168,7 +168,7 @@ class VectorIndexer:
         self._unreadable.pop(build.id, None)
 
     def _is_readable(self, build: Build) -> bool:
-        """Try each build once, because another version of vec1 may have written it."""
+        """Return whether vec1 can read a build. Each is tried once, because another version may have written it."""
         if build.trained_rows and build.id not in self._readable:
             try:
                 self._run(f"SELECT rowid FROM {build.name}(zeroblob({ELEMENT_BYTES * build.dimensions}), 1)")
@@ -191,7 +191,7 @@ class VectorIndexer:
         self._create(request, problem)
         self._repaired.add(column_key(build))
 
-    def _is_behind(self, build: Build) -> bool:
+    def _has_backlog(self, build: Build) -> bool:
         if not build.trained_rows:
             return False
         backlog = f"SELECT 1 FROM {build.pending} LIMIT 1 OFFSET {limits.VECTOR_PENDING_ROWS - 1}"
@@ -240,7 +240,7 @@ class VectorIndexer:
 
 
 def _is_obsolete(build: Build, builds: list[Build]) -> bool:
-    """A build is needed until its table is dropped or a newer build replaces it."""
+    """Return whether a build's table has been dropped, or a newer build replaces it."""
     newer = [one for one in builds if one.id > build.id and column_key(one) == column_key(build)]
     is_complete = build.next_rowid is None
     return not build.table or any(one.next_rowid is None or not is_complete for one in newer)

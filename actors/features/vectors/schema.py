@@ -61,20 +61,20 @@ def _create_triggers(connection: Connection, build: Build) -> Iterator[str]:
     name, table, column = build.name, quoted(build.table), quoted(build.column)
     new, is_changed = f"new.{column}", f"old.{column} IS NOT new.{column} OR old._rowid_ != new._rowid_"
     check = f"SELECT {CHECK}({build.id}, typeof({new}), length({new}), {squared_norm_sql(new, build.dimensions)});"
-    note_new = note_old = ""
+    mark_new = mark_old = ""
     if build.trained_rows:
-        note_new, note_old = (
-            _note(build, "SELECT new._rowid_ AS id"),
-            _note(build, "SELECT old._rowid_ AS id"),
+        mark_new, mark_old = (
+            _mark_pending(build, "SELECT new._rowid_ AS id"),
+            _mark_pending(build, "SELECT old._rowid_ AS id"),
         )
-        yield f"CREATE TRIGGER {name}_delete AFTER DELETE ON {table} BEGIN {note_old} END"
+        yield f"CREATE TRIGGER {name}_delete AFTER DELETE ON {table} BEGIN {mark_old} END"
         yield from _replace_triggers(connection, build)
-    yield f"CREATE TRIGGER {name}_insert AFTER INSERT ON {table} BEGIN {check} {note_new} END"
-    body = f"{check} {note_old} {note_new}"
+    yield f"CREATE TRIGGER {name}_insert AFTER INSERT ON {table} BEGIN {check} {mark_new} END"
+    body = f"{check} {mark_old} {mark_new}"
     yield f"CREATE TRIGGER {name}_update AFTER UPDATE ON {table} WHEN {is_changed} BEGIN {body} END"
 
 
-def _note(build: Build, select: str) -> str:
+def _mark_pending(build: Build, select: str) -> str:
     """Add rowids to the pending table. OR IGNORE would not do, because the outer statement's clause overrides it."""
     pending = build.pending
     return (
@@ -83,7 +83,7 @@ def _note(build: Build, select: str) -> str:
 
 
 def _replace_triggers(connection: Connection, build: Build) -> Iterator[str]:
-    """REPLACE fires no trigger for the rows that it deletes, so note each row that conflicts with a new one.
+    """Yield the triggers that mark each row which conflicts with a new one, because REPLACE fires no delete trigger.
 
     Only the table's own constraints count. If a separate unique index were dropped, each write would scan the table.
     """
@@ -96,11 +96,11 @@ def _replace_triggers(connection: Connection, build: Build) -> Iterator[str]:
             f"t.{column} = new.{column} COLLATE {quoted(str(collation))}"
         )
         columns[column] = None
-    notes = " ".join(
-        _note(build, f"SELECT t._rowid_ AS id FROM {table} AS t WHERE {' AND '.join(terms)}")
+    marks = " ".join(
+        _mark_pending(build, f"SELECT t._rowid_ AS id FROM {table} AS t WHERE {' AND '.join(terms)}")
         for terms in constraints.values()
     )
-    if notes:
-        yield f"CREATE TRIGGER {build.name}_before_insert BEFORE INSERT ON {table} BEGIN {notes} END"
+    if marks:
+        yield f"CREATE TRIGGER {build.name}_before_insert BEFORE INSERT ON {table} BEGIN {marks} END"
         event = f"UPDATE OF {', '.join(columns)}"
-        yield f"CREATE TRIGGER {build.name}_before_update BEFORE {event} ON {table} BEGIN {notes} END"
+        yield f"CREATE TRIGGER {build.name}_before_update BEFORE {event} ON {table} BEGIN {marks} END"

@@ -16,6 +16,7 @@ import apsw
 import msgspec
 from apsw import sqlite_extra
 
+from raylite.actors.sqlite.apsw_types import Connection
 from raylite.policies import limits
 from raylite.policies.errors import NotAllowed
 from raylite.policies.features.vectors import ELEMENT_BYTES, MAX_SQUARED_NORM
@@ -38,14 +39,14 @@ _METRICS: Final = {"l2": 1, "cosine": 2}
 _CODEBOOK_ENTRIES: Final = 256
 
 
-def load(connection: apsw.Connection) -> None:
+def load(connection: Connection) -> None:
     """Load the whole extension into a connection that runs no user's SQL."""
     connection.config(apsw.SQLITE_DBCONFIG_ENABLE_LOAD_EXTENSION, 1)
     connection.load_extension(str(PATH))
     connection.config(apsw.SQLITE_DBCONFIG_ENABLE_LOAD_EXTENSION, 0)
 
 
-def load_restricted(connection: apsw.Connection) -> None:
+def load_restricted(connection: Connection) -> None:
     """Load the extension, if APSW has it, without the parts that SQL must not reach.
 
     The functions are replaced rather than denied, because the authorizer does not see a call in a DEFAULT clause.
@@ -81,8 +82,8 @@ def add_scalars(connection: apsw.Connection) -> None:
     _add_from_json(connection)
 
 
-def _add_from_json(connection: apsw.Connection) -> None:
-    """vec1's own function reports malformed JSON as a lack of memory, and parses a constant again for each row."""
+def _add_from_json(connection: Connection) -> None:
+    """Replace `vec1_from_json`, which reports bad JSON as a lack of memory, and parses a constant for each row."""
     flags = apsw.SQLITE_DETERMINISTIC | apsw.SQLITE_INNOCUOUS
     connection.create_scalar_function("vec1_from_json", _from_json, 1, flags=flags)
 

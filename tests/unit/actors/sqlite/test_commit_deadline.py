@@ -27,7 +27,7 @@ def delivered():
 @pytest.fixture
 def engine(tmp_path, monkeypatch, delivered):
     """A writer whose first look at the clock after the start of a commit finds the deadline passed."""
-    path, clock, begins = str(tmp_path / "db"), trace.boottime, Commits.begins
+    path, clock, begins = str(tmp_path / "db"), trace.boottime, Commits.on_commit_start
     delays = []
 
     def slow_commit(self):
@@ -36,7 +36,7 @@ def engine(tmp_path, monkeypatch, delivered):
 
     monkeypatch.setattr(trace, "_PROGRESS_STEPS", 1)
     monkeypatch.setattr(trace, "boottime", lambda: clock() + (delays.pop() if delays else 0))
-    monkeypatch.setattr(Commits, "begins", slow_commit)
+    monkeypatch.setattr(Commits, "on_commit_start", slow_commit)
     with closing(apsw.Connection(path)) as connection:
         list(connection.execute("PRAGMA journal_mode=WAL; CREATE TABLE t (a)"))
     with closing(Engine.writer(path, lambda frames, _: delivered.append(frames))) as writer:
@@ -58,7 +58,7 @@ def test_write_that_times_out_during_its_commit_succeeds(engine, delivered, quer
 
 
 def test_batch_succeeds_despite_an_error_after_its_commit(engine, delivered, monkeypatch):
-    once = InternalSql.once
+    once = InternalSql.execute
 
     def fail_after_commit(self, sql):
         rows = once(self, sql)
@@ -66,7 +66,7 @@ def test_batch_succeeds_despite_an_error_after_its_commit(engine, delivered, mon
             raise MemoryError
         return rows
 
-    monkeypatch.setattr(InternalSql, "once", fail_after_commit)
+    monkeypatch.setattr(InternalSql, "execute", fail_after_commit)
     execution = engine.execute(query(Mode.BATCH, INSERT), 60.0)
     assert (execution.error, len(execution.results), len(delivered)) == (None, 1, 1)
 

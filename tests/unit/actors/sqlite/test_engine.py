@@ -488,13 +488,13 @@ def test_a_commit_has_begun_before_others_may_see_it_and_ends_once_it_was_handed
     database: Database, tmp_path: Path
 ) -> None:
     commits = database.writer.commits
-    noted, open_ones = commits.noted, list[int]()
+    noted, open_ones = commits.on_frames, list[int]()
 
     def note(frames: int) -> None:
         open_ones.append(commits.begun - commits.ended)
         noted(frames)
 
-    commits.noted = note
+    commits.on_frames = note
     database.run("CREATE TABLE u (a UNIQUE)")
     database.run("INSERT INTO u VALUES (1) RETURNING a")
     assert database.run("INSERT INTO u VALUES (1)").error

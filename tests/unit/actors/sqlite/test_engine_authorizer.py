@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from raylite.actors.sqlite.authorizer import PRAGMAS, Use, is_vacuum
+from raylite.actors.sqlite.authorizer import PRAGMAS, PragmaUse, is_vacuum
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.storage.wal_format import EMPTY
@@ -108,7 +108,9 @@ def test_a_pragma_that_is_not_listed_is_refused_by_name(engine: Engine, sql: str
 
 @pytest.mark.parametrize("name", list(PRAGMAS))
 def test_every_listed_pragma_passes(engine: Engine, name: str) -> None:
-    argument = "=off" if PRAGMAS[name] is Use.SETTING else "(t)" if "info" in name or "list(" in name else ""
+    argument = (
+        "=off" if PRAGMAS[name] is PragmaUse.SETTING else "(t)" if "info" in name or "list(" in name else ""
+    )
     assert run(engine, f"PRAGMA {name}{argument}").error is None
 
 

@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raylite.actors.sqlite.connection import STATEMENTS_KEPT
+from raylite.actors.sqlite.connection import CACHED_STATEMENTS
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import Apart, Execution
 from raylite.actors.sqlite.trace import Tracer
@@ -204,7 +204,7 @@ def test_a_read_that_is_known_gives_way_when_it_takes_long(tmp_path: Path) -> No
 def test_of_more_texts_than_sqlite_keeps_each_is_answered(tmp_path: Path) -> None:
     database = Database(tmp_path)
     for _ in range(2):
-        for number in range(2 * STATEMENTS_KEPT):
+        for number in range(2 * CACHED_STATEMENTS):
             assert database.ask(query((f"SELECT {number} AS n{number}", ()))).results[0].rows == [(number,)]
     database.close()
 

@@ -487,7 +487,7 @@ def test_full_disk_under_the_buffer_rolls_back(db, monkeypatch):
 
 def test_feed_of_a_full_database_can_be_trimmed(db):
     db.run("INSERT INTO t VALUES (1, 0)")
-    db.engine.internal.once(f"PRAGMA max_page_count={db.engine.page_count + 2}")
+    db.engine.internal.execute(f"PRAGMA max_page_count={db.engine.page_count + 2}")
     for write in (lambda: db.run("UPDATE t SET a = 1"), lambda: db.alter(keep_seconds=3600)):
         with pytest.raises(StorageFull):
             [write() for _ in range(1000)]
@@ -582,7 +582,7 @@ def test_disabling_keeps_the_history_and_enabling_again_marks_the_gap(db):
 def test_feed_without_tables_runs_no_statement_of_its_own(db, monkeypatch):
     db.alter(disable=("t",))
     db.run("INSERT INTO t (id) VALUES (1)")
-    for method in ("once", "bound"):
+    for method in ("execute", "execute_with"):
         monkeypatch.setattr(db.engine.internal, method, None)
     monkeypatch.setattr(db.engine.extension(Recorder), "_tables", None)  # the hook would raise
     db.run("INSERT INTO t (id) VALUES (2)")

@@ -127,7 +127,7 @@ def test_storage_settings_and_vacuum_are_skipped(loading):
         "wal_checkpoint",
     )
     assert loading.load("".join(f"PRAGMA {one};" for one in settings) + "CREATE TABLE t (a); VACUUM;") is None
-    assert loading.engine.internal.once("PRAGMA journal_mode; PRAGMA synchronous") == [("wal",), (0,)]
+    assert loading.engine.internal.execute("PRAGMA journal_mode; PRAGMA synchronous") == [("wal",), (0,)]
 
 
 @pytest.mark.parametrize("rows_per_insert", [1, 200])
