@@ -1,1 +1,1 @@
-"""How a query reaches an actor: client API and command line."""
+"""Everything that runs in a client's process: the Python API, the command line, the HTTP API and the integrations."""

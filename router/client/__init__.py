@@ -1,1 +1,1 @@
-"""What a user holds: databases, sessions, statements."""
+"""The public handles (databases, sessions, transactions and statements), and the calls that connect to a system."""

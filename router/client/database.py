@@ -377,11 +377,11 @@ class Desk(Protocol):
         ...
 
     async def set_placement(self, mode: PlacementMode) -> None:
-        """Record where the database is to run."""
+        """Record whether the database should run in dedicated actors or in shared hosts."""
         ...
 
     async def moment(self, time_us: int) -> str:
-        """Return the bookmark of the last write at or before a time."""
+        """Return the bookmark of the last write at or before a Unix time in microseconds."""
         ...
 
     async def restore(self, bookmark: str) -> Restored:

@@ -1,4 +1,4 @@
-"""Moments as callers name them: a bookmark, a time as text, a number of seconds, or a datetime."""
+"""Parses a point in a database's history: a bookmark, a time as text, a Unix timestamp, or a datetime."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ Moment = str | int | float | datetime
 CLOCK_SKEW_SECONDS: Final = 5.0
 """How far a time may be ahead of this machine's clock and still count as the present."""
 _LEAST_MILLISECONDS: Final = 10**12
-"""A timestamp of 13 digits is in milliseconds. In seconds, it would lie beyond the year 30,000."""
+"""The smallest Unix timestamp that is read as milliseconds. In seconds, it would lie beyond the year 30,000."""
 _UNIT_SECONDS: Final = {"second": 1, "minute": 60, "hour": 3600, "day": 86_400, "week": 604_800}
 _AGO: Final = re.compile(rf"(\d+(?:\.\d+)?) ?({'|'.join(_UNIT_SECONDS)})s? ago", re.IGNORECASE)
 _UTC_NAME: Final = re.compile(r" ?(UTC|GMT|Z)$", re.IGNORECASE)
@@ -29,11 +29,11 @@ _DATE_FORMATS: Final = (
     "%a %d %b %H:%M:%S %z %Y",
     "%a, %d %b %Y %H:%M:%S %z",
 )
-"""What `date` prints in English locales, and the format of `date -R` and HTTP."""
+"""The formats that `date` prints in English locales, and the format of `date -R` and HTTP."""
 
 
 def bookmark_in(moment: Moment) -> str | None:
-    """The moment if it is a bookmark, else None."""
+    """Return the moment as a bookmark, or None if it is not one."""
     if isinstance(moment, str):
         try:
             return str(Bookmark.parse(moment.strip()))
@@ -43,7 +43,7 @@ def bookmark_in(moment: Moment) -> str | None:
 
 
 def time_us(moment: Moment) -> int:
-    """The moment in microseconds since 1970; raises `ParameterError` if it is no time."""
+    """Return the moment in microseconds since 1970. Raise `ParameterError` if it is not a time."""
     given: Any = moment
     try:
         if isinstance(moment, str):
@@ -95,5 +95,5 @@ def describe(moment: Moment) -> str:
 
 
 def as_text(time_us: int) -> str:
-    """A time as ISO 8601, UTC."""
+    """Return a time in ISO 8601 format, in UTC."""
     return datetime.fromtimestamp(time_us / 1_000_000, UTC).isoformat(timespec="milliseconds")

@@ -1,4 +1,4 @@
-"""The interface through which statements run, and its implementation for queries outside a session."""
+"""The `Asker` interface, through which a handle runs its queries, and its implementation outside a session."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from raylite.router.query.write import WritePermit
 
 
 class Asker(Protocol):
-    """Runs queries on one database."""
+    """Runs the queries of one handle: on the primary, in a session, or in a transaction."""
 
     @property
     def router(self) -> Router:
@@ -65,8 +65,8 @@ async def select(
 class PrimaryAsker:
     """Runs queries outside a session, any number at a time.
 
-    Queries run on the primary. If `at` is a bookmark, they read that past state. With `anywhere`, the nearest copy
-    serves the past state.
+    Queries run on the primary. If `at` is a bookmark, they read that past state. With `anywhere`, the nearest
+    replica serves the past state.
     """
 
     def __init__(
@@ -82,7 +82,7 @@ class PrimaryAsker:
         return bool(self._at)
 
     def read(self, mode: Mode, statements: tuple[Statement, ...], seconds: float) -> Asked | None:
-        """See `Asker.read`."""
+        """Try to run a fast read on the primary from the calling thread. See `Asker.read`."""
         if self._at or not seconds:
             return None
         query = Query(self.database_id, mode, statements, "", seconds, primary=True, expect_read=True)
@@ -96,7 +96,7 @@ class PrimaryAsker:
         seconds: float | None,
         permit: WritePermit | None = None,
     ) -> Asked:
-        """See `Asker.ask`. If the caller is cancelled, a write may still take effect."""
+        """Run a query, as `Asker.ask` describes. If the caller is cancelled, a write may still take effect."""
         given = seconds_of(seconds, self.seconds, self.config)
         query = Query(self.database_id, mode, statements, "", given, self._primary, self._at)
         return asked_of(await self.router.ask(query, permit))

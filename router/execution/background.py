@@ -1,4 +1,4 @@
-"""One event loop in a thread of its own, for callers without one."""
+"""The background event loop, on which the blocking API runs its coroutines."""
 
 from __future__ import annotations
 
@@ -20,12 +20,13 @@ import uvloop  # isort: skip - on Windows, which lacks it, the error of `raylite
 
 T = TypeVar("T")
 _TURN_SECONDS = 0.5
+"""The longest single wait for a result. Between two waits, the thread can notice Ctrl-C."""
 _EXECUTOR_THREADS = min(32, (os.cpu_count() or 1) + 4)
 """The size of asyncio's own default executor."""
 
 
 class Background:
-    """A thread with an event loop, started when it is first needed; for all threads of this process."""
+    """An event loop in its own thread. It starts on first use, and all threads of the process share it."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -36,7 +37,7 @@ class Background:
 
     @property
     def loop(self) -> asyncio.AbstractEventLoop:
-        """The running loop."""
+        """The background event loop. The first access starts it."""
         with self._lock:
             if self._loop is None:
                 self._loop = uvloop.new_event_loop()
@@ -49,19 +50,21 @@ class Background:
 
     @property
     def running(self) -> asyncio.AbstractEventLoop | None:
-        """The loop if it was started."""
+        """The background event loop, or None if it has not been started."""
         return self._loop
 
     @property
     def is_here(self) -> bool:
-        """Whether the calling thread is the loop's own, which must not wait for it."""
+        """Whether the calling thread is the loop's own thread, which would deadlock if it waited for the loop."""
         return threading.current_thread() is self._thread
 
     def run(self, work: Coroutine[object, object, T], seconds: float | None = None) -> T:
-        """The coroutine's result; an interrupt of the caller cancels it.
+        """Run a coroutine on the background loop, and return its result. An interrupt of the caller cancels it.
 
-        Raises `OutcomeUnknown` if it is cancelled by `stop`, or has no result after `seconds` (None: it has a
-        deadline of its own).
+        `seconds` may be None if the coroutine has its own deadline.
+
+        Raises:
+            OutcomeUnknown: `stop` cancelled the coroutine, or it did not finish within `seconds`.
         """
         if self.is_here:
             work.close()
@@ -81,7 +84,7 @@ class Background:
             answer.cancel()
 
     def stop(self) -> None:
-        """Cancels whatever runs and ends the thread; the next use starts another."""
+        """Cancel all tasks and end the loop's thread. The next use starts a new loop."""
         with self._lock:
             loop, thread = self._loop, self._thread
             self._loop = self._thread = None
@@ -90,15 +93,16 @@ class Background:
             thread.join(limits.CLOSE_SECONDS)
 
     def _forget(self) -> None:
-        """Begins anew in a forked child, which has the loop but not its thread."""
+        """Discard the loop in a forked child, which inherits the loop but not its thread."""
         self._lock = threading.Lock()
         self._loop = self._thread = None
 
 
 def _begin(work: Coroutine[object, object, T], answer: Future[T]) -> None:
-    """Runs the coroutine on the current loop for `answer`, which its caller may have given up at any instant.
+    """Start a coroutine on the current loop, and connect it to `answer`, which the caller may cancel at any time.
 
-    `asyncio.run_coroutine_threadsafe` makes the future itself: an interrupt before the caller holds it cancels nothing.
+    `asyncio.run_coroutine_threadsafe` creates the future itself, so an interrupt that arrives before the caller has
+    that future would not cancel the coroutine.
     """
     if answer.cancelled():
         work.close()
@@ -110,27 +114,27 @@ def _begin(work: Coroutine[object, object, T], answer: Future[T]) -> None:
 
 
 def _result(answer: Future[T], seconds: float) -> T:
-    """What it comes to; raises `OutcomeUnknown` after so long.
+    """Wait for a future's result. Raise `OutcomeUnknown` if it does not arrive within `seconds`.
 
-    It waits in short turns: one that begins just when an interrupt has come to another thread does not hear of it.
+    The wait is split into short ones, because a wait misses an interrupt that another thread received just as it began.
     """
     deadline = time.monotonic() + seconds
     while not answer.done():
         left = deadline - time.monotonic()
         if left <= 0:
             raise OutcomeUnknown("raylite client", f"the request did not finish within {seconds:g} s")
-        with contextlib.suppress(TimeoutError):  # the work's own is raised below
+        with contextlib.suppress(TimeoutError):  # the coroutine's own TimeoutError is raised below
             return answer.result(min(left, _TURN_SECONDS))
     return answer.result()
 
 
 def _cancel_on(loop: asyncio.AbstractEventLoop, task: asyncio.Task[T]) -> None:
-    with contextlib.suppress(RuntimeError):  # the loop was closed, and with it what ran there
+    with contextlib.suppress(RuntimeError):  # the loop is closed, so the task has ended
         loop.call_soon_threadsafe(task.cancel)
 
 
 def _hand_over(task: asyncio.Task[T], answer: Future[T]) -> None:
-    """Gives what the task came to to whoever still waits for it."""
+    """Copy a finished task's result or exception to `answer`, unless the caller has cancelled that future."""
     failure = CancelledError() if task.cancelled() else task.exception()
     if not answer.set_running_or_notify_cancel():
         return
@@ -141,13 +145,13 @@ def _hand_over(task: asyncio.Task[T], answer: Future[T]) -> None:
 
 
 def _serve(loop: asyncio.AbstractEventLoop) -> None:
-    """Runs the loop until it is stopped; what is under way then is cancelled."""
+    """Run the loop until it is stopped, then cancel its remaining tasks and close it."""
     asyncio.set_event_loop(loop)
     while True:
         try:
             loop.run_forever()
             break
-        except (SystemExit, KeyboardInterrupt):  # of a task: who waits for it gets it, and others go on
+        except (SystemExit, KeyboardInterrupt):  # a task raised it, and only its caller should get it
             continue
     tasks = asyncio.all_tasks(loop)
     for task in tasks:

@@ -25,7 +25,7 @@ class _NumpyValue(Protocol):
 
 
 Bindable = bool | int | float | str | Buffer | datetime.date | datetime.time | _NumpyValue | None
-"""The types that `bind` accepts."""
+"""The types of the values that `Statement.bind` accepts."""
 
 _NUMERIC_KINDS: Final = "biufc"
 """The values of NumPy's `dtype.kind` for arrays of numbers."""

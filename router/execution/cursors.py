@@ -63,7 +63,7 @@ class LaterBatches:
         self._fetcher.is_used = True
 
     def next_blocking(self) -> Batch:
-        """Return the next batch. The loop must be the background loop."""
+        """Wait on the calling thread for the next batch. The router must run on the background loop."""
         self._check()
         try:
             wait = self._seconds + limits.THREAD_GRACE_SECONDS
@@ -72,7 +72,7 @@ class LaterBatches:
             self._fail(error)
 
     async def next(self) -> Batch:
-        """Return the next batch."""
+        """Wait for the next batch of rows, and return it."""
         self._check()
         try:
             return self._decode(await self._fetcher.take(self._seconds))
@@ -116,7 +116,7 @@ class LaterBatches:
 
 
 class _Stream:
-    """The state that the blocking and the asyncio stream share."""
+    """The state that `RowStream` and `AsyncRowStream` share."""
 
     def __init__(self, router: Router, asked: Asked, seconds: float, loop: asyncio.AbstractEventLoop) -> None:
         answer, first = asked.answer, asked.answer.results[0]

@@ -30,7 +30,7 @@ class _Refusal:
 
 
 class _NotEncodable(TypeError, AttributeError):
-    """It is also an `AttributeError`, so that `inspect.getmembers` and debuggers skip the field."""
+    """The error for encoding an iterator. As an `AttributeError`, it lets `inspect` and debuggers skip the field."""
 
 
 @_as_dataclass

@@ -37,12 +37,12 @@ _CACHED_STATEMENTS: Final = 16
 
 
 def values(given: Iterable[object]) -> tuple[Value, ...]:
-    """Convert values to SQLite types. Raise `ParameterError` for an unsupported type."""
+    """Convert bound values to SQLite's types. Raise `ParameterError` for an unsupported type."""
     return tuple([to_value(one, position) for position, one in enumerate(given, 1)])
 
 
 def bound(sql: str, params: Parameters) -> Statement:
-    """Validate a statement with its values and return it."""
+    """Return a validated statement with its values converted to SQLite's types."""
     if params.__class__ is not tuple and params.__class__ is not list:
         params = _in_order(checked(Mode.RUN, sql).sql, params)
     return checked(Mode.RUN, sql, values(params))

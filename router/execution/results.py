@@ -264,7 +264,7 @@ def first_of(rows: Rows, column: str | None) -> Row | Value:
 
 
 class Asked(msgspec.Struct, frozen=True):
-    """A successful response. The fields are those of `Reply`. `attempts` is 0 for a read of a local file."""
+    """A successful response with the statistics of its `Reply`. `attempts` is 0 for an in-process read."""
 
     answer: Answer
     attempts: int

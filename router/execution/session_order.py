@@ -89,7 +89,7 @@ class SessionAsker:
         return str(seen) if seen else ""
 
     def read(self, mode: Mode, statements: tuple[Statement, ...], seconds: float) -> Asked | None:
-        """See `Asker.read`. D1 queries come from remote users, so they never run in this process."""
+        """Try to run a read on the calling thread. D1 queries come from remote users, so they never run there."""
         if self._dialect is not Dialect.RAYLITE or self.doubts or not self._lock.try_acquire():
             return None
         try:
@@ -112,7 +112,7 @@ class SessionAsker:
         seconds: float | None,
         permit: WritePermit | None = None,
     ) -> Asked:
-        """See `Asker.ask`.
+        """Run a query after the session's earlier ones. See `Asker.ask`.
 
         A query that is cancelled while it waits for the session lock does not run. After that, the server interrupts
         the query if it is a long one, and the session's next query waits for the outcome.
@@ -131,7 +131,7 @@ class SessionAsker:
         left: float,
         permit: WritePermit | None,
     ) -> Reply:
-        """As `ask`, but return a failure as a reply. `build` creates the query from the fields of `Query`."""
+        """Run a query as `ask` does, but return a failure as a reply. `build` takes the fields of `Query`."""
         if not self._lock.try_acquire():
             left = await self._lock.acquire(left)
         if self.doubts:
@@ -171,7 +171,7 @@ class SessionAsker:
         )  # fmt: skip
 
     def see(self, bookmark: str) -> None:
-        """See `SessionState.see`. An empty bookmark has no effect."""
+        """Make later queries see a bookmark, as `SessionState.see` describes. An empty bookmark has no effect."""
         with self._seeing:
             self.state = self.state.see(bookmark)
 

@@ -127,7 +127,7 @@ class TransactionAsker:
             self.is_over = True
 
     def check_outcome(self, raised: BaseException | None) -> None:
-        """Raise another error if the one that ends the transaction's block would deny the writes of its commit."""
+        """Raise another error if `raised`, which ends the `with` block, would wrongly say that nothing was applied."""
         if self._has_applied is False or (denial := denial_in(raised)) is None:
             return
         if self._has_applied is None:
@@ -165,7 +165,7 @@ class TransactionAsker:
             )
         if self._lost is not None:
             raise self._lost.with_traceback(None)
-        self._lost = self._interrupted  # it stands unless a response arrives
+        self._lost = self._interrupted  # the transaction counts as lost unless a response arrives
         self._commits = mode is Mode.COMMIT
         self._has_applied = None if self._commits else False
         reply, request = None, None
@@ -211,7 +211,10 @@ class TransactionAsker:
 
 
 def denial_in(raised: BaseException | None) -> Error | None:
-    """Return the error that tells its caller that nothing was applied: `raised` itself, or a member of that group."""
+    """Return the error that reports that nothing was applied: `raised` itself, or a member of that exception group.
+
+    Such an error about one statement must not pass for the outcome of a transaction that has committed.
+    """
     if isinstance(raised, BaseExceptionGroup):
         return next((found for one in raised.exceptions if (found := denial_in(one)) is not None), None)
     return raised if isinstance(raised, Error) and not raised.may_have_applied else None

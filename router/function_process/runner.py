@@ -63,7 +63,7 @@ class _Loaded(NamedTuple):
 
 
 class _Failed(Exception):
-    """The fields are the reason and the advice of a `FunctionError`."""
+    """The function cannot be loaded, or its result cannot be pickled. The arguments are a reason and advice."""
 
 
 class Runner:

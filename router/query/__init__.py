@@ -1,1 +1,1 @@
-"""Routing of one query to a primary or replica, with retries."""
+"""Sends one query to a primary or replica, with retries."""

@@ -16,11 +16,11 @@ from raylite.router.query.router import Router
 
 _RENEWALS_PER_LEASE: Final = 4
 _tasks: Final[set[asyncio.Task[None]]] = set()
-"""An event loop holds its tasks only weakly."""
+"""References to the running tasks of all cursors, because an event loop holds its tasks only weakly."""
 
 
 class BatchFetcher:
-    """The client's end of one cursor. All methods belong to the router's event loop.
+    """The client's end of one cursor. All methods must be called on the router's event loop.
 
     Args:
         router: The database's router.

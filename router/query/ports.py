@@ -21,7 +21,7 @@ class Route(msgspec.Struct, frozen=True):
         database_id: The database's id.
         primary: The primary's actor.
         nearest: The actors that can serve a read, best first. The list includes the primary.
-        is_hosted: Whether the first of `nearest` is a guest, whose file only its host may open.
+        is_hosted: Whether the first of `nearest` is a guest, whose database file only its host may open.
         on_demand: The region of a nearer replica that a session read should start, or "".
     """
 
@@ -130,7 +130,7 @@ class Directory(Protocol):
         ...
 
     def responded(self, name: str) -> None:
-        """Note that a database has responded after `await_change`."""
+        """Record that a database has responded after `await_change`."""
         ...
 
     def open_replica(self, name: str, route: Route) -> None:

@@ -1,7 +1,7 @@
-"""The read path: a local replica's file, the nearest copy, a hedged attempt at the next copy, and the primary.
+"""The read path: an in-process read, the nearest replica, a hedged attempt at the next replica, and the primary.
 
 A read is sent with `expect_read`, so the server never lets it write. It therefore needs no idempotency key, can be
-sent to several copies at once, and never has an unknown outcome. If the server responds with `NEEDS_WRITER`, the query
+sent to several actors at once, and never has an unknown outcome. If the server responds with `NEEDS_WRITER`, the query
 continues on the write path.
 """
 
@@ -73,7 +73,7 @@ def read_directly(
 
 
 class ReadRequest(Request):
-    """A query that is expected to only read. If a copy is slow, the next one is asked too. The first response wins."""
+    """A query that is expected to only read. If an actor is slow, the next is asked too. The first response wins."""
 
     _is_cancelled = False
     _successor: Request | None = None
@@ -222,7 +222,7 @@ class ReadRequest(Request):
         return None
 
     def _should_retry(self, error: Error, *, has_next: bool) -> bool:
-        """Return whether to continue after an error. `has_next` is true if another copy remains to be tried."""
+        """Return whether to continue after an error. `has_next` is true if another actor remains to be tried."""
         if isinstance(
             error, OutcomeUnknown
         ):  # only a response was lost, here or between a replica and the primary

@@ -38,7 +38,7 @@ SHUT_DOWN: Final = "the client shut down before the response arrived"
 
 _RETRIED_UNTIL_DEADLINE: Final = (Unreachable, NotPrimary, Interrupted)
 _RETRIED_BRIEFLY: Final = (NoQuorum, DatabaseNotFound)
-"""These pass quickly if followers are restarting or a routing table is in transit. Otherwise the caller must know."""
+"""Errors that are brief if followers are restarting or a routing table is in transit. If one lasts, it is raised."""
 _REPORTED_AS_TIMEOUT: Final = (Unreachable, NotPrimary, OutcomeUnknown)
 
 query_numbers: Final = count(1 << 47 | secrets.randbits(47))

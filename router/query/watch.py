@@ -26,7 +26,7 @@ async def poll(router: Router, query: Query) -> tuple[Answer, int]:
     """Send one long poll, and return its response and the number of attempts.
 
     Raises:
-        Unavailable: No copy could serve the poll within `query.seconds`.
+        Unavailable: No primary or replica could serve the poll within `query.seconds`.
         Error: The query failed, or the database was deleted.
     """
     deadline, attempts = boottime() + query.seconds, 0
@@ -55,7 +55,7 @@ async def wait_for_commit(
     primary: bool = False,
     retry_seconds: float | None = None,
 ) -> str:
-    """Wait until a copy shows a commit after a bookmark.
+    """Wait until a commit after a bookmark is visible on the primary or the nearest replica.
 
     A read that carries the returned bookmark sees that commit. Pass the same bookmark to the next call. Do not pass
     the bookmark of the read's response, which can be newer than the state that the read saw.
@@ -63,16 +63,16 @@ async def wait_for_commit(
     Args:
         router: The database's router.
         database_id: The database's id.
-        after: A bookmark, or "" to get the copy's current position at once.
+        after: A bookmark, or "" to get the current position at once.
         seconds: The longest wait, which may be infinite.
-        primary: Wait at the primary instead of the nearest copy.
-        retry_seconds: How long to retry while no copy responds. The default is the `query_seconds` setting.
+        primary: Wait at the primary instead of the nearest replica.
+        retry_seconds: How long to retry while no actor responds. The default is the `query_seconds` setting.
 
     Returns:
-        The copy's position, or `after` if the copy showed no later commit within `seconds`.
+        The visible position, or `after` if no later commit became visible within `seconds`.
 
     Raises:
-        Unavailable: No copy responded for `retry_seconds`.
+        Unavailable: No primary or replica responded for `retry_seconds`.
         DatabaseNotFound: The database was deleted.
         BookmarkError: The bookmark is not in the database's history.
     """

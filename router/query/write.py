@@ -52,7 +52,7 @@ FINAL_ERRORS: Final = (
 
 
 class WritePermit:
-    """Settles the race between a thread that gives up on a query and the event loop that sends it as a write.
+    """Decides the race between a thread that gives up on a query and the event loop that sends it as a write.
 
     The first of `use` and `revoke` succeeds, and the other fails.
     """

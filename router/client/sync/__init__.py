@@ -1,4 +1,4 @@
-"""The client API for callers without an event loop. Everything runs on one background loop of this process.
+"""The blocking client API. It runs the asyncio API on one background event loop of this process.
 
 Any thread may call it. Ctrl-C ends the wait, but a write that was already sent may still take effect.
 """

@@ -25,7 +25,7 @@ LEAST_SECONDS = 0.001
 
 
 class Blocking:
-    """Runs the queries of a blocking object on the background loop. `seconds` is the default timeout."""
+    """The base class of blocking handles. Queries run on the background loop. `seconds` is the default timeout."""
 
     def __init__(self, asker: Asker, seconds: float) -> None:
         self._asker, self._seconds = asker, seconds

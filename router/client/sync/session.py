@@ -80,7 +80,7 @@ class DatabaseOrSession(Queries):
 
         Raises:
             ParameterError: A table is not in the feed.
-            CursorLost: The copy that served the snapshot stopped during the iteration. Take a new snapshot.
+            CursorLost: The primary or replica that served the snapshot stopped. Take a new snapshot.
 
         Example:
             ```python

@@ -1,1 +1,1 @@
-"""`Database.call`: the caller's side, and the code of the process that runs functions on the primary's node."""
+"""`Database.call`: pickles a function for the primary's node, and lets the function run its queries there."""

@@ -25,7 +25,7 @@ class FunctionAsker(TransactionAsker):
 
     Attributes:
         ending: `Mode.COMMIT` or `Mode.ROLLBACK` if the function has asked for one. It takes effect after the function.
-        recalls: See `Query`.
+        recalls: The session's values of `last_insert_rowid()` and `changes()`.
     """
 
     def __init__(
@@ -43,7 +43,7 @@ class FunctionAsker(TransactionAsker):
         self.is_over = False
 
     def read(self, mode: Mode, statements: tuple[Statement, ...], seconds: float) -> Asked:
-        """Run any query, even a write."""
+        """Run a query on the calling thread. Unlike other askers, this one can run a write that way too."""
         answer = self._exchange(self, mode, statements, seconds)
         if isinstance(answer, Failure):
             raise from_failure(answer)
@@ -58,7 +58,7 @@ class FunctionAsker(TransactionAsker):
         seconds: float | None,
         permit: WritePermit | None = None,
     ) -> Asked:
-        """See `Asker.ask`."""
+        """Run a query without suspending the coroutine. See `Asker.ask`."""
         return self.read(mode, statements, seconds_of(seconds, self.config.max_query_seconds, self.config))
 
     def check_open(self) -> None:
@@ -69,12 +69,12 @@ class FunctionAsker(TransactionAsker):
             )
 
     async def commit(self, seconds: float | None) -> None:
-        """See `ending`."""
+        """End the transaction, and have the primary commit it when the function ends."""
         self.check_open()
         self.ending, self.is_over = Mode.COMMIT, True
 
     def roll_back(self) -> None:
-        """See `ending`."""
+        """End the transaction, and have the primary roll it back when the function ends."""
         if not self.is_over:
             self.ending, self.is_over = Mode.ROLLBACK, True
 

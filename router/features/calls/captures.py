@@ -23,7 +23,7 @@ Captures = list[object]
 
 CACHED_FUNCTIONS: Final = 256
 _OBJECTS: Final = 250
-"""A function that captures more objects is pickled for each call."""
+"""The most captured objects that are compared. A function that captures more is pickled for each call."""
 _IMMUTABLE: Final = frozenset(
     (type(None), bool, int, float, complex, str, bytes, range, object, CodeType, GetSetDescriptorType)
 ) | {re.Pattern, logging.Logger}
@@ -64,7 +64,7 @@ def are_same(one: Captures | None, other: Captures | None) -> bool:
 
 
 def _is_installed(value: Any) -> bool:
-    """Return whether a pickle only names the value."""
+    """Return whether a value belongs to an installed module, so that a pickle has only its name."""
     if isinstance(value, ModuleType):
         return not is_own(value) and value.__spec__ is not None
     if not isinstance(value, FunctionType | BuiltinFunctionType | type):

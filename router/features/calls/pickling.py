@@ -20,7 +20,7 @@ from raylite.router.features.calls.ownership import is_own, module_of
 from raylite.router.query.router import Router
 
 PLAIN_TYPES: Final = frozenset((type(None), bool, int, float, str, bytes))
-"""Values that need no cloudpickle."""
+"""The types of the values that the standard `pickle` module handles, without cloudpickle."""
 _CACHE_WRAPPER: Final = type(lru_cache(len))
 _registry_lock: Final = threading.Lock()
 _sent_tokens: Final[WeakKeyDictionary[type, str]] = WeakKeyDictionary()

@@ -52,7 +52,7 @@ _PAGE: Final = f"""
     WHERE position BETWEEN (SELECT * FROM start) AND (SELECT * FROM start) + {limits.FEED_PAGE_BYTES}
     ORDER BY position LIMIT {limits.FEED_PAGE_ROWS}
 """
-"""The row at a position and the following rows. If the second parameter is true, the first row's body is left out.
+"""Selects the feed's rows from a position on. If the second parameter is true, the first row's body is left out.
 
 Without a position, the page starts at the last row of the oldest transaction, because its first rows are trimmed.
 """
@@ -99,7 +99,7 @@ class _Row(NamedTuple):
 
 
 class FeedReader:
-    """The position of one consumer. A failed or cancelled call loses nothing, and can be repeated.
+    """Reads the change feed for one consumer. A failed or cancelled call loses no change, and can be repeated.
 
     Args:
         asker: Reads at the primary, or in a session.

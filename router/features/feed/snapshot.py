@@ -34,7 +34,7 @@ _STATE: Final = f"""
     FROM {CHANGES_TABLE} WHERE position = (SELECT max(position) FROM {CHANGES_TABLE})
 """
 _SNAPSHOT: Final = f"{_STATE} -- and the rows of a snapshot"
-"""Has its own text, because statistics and the choice of a connection go by the text."""
+"""The query for a snapshot. It differs from `_STATE` because statistics and the choice of connection go by the SQL."""
 _ATTEMPTS: Final = 5
 
 

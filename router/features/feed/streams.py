@@ -16,7 +16,7 @@ from raylite.router.features.feed.reader import Change, FeedReader
 
 
 class _Changes:
-    """The state that the blocking and the asyncio iterator share. See `Database.changes` for the arguments."""
+    """The state that `Changes` and `AsyncChanges` share. See `Database.changes` for the arguments."""
 
     def __init__(
         self,

@@ -59,7 +59,7 @@ async def load_staged(asker: PrimaryAsker, staged: TableLoad, timeout: float | N
 
 
 async def describe(asker: PrimaryAsker, table: str, seconds: float) -> Target:
-    """Look up the columns of a table, which need not exist."""
+    """Return the columns of a table. A table that does not exist has none."""
     check_table_name(table)
     timeout = min(max(seconds, 0.001), asker.seconds)
     return Target(table, await select(asker, COLUMNS_SQL, (table,), timeout))

@@ -64,7 +64,7 @@ class ResultPoller:
     Args:
         session: Supplies the bookmark that each result must include, and sees each result.
         statement: The statement.
-        seconds: The time limit for each run, and for retries while no copy responds.
+        seconds: The time limit for each run, and for retries while no primary or replica responds.
         digest: The digest of a result that the consumer already has.
 
     Attributes:
@@ -122,7 +122,7 @@ class ResultPoller:
 
 
 class _LiveQuery:
-    """The state that the blocking and the asyncio iterator share."""
+    """The state that `LiveQuery` and `AsyncLiveQuery` share."""
 
     def __init__(
         self, asker: Asker, statement: Statement, seconds: float | None, idle_seconds: float | None
@@ -144,7 +144,7 @@ class _LiveQuery:
         )
 
     async def _wait(self) -> Asked | None:
-        """Return the next result, or None if the loop is over."""
+        """Return the next result, or None if the iterator was closed or the idle timeout has passed."""
         return await self._waiter.wait(partial(self._poller.wait, self._idle_seconds))
 
     def _accept(self, asked: Asked | None) -> LiveResult | None:

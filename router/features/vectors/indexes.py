@@ -53,7 +53,7 @@ _TABLE: Final = """SELECT t.name, t.type = 'table' AND NOT t.wr AND t.name NOT L
 
 
 async def list_indexes(asker: PrimaryAsker, timeout: float | None) -> list[VectorIndex]:
-    """See `Database.vector_indexes`."""
+    """Return the database's vector indexes. See `Database.vector_indexes`."""
     [(listed,)] = await select(asker, "SELECT raylite_vector_indexes()", (), timeout)
     return msgspec.json.decode(str(listed), type=list[VectorIndex])
 
@@ -67,7 +67,7 @@ async def create_index(
     rebuild: bool,
     timeout: float | None,
 ) -> VectorIndex:
-    """See `Database.create_vector_index`."""
+    """Create or update a column's index, and wait until it is built. See `Database.create_vector_index`."""
     check_names(table, column)
     check_metric(metric)
     check_table(table)
@@ -99,7 +99,7 @@ async def create_index(
 
 
 async def drop_index(asker: PrimaryAsker, table: str, column: str, timeout: float | None) -> bool:
-    """See `Database.drop_vector_index`."""
+    """Drop a column's index, and return whether it had one. See `Database.drop_vector_index`."""
     check_names(table, column)
     work = _Work(asker, table, column, timeout)
     if await work.index() is None:
@@ -169,7 +169,7 @@ class _Work:
             )
 
     async def train(self, request: IndexRequest, rows: int) -> IndexRequest:
-        """Download a random sample and train on it."""
+        """Download a random sample of the vectors, and return the request with a model that was trained on it."""
         import numpy as np  # noqa: PLC0415 - programs without vectors do not pay for these imports
 
         from raylite.router.features.vectors.training import train  # noqa: PLC0415
@@ -212,7 +212,7 @@ class _Work:
         return index
 
     async def index(self) -> VectorIndex | None:
-        """Return the column's index."""
+        """Return the column's vector index, or None if it has none."""
         key = folded(self._table), folded(self._column)
         found = await list_indexes(self._primary, self._seconds())
         return next((one for one in found if (folded(one.table), folded(one.column)) == key), None)

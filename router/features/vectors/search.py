@@ -69,8 +69,9 @@ def search_statement(
 
 @lru_cache(64)
 def _sql(table: str, column: str, where: str | None, columns: tuple[str, ...] | None) -> str:
-    """SQLite numbers named parameters in the order of their first use, which `search_statement` follows.
+    """Return the SQL of a search.
 
+    SQLite numbers named parameters in the order of their first use, which `search_statement` follows.
     With a bare parameter after LIMIT, SQLite would compile the statement again for each search.
     """
     source = quoted(table)
@@ -138,7 +139,7 @@ def as_query(vector: Any) -> bytes:
 
 
 def check_names(table: object, column: object) -> None:
-    """Raise `ParameterError` unless both can be names."""
+    """Raise `ParameterError` unless the table and the column are given as non-empty strings."""
     if not all(isinstance(one, str) and one for one in (table, column)):
         raise ParameterError(
             f"the table and the column must be given by name, not as {table!r} and {column!r}"
@@ -146,7 +147,7 @@ def check_names(table: object, column: object) -> None:
 
 
 def check_metric(metric: object) -> None:
-    """Raise `ParameterError` unless this is a metric or None."""
+    """Raise `ParameterError` unless the metric is "cosine", "l2" or None."""
     if metric is not None and not (isinstance(metric, str) and metric in DISTANCE_FUNCTIONS):
         raise ParameterError(f"the metric must be 'cosine' or 'l2', not {metric!r}")
 

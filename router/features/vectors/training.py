@@ -21,9 +21,9 @@ from raylite.policies.errors import NotAllowed
 from raylite.policies.features.vectors import MIN_OVERSAMPLING, TUNED_K, IndexRequest
 
 _RECALL: Final = 0.98
-"""The target on the sample. It leaves a margin for the error of the estimate."""
+"""The recall that training aims for on the sample. It leaves a margin for the error of the estimate."""
 _QUANTIZER_RECALL: Final = 0.992
-"""The target if all buckets are scanned, which leaves the rest of the loss to the choice of buckets."""
+"""The recall to reach if all buckets are scanned. The rest of the permitted loss is left to the choice of buckets."""
 _OVERSAMPLINGS: Final = [round(MIN_OVERSAMPLING * 2 ** (one / 2)) for one in range(11)]
 _QUERIES: Final = 500
 _QUERIES_AT_ONCE: Final = 50

@@ -41,7 +41,7 @@ _FLOAT_LIST: Final = re.compile(r"\[[-+.,\denul]+\]")
 
 
 class ArrowSource:
-    """Converts the data of one load.
+    """Converts the Arrow data or the pandas data frame of one load to batches.
 
     Attributes:
         notes: What was changed or assumed, once for each column. Each note is its own key.

@@ -76,7 +76,7 @@ class Values(msgspec.Struct, frozen=True):
 
     @classmethod
     def of(cls, values: Sequence[Value]) -> Values:
-        """Find the kinds of plain values."""
+        """Return the column for a list of SQLite values, with the kinds that occur among them."""
         kinds, types = Kinds.NONE, set(map(type, values))
         for python_type in types:
             kinds |= _KINDS.get(python_type, Kinds.NONE)

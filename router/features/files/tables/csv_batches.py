@@ -23,7 +23,7 @@ from raylite.router.features.files.transfer.moving import Step
 
 
 class CsvSource:
-    """One CSV file. `notes` receives what was assumed about it."""
+    """Reads one CSV or TSV file as batches. `notes` receives what was assumed about the file."""
 
     def __init__(self, file: TextFile, target: Target, options: ReadOptions, notes: list[str]) -> None:
         self._file, self._target, self._options, self._notes = file, target, options, notes
@@ -99,7 +99,7 @@ class CsvSource:
 def _spool(
     reader: CellReader, columns: Sequence[ColumnProfile], path: Path, report: Callable[[], None]
 ) -> list[str]:
-    """Show every cell to its column's profile, and store the cells. Return the last row."""
+    """Pass every cell to its `ColumnProfile`, and store the cells in a temporary file. Return the last row."""
     schema = pa.schema([(str(at), pa.string()) for at in range(len(columns))])
     block: list[Any] = []
     with translated(path):

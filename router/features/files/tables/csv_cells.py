@@ -20,7 +20,7 @@ from raylite.router.features.files.tables.text_files import check_empty_rows
 _SAMPLE_CHARACTERS: Final = 64 << 10
 _BLOCK_CHARACTERS: Final = limits.LOAD_CHUNK_BYTES // 2
 _BLOCK_COLUMNS: Final = 200
-"""Blocks are larger for each so many columns, because every column of a block has a fixed cost."""
+"""A block grows by its base size for each this many columns, because every column of a block has a fixed cost."""
 _LINE: Final = re.compile(r"[^\r\n]*(?:\r\n?|\n)|[^\r\n]+")
 _QUOTING: Final = (
     'Enclose a field that contains a quote in quotes, and double the quote: "5"" disk". '
@@ -38,12 +38,12 @@ class Lines:
         self._unread = io.StringIO(newline="")
 
     def skip(self, count: int) -> None:
-        """Drop lines."""
+        """Read and discard the next `count` lines."""
         for _ in islice(iter(self.next_line, ""), count):
             pass
 
     def sample(self) -> list[str]:
-        """Read the first lines."""
+        """Read the first lines of the text, from which its layout is detected."""
         return _LINE.findall(self.next_block(_SAMPLE_CHARACTERS))
 
     def next_block(self, characters: int) -> str:

@@ -20,7 +20,7 @@ DELIMITERS: Final = ",;\t|"
 _SAMPLE_ROWS: Final = 200
 _TITLE_ROWS: Final = 30
 _SAMPLE_CELLS: Final = 1 << 15
-"""More than a spreadsheet has columns. The rest of a longer row says nothing new about the layout."""
+"""The most cells of a row that are sampled: more than a spreadsheet has. Further cells would not change the layout."""
 _LONE_COMMA: Final = re.compile(r"(?<!\d),|,(?!\d)")
 _EXCEL_HINT: Final = re.compile(r'"?sep=([ -!#-~\t])"?\s*', re.IGNORECASE)
 _NUMBER: Final = re.compile(r"\s*[-+]?\d[\d.,]*\s*")
@@ -87,7 +87,7 @@ class _Row(NamedTuple):
 
 
 class _Candidate(NamedTuple):
-    """A delimiter's layout, and its merits in the order of their weight."""
+    """The layout that a delimiter gives, and scores for how well it fits, the most important first."""
 
     layout: Layout
     names_columns: bool = False

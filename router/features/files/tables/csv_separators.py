@@ -41,7 +41,7 @@ def choose_notations(columns: Sequence[ColumnProfile], delimiter: str, decimal: 
 
 
 def _shown_decimal(column: ColumnProfile, delimiter: str) -> str:
-    """Return the decimal separator that a column proves the file to have, or ""."""
+    """Return the file's decimal separator if this column's cells prove which it is, and otherwise ""."""
     if column.notations <= WITH_POINT:
         return "." if column.has_point or column.commas else ""
     if not column.notations <= WITH_COMMA:

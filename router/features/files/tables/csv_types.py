@@ -64,7 +64,7 @@ _PATTERNS: Final = {
 
 
 class ColumnProfile:
-    """What the cells of one column have shown so far.
+    """Collects evidence about the type and the number notation of one CSV column from its cells.
 
     Attributes:
         notations: The notations that fit every cell.
@@ -90,7 +90,7 @@ class ColumnProfile:
         self.example = self._misfit = self._inexact = ""
 
     def observe(self, cells: Any) -> None:
-        """Take the next cells into account."""
+        """Update the profile with the column's next cells."""
         first_row, self._rows = self._rows + 1, self._rows + len(cells)
         if self._first == "" and cells.null_count < len(cells):
             self._first = cells.drop_null()[0].as_py()
@@ -155,7 +155,7 @@ class ColumnProfile:
         self._has_one_decimal = self._has_one_decimal or _any(compute.match_like(cleaned, "%._"))
 
     def _observe_long(self, cell: str) -> None:
-        """Note a number that a REAL or an INTEGER would change."""
+        """Record a number that a REAL or an INTEGER would change."""
         if self.notations & {Notation.WHOLE_POINT, Notation.WHOLE_COMMA} or cell.lstrip("-+").isdigit():
             digits = re.sub(r"\D", "", cell).lstrip("0")
             number = int(digits[:20] or 0)

@@ -26,7 +26,7 @@ from raylite.router.features.files.tables.text_files import TextFile, check_empt
 
 _BLOCK_CHARACTERS: Final = limits.LOAD_CHUNK_BYTES // 2
 _TOKEN_CHARACTERS: Final = 16
-"""An error this near to the end of the buffer may be due to a token that the buffer cuts in two."""
+"""A syntax error within this many characters of the buffer's end may come from a token that is still incomplete."""
 _NOT_SPACE: Final = re.compile(r"[^ \t\r\n\ufeff]")
 _SHAPE: Final = 'The file must hold an array of objects, or one object on each line, such as {"id": 1}.'
 _BARE_HEX: Final = re.compile(r"(?=.*\d)(?:[0-9a-f]{8,}|[0-9A-F]{8,})")
@@ -212,7 +212,7 @@ class _Columns:
 
 
 class _Column:
-    """Reads the notations that only JSON has. The `Encoder` then converts the values to the column's type."""
+    """Decodes the JSON values of one column. The `Encoder` then converts them to the column's type."""
 
     def __init__(self, name: str, wanted: Wanted | None, notes: list[str]) -> None:
         self.name, self._wanted, self._notes = name, wanted, notes
@@ -240,7 +240,7 @@ class _Column:
             ) from None
 
     def _with_numbers(self, found: list[Any]) -> list[Any]:
-        """Replace the numbers that are still as written. A TEXT column keeps their digits."""
+        """Convert the numbers that the parser left as raw JSON text. A TEXT column keeps their digits."""
         if self._wanted is Wanted.TEXT:
             return [_written(one) if type(one) is msgspec.Raw else one for one in found]
         numbers: list[Any] = [one for one in found if type(one) is msgspec.Raw]

@@ -18,7 +18,7 @@ from raylite.router.features.files.transfer.local_files import Destination, comp
 
 
 class Output:
-    """A context manager that writes to a temporary file, and removes it at the end. The other methods block."""
+    """Writes an exported table through a temporary file, which the end of the `with` block deletes. Methods block."""
 
     _writer: Writer
     _raw: BinaryIO

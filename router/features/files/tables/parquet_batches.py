@@ -24,11 +24,11 @@ from raylite.router.features.files.tables.options import shown
 
 _BUFFER_BYTES: Final = 64 << 10
 _DECODED_BYTES: Final = 16 << 20
-"""The size that the rows of one read would have if each had the largest values of their row group."""
+"""The size limit for the rows of one read, assuming that each row has the largest values of its row group."""
 _SAMPLE_ROWS: Final = 256
 _NUMBER_BYTES: Final = 8
 _LENGTH_BYTES: Final = 5
-"""More than the space that the length of a text and its null flag take in a page."""
+"""An upper bound on the bytes that the length of a text value and its null flag take in a Parquet page."""
 
 
 class _Group(NamedTuple):
@@ -41,7 +41,7 @@ class _Group(NamedTuple):
 
 
 class ParquetFile:
-    """One file. `name` is what messages call it. `advance` receives the fraction that was read, and may raise."""
+    """Reads a Parquet file that messages call `name`. `advance` receives the fraction that was read, and may raise."""
 
     _file: pa.NativeFile
     _metadata: Any = None
@@ -51,7 +51,7 @@ class ParquetFile:
         self._path, self._name, self._source, self._advance = path, name, source, advance
 
     def batches(self) -> Iterator[Batch]:
-        """Yield the rows. Raise `ParameterError` if the file is damaged, and `LimitExceeded` if it is too large."""
+        """Yield the rows. Raise `ParameterError` if the file is corrupt, and `LimitExceeded` if it is too large."""
         try:
             with pa.OSFile(str(self._path), "rb") as self._file:
                 reader = self._reader()

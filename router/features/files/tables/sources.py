@@ -49,7 +49,7 @@ _OPTION_FORMATS: Final = {
 
 
 class Reading:
-    """One pass over a source. `report` receives progress and may raise. `notes` collects what was assumed."""
+    """Reads the source of one load. `report` receives progress and may raise. `notes` collects what was assumed."""
 
     def __init__(self, target: Target, options: ReadOptions, report: Callable[[Step], None]) -> None:
         self._target, self._options, self._report = target, options, report
@@ -139,7 +139,7 @@ def _from_stream(source: Any, arrow: ArrowSource) -> Iterator[Batch]:
 
 
 def _format_of(head: bytes) -> Format:
-    """Return the format of a file whose name does not tell."""
+    """Guess a file's format from its first bytes, for a file whose name does not imply one."""
     if head.startswith(_PARQUET):
         return Format.PARQUET
     if head.startswith(_ZIP):

@@ -36,7 +36,7 @@ _WANTED: Final = (
     (re.compile(r"\b(?:DEC|DECIMAL|NUMERIC|NUMBER|MONEY)\b"), Wanted.NUMERIC),
     (re.compile(r"^(?!ANY$)."), Wanted.OTHER),
 )
-"""What declared types mean. The first match counts, as in SQLite's rules of affinity."""
+"""How to read values for each declared column type. The first match counts, as in SQLite's rules of affinity."""
 
 
 class Column(msgspec.Struct, frozen=True):

@@ -17,7 +17,7 @@ from raylite.router.features.files.transfer.local_files import GZIP_ERRORS, deco
 _BLOCK_BYTES: Final = 1 << 20
 _HEAD_BYTES: Final = 4096
 _EMPTY_ROWS: Final = 1 << 21
-"""Twice the rows of an Excel sheet, which can all be saved as empty rows."""
+"""The number of empty rows that any file may have: twice the rows of an Excel sheet, which can all be empty."""
 _MARKS: Final = (
     (codecs.BOM_UTF32_LE, "utf-32"),
     (codecs.BOM_UTF32_BE, "utf-32"),
@@ -52,7 +52,7 @@ class TextFile:
             return file.read(_HEAD_BYTES)
 
     def choose_encoding(self, given: str | None, notes: list[str]) -> None:
-        """Settle the encoding for `open`. Raise `ParameterError` if the text is neither Unicode nor Western."""
+        """Choose the encoding for `open`. Raise `ParameterError` if the text is neither Unicode nor Western."""
         head = self.head()
         if marked := next((name for mark, name in _MARKS if head.startswith(mark)), None):
             self._encoding = marked

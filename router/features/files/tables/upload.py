@@ -25,7 +25,7 @@ def write_chunks(path: Path, chunks: Iterable[bytes], check: Callable[[], None])
 
 
 def write_trailer(path: Path, load: TableLoad) -> None:
-    """Complete the file."""
+    """Complete the upload file by appending the description of the load."""
     encoded = msgspec.msgpack.encode(load)
     with translated(path), path.open("ab") as file:
         file.writelines((encoded, len(encoded).to_bytes(LENGTH_BYTES)))

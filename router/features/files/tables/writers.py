@@ -18,7 +18,7 @@ from raylite.router.features.files.tables.options import shown
 Rows = Sequence[Sequence[Value]]
 
 _NEEDS_QUOTES: Final = re.compile(r'[,;\t|"\r\n]|^(?:\s|\ufeff|$)|\s$')
-"""Every delimiter that a reader might detect is quoted, not only the file's own."""
+"""Matches a CSV field that needs quotes, such as one with any delimiter that a reader might detect."""
 _FORMULA: Final = re.compile(r"\s*[=+\-@＝＋－＠]|[\t\r\n]")
 _ROW_GROUP_BYTES: Final = 16 << 20
 
@@ -36,21 +36,21 @@ class Writer(Protocol):
 
 
 class CsvWriter:
-    """Writes NULL as an empty field and empty text as `""`."""
+    """Writes a table as CSV or TSV. NULL becomes an empty field, and empty text becomes `""`."""
 
     def __init__(self, file: BinaryIO, columns: Sequence[str], delimiter: str, escape_formulas: bool) -> None:
         self._file, self._delimiter, self._escape_formulas = file, delimiter, escape_formulas
         self.write([columns])
 
     def write(self, rows: Rows) -> None:
-        """See `Writer`."""
+        """Write one line for each row."""
         lines = [self._delimiter.join(map(self._field, row)) for row in rows]
         # Readers skip a row in which every field is empty.
         text = "".join([f"{line}\n" if line.strip(self._delimiter) else f'""{line}\n' for line in lines])
         self._file.write(text.encode())
 
     def finish(self, check: Callable[[], None]) -> None:
-        """See `Writer`."""
+        """Do nothing, because a CSV file has no trailer."""
 
     def _field(self, value: Value) -> str:
         if isinstance(value, str):
@@ -70,7 +70,7 @@ class JsonWriter:
         self._has_rows = False
 
     def write(self, rows: Rows) -> None:
-        """See `Writer`."""
+        """Write one JSON object for each row."""
         objects = [dict(zip(self._columns, map(_json_value, row), strict=True)) for row in rows]
         if self._as_lines:
             self._file.write(msgspec.json.Encoder().encode_lines(objects))
@@ -80,7 +80,7 @@ class JsonWriter:
             self._has_rows = True
 
     def finish(self, check: Callable[[], None]) -> None:
-        """See `Writer`."""
+        """Write the end of the JSON array, if the file is one."""
         if not self._as_lines:
             self._file.write(b"\n]\n" if self._has_rows else b"[]\n")
 
@@ -104,7 +104,7 @@ class ParquetWriter:
         self._kinds = dict.fromkeys(columns, Kinds.NONE)
 
     def write(self, rows: Rows) -> None:
-        """See `Writer`."""
+        """Append rows to the spool file, and record the types of their values."""
         if not rows:
             return
         columns = list(zip(*rows, strict=True))
@@ -121,7 +121,7 @@ class ParquetWriter:
         self._spool.writelines((len(encoded).to_bytes(LENGTH_BYTES), encoded))
 
     def finish(self, check: Callable[[], None]) -> None:
-        """See `Writer`."""
+        """Choose each column's type, and write the spooled rows as Parquet."""
         import pyarrow as pa  # noqa: PLC0415 - the other formats work without the extra
         import pyarrow.parquet  # noqa: PLC0415
 

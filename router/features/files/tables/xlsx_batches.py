@@ -31,7 +31,7 @@ from raylite.router.features.files.tables.xlsx_cells import Cell, Sheet, Workboo
 _SAMPLE_ROWS: Final = 200
 _SAMPLE_CHARACTERS: Final = 200
 _MISSING_LEAP_DAY: Final = 60
-"""The number of 29 February 1900, a day that exists only in Excel."""
+"""Excel's serial number for 29 February 1900, a day that exists only in Excel."""
 _LITERALS: Final = re.compile(r'"[^"]*"|\[[^\]]*\]|[\\_*].')
 _PADDED: Final = re.compile(r"0{2,}(?:\\?[- ]0+)*")
 _NUMBER_TEXT: Final = re.compile(r"\s*-?(?!0\d)\d[\d.,\s]*")
@@ -40,7 +40,7 @@ _NUMERIC: Final = (Wanted.INTEGER, Wanted.REAL, Wanted.NUMERIC, Wanted.BOOLEAN)
 
 
 class _Shown(enum.Enum):
-    """What a number format makes of a number."""
+    """How an Excel number format displays a number."""
 
     NUMBER = enum.auto()
     PERCENT = enum.auto()
@@ -51,7 +51,7 @@ class _Shown(enum.Enum):
 
 
 class XlsxSource:
-    """One workbook. `name` is what messages call it, and `notes` receives what was changed or assumed."""
+    """Reads one sheet of a workbook that messages call `name`. `notes` receives what was changed or assumed."""
 
     _workbook: Workbook
 
@@ -183,7 +183,7 @@ class XlsxSource:
         return self._number(cell, name, wanted)
 
     def _number(self, cell: Cell, name: str, wanted: Wanted | None) -> Value:
-        """Return a number, or what its format makes of it."""
+        """Return a numeric cell as a number, or as the date, time or text that its format displays."""
         value: float = cell.value
         form = _form(cell.number_format)
         if isinstance(value, float) and value.is_integer() and abs(value) <= EXACT_INTEGER:

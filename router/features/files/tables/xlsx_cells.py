@@ -40,7 +40,7 @@ _DAMAGE: Final = (
     zipfile.BadZipFile, zlib.error, EOFError, OSError, SyntaxError, LookupError, ValueError, TypeError,
     AttributeError, RuntimeError,
 )  # fmt: skip
-"""What a malformed workbook raises. openpyxl has no error class of its own for it."""
+"""The exceptions that reading a malformed workbook can raise. openpyxl has no error class of its own for that."""
 _SAVE_AGAIN: Final = "Save the spreadsheet as .xlsx or CSV. Unpack an archive first."
 
 

@@ -1,1 +1,1 @@
-"""Whole databases into and out of files."""
+"""Exports and imports whole databases, as SQL dumps or SQLite files."""

@@ -36,7 +36,7 @@ _OTHER_OBJECTS: Final = (
 )
 _SEQUENCE: Final = "sqlite_sequence"
 _STATISTICS: Final = "sqlite_stat1"
-"""The other statistics tables exist only in some builds of SQLite, and are left out."""
+"""The only statistics table that is dumped. The others exist only in some builds of SQLite."""
 _UNIQUE: Final = "CREATE UNIQUE INDEX"
 _ROWID_NAMES: Final = ("rowid", "_rowid_", "oid")
 _PROGRESS_STEPS: Final = 100_000
@@ -237,6 +237,7 @@ def _rows(connection: Connection, table: _Table, *, keeps_rowids: bool) -> Itera
 
 
 def _swapped_literal(value: Value) -> str:
+    """Return a value from the query of `_rows` as SQL. That query returns text as bytes, and a blob in hexadecimal."""
     if isinstance(value, bytes):
         return text_literal(value)
     return f"X'{value}'" if isinstance(value, str) else literal(value)

@@ -1,7 +1,7 @@
-"""Writes a database into a file, as SQL or as a SQLite database: one state of it, whole or not at all.
+"""Exports one state of a database to an SQL dump or a SQLite file. The file appears only when it is complete.
 
-A copy's actor copies a snapshot on its own disk, and this side reads that copy in parts into a file beside the one
-that is asked for. SQL is made from it here. So nobody's snapshot waits for a slow reader, and memory is bounded.
+A primary or replica copies a snapshot to its own disk. The client downloads that file in parts, next to the
+destination, and converts it to SQL itself. So no snapshot stays open for a slow client, and memory use is bounded.
 """
 
 from __future__ import annotations
@@ -36,7 +36,15 @@ _BUFFER_BYTES: Final = 1 << 20
 
 
 class Exporter:
-    """One export. bookmark: what it must show at least; stop: its deadline, and its end before."""
+    """Runs one export.
+
+    Args:
+        router: The database's router.
+        database_id: The database's id.
+        bookmark: The oldest state that the export may have.
+        stop: The export's deadline and cancellation.
+        watch: Receives progress reports.
+    """
 
     def __init__(self, router: Router, database_id: str, bookmark: str, stop: Stop, watch: Watch) -> None:
         self._router, self._database_id, self._bookmark = router, database_id, bookmark
@@ -61,7 +69,7 @@ class Exporter:
         return Exported(str(path), size, bookmark, actor)
 
     async def _fetch(self, image: Path) -> tuple[str, str]:
-        """Copies the database here, from the nearest copy that can; its actor and the bookmark."""
+        """Download the database from the nearest actor that can supply it. Return that actor and the bookmark."""
         last: Error = Unreachable(
             f"database {self._router.name!r}", "no primary or replica is available for the export"
         )
@@ -82,7 +90,7 @@ class Exporter:
         return opened.bookmark
 
     async def _wait(self, way: Way, opened: Opened) -> str:
-        """Waits until the copy is made there; its digest."""
+        """Wait until the server has copied the snapshot to its disk, and return the file's digest."""
         while True:
             part = await way.ask(ReadExport(opened.transfer, opened.size), Part)
             self._watch(Step("copying on the server", part.copied, opened.size))

@@ -1,7 +1,7 @@
-"""Applies a file to a database in one transaction: all of it or nothing.
+"""Imports a file into a database in one transaction.
 
-The file goes to the primary in parts, which spools it and then applies it: nothing is applied before it has all of
-it, and nothing waits for the network while it does. Memory is bounded on both sides.
+The client uploads the file in parts, and the primary stores them in a temporary file. The primary applies that file
+only when it is complete, so the transaction never waits for the network. Memory use is bounded on both sides.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ from raylite.router.query.router import Router
 
 
 class Importer:
-    """One import. stop: its deadline, and its end before."""
+    """Runs one import. `stop` holds its deadline and cancellation, and `watch` receives progress reports."""
 
     def __init__(self, router: Router, database_id: str, stop: Stop, watch: Watch) -> None:
         self._router, self._database_id, self._stop, self._watch = router, database_id, stop, watch
@@ -113,7 +113,7 @@ class Importer:
         await in_parallel(write(offset) for offset in range(0, opened.size, limits.TRANSFER_PART_BYTES))
 
     async def _apply(self, way: Way, request: RunImport, size: int) -> Imported:
-        """Has it applied. From here on an answer that does not come says nothing about what was done."""
+        """Have the primary apply the uploaded file. From here on, a lost response means an unknown outcome."""
         running = asyncio.ensure_future(way.send(request, request.seconds + limits.ANSWER_GRACE_SECONDS))
         try:
             while not running.done():
@@ -134,7 +134,7 @@ class Importer:
     async def _look(
         self, way: Way, request: RunImport, size: int, running: asyncio.Future[TransferReply | None]
     ) -> None:
-        """Tells how far it is once, if the actor says so; ends early when the import does."""
+        """Report the import's progress once, if the primary tells it. Return early if the import ends."""
         asked = asyncio.ensure_future(way.ask(WatchImport(request.transfer), Watched))
         try:
             await asyncio.wait((asked, running), return_when=asyncio.FIRST_COMPLETED)

@@ -8,7 +8,7 @@ from typing import Final
 from raylite.policies.query import Value
 
 _ESCAPED_CHARACTERS: Final = 1 << 20
-"""Longer text with line ends is written in hexadecimal, because escaping could exceed the size limit of a value."""
+"""The longest text whose line ends are escaped. Longer text is written in hexadecimal, to respect a value's limit."""
 
 
 def literal(value: Value) -> str:

@@ -87,9 +87,10 @@ class Destination:
 
 @contextlib.contextmanager
 def temporary_beside(path: Path) -> Generator[Path]:
-    """The name of a file in the same folder, which is removed at the end.
+    """Yield an unused path in the same folder as `path`, and delete any file at that path at the end.
 
-    Raises `ParameterError` if SQLite has left something beside `path` that it would put into whatever comes there.
+    Raises:
+        ParameterError: `path` has a WAL or a journal, which SQLite would apply to the file that replaces it.
     """
     for end in ("-wal", "-journal"):
         left = path.with_name(f"{path.name}{end}")
@@ -107,7 +108,7 @@ def temporary_beside(path: Path) -> Generator[Path]:
 
 
 def publish(temporary: Path, path: Path) -> int:
-    """Gives the file, which is synced first, its name, in one step; returns its size. Blocks."""
+    """Flush a temporary file with fsync, rename it atomically to `path`, and return its size. Blocks."""
     with translated(path):
         with temporary.open("rb") as file:
             machine.here.sync(file.fileno())

@@ -1,4 +1,4 @@
-"""What exports and imports share: progress, files that appear whole, parts on their way, work on threads."""
+"""What exports and imports share: their results, progress reports, requests to the server, and work on threads."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ T = TypeVar("T")
 
 _CLOSE_SECONDS: Final = 2.0
 _RESTARTS: Final = 8
-"""Times that a transfer starts again. Each move or failover of its primary uses one."""
+"""The number of times that a transfer can start again. Each move or failover of its primary uses one."""
 _RETRY: Final = Backoff(0.02, 1.0)
 
 
@@ -43,7 +43,7 @@ class Step(msgspec.Struct, frozen=True):
 
 
 Watch = Callable[[Step], None]
-"""Told of each step now and then, from any thread; it must not block."""
+"""A function that receives progress reports. Any thread can call it, and it must not block."""
 
 
 class Exported(msgspec.Struct, frozen=True):
@@ -92,13 +92,13 @@ class ImportedFile(msgspec.Struct, frozen=True):
 
 
 class Way:
-    """Requests about one transfer to one actor, until a deadline."""
+    """Sends the requests of one export or import to one primary or replica, until the transfer's deadline."""
 
     def __init__(self, router: Router, actor: str, stop: Stop) -> None:
         self.router, self.actor, self.stop = router, actor, stop
 
     async def ask(self, request: TransferRequest, kind: type[T]) -> T:
-        """The answer, which is of this kind; raises `Unreachable` for none: nothing is applied by what is asked so."""
+        """Send a request that applies nothing, and return its response of the type `kind`, or raise `Unreachable`."""
         try:
             reply = await self.send(request)
         except NoReply as error:
@@ -109,7 +109,7 @@ class Way:
         return reply
 
     async def send(self, request: TransferRequest, seconds: float | None = None) -> TransferReply | None:
-        """The answer, whatever it is, within `seconds` if they are given; raises also `NoReply`."""
+        """Send a request and return any response. Raise `NoReply` if none arrives. `seconds` overrides the timeout."""
         self.stop.check()
         given = min(limits.TRANSFER_CALL_SECONDS, self.stop.seconds_left) if seconds is None else seconds
         return await self.router.request(self.actor, request, given)
@@ -137,17 +137,17 @@ async def restarting(router: Router, database_id: str, stop: Stop, transfer: Cal
 
 @contextlib.asynccontextmanager
 async def closing(way: Way, transfer: str) -> AsyncGenerator[None]:
-    """Tells the actor that the transfer is over, however that came."""
+    """Tell the actor at the end of the block that the transfer is over, even after an error or a cancellation."""
     try:
         yield
     finally:
         request = way.router.request(way.actor, CloseTransfer(transfer), _CLOSE_SECONDS)
-        with contextlib.suppress(Error):  # it gives the transfer up by itself
+        with contextlib.suppress(Error):  # the actor abandons an idle transfer by itself
             await asyncio.shield(request)
 
 
 async def in_parallel(jobs: Iterable[Coroutine[object, object, None]]) -> None:
-    """Runs the jobs, a few at a time, begun in order; the first that fails ends all."""
+    """Run the jobs a few at a time, starting them in order. The first failure cancels the others."""
     running: set[asyncio.Task[None]] = set()
     loop = asyncio.get_running_loop()
     try:
@@ -164,11 +164,12 @@ async def in_parallel(jobs: Iterable[Coroutine[object, object, None]]) -> None:
 
 
 async def _some(running: set[asyncio.Task[None]]) -> set[asyncio.Task[None]]:
+    """Wait until a task ends, and return the others. If the task failed, cancel them and raise its error."""
     done, waiting = await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
     try:
         for task in done:
             task.result()
-    except BaseException:  # a cancellation, too; it goes on
+    except BaseException:  # includes a cancellation, and is raised again
         for task in waiting:
             task.cancel()
         await asyncio.gather(*done, *waiting, return_exceptions=True)
@@ -177,9 +178,10 @@ async def _some(running: set[asyncio.Task[None]]) -> set[asyncio.Task[None]]:
 
 
 async def on_thread(work: Callable[[], T], stop: Stop | None = None) -> T:
-    """The work's result. If the caller is cancelled, the work is stopped and waited for: nothing is left behind.
+    """Run a function on a thread, and return its result.
 
-    stop: of all work on the transfer; None for a short part of it, beside others that may go on.
+    If the caller is cancelled, this cancels `stop` and waits for the function, so that no work is left running. Pass no
+    `stop` for a short function whose cancellation must not end the rest of the transfer.
     """
     task = asyncio.ensure_future(threads.run(work))
     try:

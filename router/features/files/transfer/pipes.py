@@ -92,7 +92,7 @@ def send(source: Path, stream: Path, stop: Stop) -> None:
         descriptor = _open(stream, os.O_WRONLY, stop)
         try:
             with source.open("rb") as file:
-                # An inherited descriptor is blocking, and poll guarantees room for PIPE_BUF bytes only.
+                # An inherited descriptor is blocking, and poll guarantees space for PIPE_BUF bytes only.
                 while block := os.pread(file.fileno(), select.PIPE_BUF, size):
                     _wait(descriptor, stop, writing=True)
                     size += os.write(descriptor, block)
