@@ -132,7 +132,7 @@ async def _replace_if_hung(registry: Any) -> bool:
         return True
 
     async def inspect(member: Member) -> object:
-        request = encode_payload(m.Inspect(plan.record.registry_id))
+        request = encode_payload(m.InspectLog(plan.record.registry_id))
         return decode_payload(await call_process(member.follower, "ask", request))
 
     def replace(failure: ActorFailure) -> None:

@@ -463,8 +463,8 @@ def _found_registry(record: SystemRecord, members: Members, started: Mapping[str
     if founded >= majority(len(founding)):
         return
     data_format.check_followers(told)
-    held = _answers(started, dict.fromkeys(started, m.Inspect(record.registry_id)))
-    if not any(isinstance(one, m.Holding) and one.tail.sequence for one in held):
+    held = _answers(started, dict.fromkeys(started, m.InspectLog(record.registry_id)))
+    if not any(isinstance(one, m.LogStatus) and one.tail.sequence for one in held):
         raise Unreachable(
             "the registry",
             f"only {founded} of {len(founding)} followers can read the catalogue of databases, "
@@ -474,6 +474,6 @@ def _found_registry(record: SystemRecord, members: Members, started: Mapping[str
         )
 
 
-def _answers(actors: Mapping[str, Any], messages: Mapping[str, m.Bootstrap | m.Inspect]) -> list[object]:
+def _answers(actors: Mapping[str, Any], messages: Mapping[str, m.Bootstrap | m.InspectLog]) -> list[object]:
     calls = [actor.ask.remote(encode_payload(messages[name])) for name, actor in actors.items()]
     return [decode_payload(answer) for answer in ray_actors.answered(calls)]

@@ -87,7 +87,7 @@ def _apply_log(archive: Archive, generation: Generation, goal: Bookmark, chain: 
 
 
 def _restore(archive: Archive, generation: Generation, goal: Bookmark, reason: str) -> Generation:
-    fresh = Generation.anew(generation.directory, archive.database_id, reason)
+    fresh = Generation.create_empty(generation.directory, archive.database_id, reason)
     fresh.set_goal(goal)
     state = restore(archive, goal, RealFiles(), fresh.database)
     fresh.set_certain(goal, IdempotencyKeys.decode(state.keys, goal.sequence))

@@ -16,7 +16,7 @@ from raylite.actors.platform.machine import token_hex
 from raylite.actors.sqlite.connection import heap_limit_bytes
 from raylite.actors.sqlite.engine import Engine, Extensions
 from raylite.actors.sqlite.snapshot import Snapshot
-from raylite.actors.storage.files import Files, RealFiles, full_as_error
+from raylite.actors.storage.files import Files, RealFiles, translate_disk_full
 from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.config import DEFAULT_CONFIG, Config
@@ -126,7 +126,7 @@ def copied(snapshot: Snapshot, folder: Path) -> Path:
     Blocks.
     """
     try:
-        with full_as_error(folder):
+        with translate_disk_full(folder):
             folder.mkdir(parents=True)
         snapshot.copy(folder / "live", lambda _: None)
     finally:

@@ -24,7 +24,7 @@ from raylite.actors.core.chunk import Chunk, decode_header, decode_pages, descri
 from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.actors.core.log_index import record_epoch
 from raylite.actors.platform import machine
-from raylite.actors.storage.files import Files, full_as_error
+from raylite.actors.storage.files import Files, translate_disk_full
 from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.policies.backoff import Backoff
 from raylite.policies.bookmark import Bookmark
@@ -65,7 +65,7 @@ def restore_by_plan(archive: Archive, plan: RestorePlan, files: Files, path: Pat
 
     Raise `Corrupt` with the name of the first bad object.
     """
-    with full_as_error(path.parent):
+    with translate_disk_full(path.parent):
         descriptor = files.open(path, create=True)
         try:
             files.truncate(descriptor, 0)

@@ -146,7 +146,7 @@ class FollowerLog:
             case m.Join():
                 self._joined_at = now
                 return [self._joined(to)]
-            case m.Inspect():
+            case m.InspectLog():
                 return [SendReply(to, self._status(now))]
             case m.Drop():
                 return self._drop(to, now)
@@ -196,8 +196,8 @@ class FollowerLog:
     def _has_log_for(self, incarnation: str) -> bool:
         return incarnation == self.incarnation and not (self.discarded or self.dropped)
 
-    def _no_such_log(self, number: int) -> m.Unknown:
-        return m.Unknown(self.database, number, self.discarded, self.dropped)
+    def _no_such_log(self, number: int) -> m.NoSuchLog:
+        return m.NoSuchLog(self.database, number, self.discarded, self.dropped)
 
     def _joined(self, to: object) -> SendReply:
         if not self._has_log_for(self.incarnation):
@@ -208,7 +208,9 @@ class FollowerLog:
         members, tail, lease = self.index.members, self.index.tail, self.lease_seconds(now)
         if members is None or not self._has_log_for(self.incarnation):
             return self._no_such_log(0)
-        return m.Holding(self.database, self.incarnation, self.promised, tail, self.committed, members, lease)
+        return m.LogStatus(
+            self.database, self.incarnation, self.promised, tail, self.committed, members, lease
+        )
 
     def _drop(self, to: object, now: float) -> list[Effect]:
         done = SendReply(to, m.Dropped(self.database))
@@ -243,7 +245,7 @@ class FollowerLog:
             return [SendReply(request.to, self._stale_epoch(number))]
         members = self.index.members
         if members is None:
-            return [SendReply(request.to, m.Unknown(self.database, number))]
+            return [SendReply(request.to, m.NoSuchLog(self.database, number))]
         changes = self.promise_state.promise(epoch)
         index, tail = self.index, self._promised_tail()
         unverified_seconds = None if self._unverified_since is None else now - self._unverified_since
@@ -280,7 +282,7 @@ class FollowerLog:
             if self.stored.would_truncate_committed(start, chunks):
                 # The leader lacks acknowledged writes, and this log may be their last copy.
                 return [*effects, SendReply(to, self._mismatch(message))]
-            return [*self._discard(), SendReply(to, m.Unknown(self.database, message.number, True))]
+            return [*self._discard(), SendReply(to, m.NoSuchLog(self.database, message.number, True))]
         effects += self.stored.advance_commit(message)
         if self._unverified_since is not None and self._is_up_to_date(message):
             self._unverified_since = None

@@ -359,7 +359,7 @@ class Leader:
                 return self._catch_up.rebased(peer, reply, now)
             case m.DiskFull() if reply.epoch == self.epoch:
                 return self._disk_full(peer, reply, now)
-            case m.Unknown():
+            case m.NoSuchLog():
                 peer.has_no_log, peer.conflict = True, None
                 return []
             case m.StaleEpoch() if reply.epoch > self.epoch:

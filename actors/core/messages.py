@@ -131,7 +131,7 @@ class ReleaseLease(Message, frozen=True):
     epoch: int
 
 
-class Inspect(Message, frozen=True):
+class InspectLog(Message, frozen=True):
     """Ask a follower for the status of its log of this database."""
 
 
@@ -259,7 +259,7 @@ class StaleEpoch(Message, frozen=True):
     committed: Bookmark | None = None
 
 
-class Unknown(Message, frozen=True):
+class NoSuchLog(Message, frozen=True):
     """The reply of a follower that has no log for the requested database and incarnation.
 
     Attributes:
@@ -310,7 +310,7 @@ class Compacted(Message, frozen=True):
     base: Bookmark
 
 
-class Holding(Message, frozen=True):
+class LogStatus(Message, frozen=True):
     """The state of a follower's log of one database, and the seconds left on the lease that it has granted."""
 
     incarnation: str
@@ -341,7 +341,7 @@ class Dropped(Message, frozen=True):
     """The reply to `Drop`: the log is durably deleted, and the node has no files of the database left."""
 
 
-ToFollower = Join | Bootstrap | Promise | Append | Read | Rebase | Compact | ReleaseLease | Inspect | Drop
+ToFollower = Join | Bootstrap | Promise | Append | Read | Rebase | Compact | ReleaseLease | InspectLog | Drop
 FromFollower = (
     Joined
     | Bootstrapped
@@ -350,12 +350,12 @@ FromFollower = (
     | DiskFull
     | LogMismatch
     | StaleEpoch
-    | Unknown
+    | NoSuchLog
     | Chunks
     | Missing
     | Rebased
     | Compacted
-    | Holding
+    | LogStatus
     | LeaseReleased
     | Dropped
 )

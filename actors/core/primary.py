@@ -205,7 +205,7 @@ class PrimaryCore:
 
     def received(self, peer_id: str, reply: m.FromFollower, now: float) -> list[Effect]:
         """Handle a peer's reply to a promise or an append. The primary stops if the database was deleted."""
-        if isinstance(reply, m.Unknown) and reply.dropped:
+        if isinstance(reply, m.NoSuchLog) and reply.dropped:
             return [lead.Fenced(self.epoch), *self._end()]
         if self.phase is Phase.OVER:
             return []

@@ -166,7 +166,7 @@ class Takeover:
                 if reply.unverified_seconds is not None:
                     self._restarted_at = max(self._restarted_at, now - reply.unverified_seconds)
                 return self._adopt(now)
-            case m.Unknown():
+            case m.NoSuchLog():
                 self._without_log.add(member)
                 return self.decide(now)
             case _:

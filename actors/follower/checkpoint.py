@@ -19,7 +19,7 @@ import msgspec
 
 from raylite.actors.core.log import StoredLog
 from raylite.actors.core.log_index import LogBase
-from raylite.actors.storage.files import Files, full_as_error
+from raylite.actors.storage.files import Files, translate_disk_full
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.errors import Corrupt, StorageFull
 from raylite.policies.quorum import Members
@@ -147,7 +147,7 @@ class CheckpointBuilder:
 def write(files: Files, directory: Path, checkpoint: Checkpoint | EncodedCheckpoint) -> None:
     """Replace the checkpoint file durably and atomically. If `StorageFull` is raised, nothing has changed."""
     data = encode(checkpoint)
-    with full_as_error(directory):
+    with translate_disk_full(directory):
         descriptor = files.open(directory / _NEW_NAME, create=True)
         try:
             # Overwrite before truncating: another process could take the preallocated space once it is freed.
@@ -169,7 +169,7 @@ def reserve_space(files: Files, directory: Path) -> None:
         files.close(descriptor)
     descriptor = files.open(directory / _NEW_NAME, create=True)
     try:
-        with suppress(StorageFull), full_as_error(directory):
+        with suppress(StorageFull), translate_disk_full(directory):
             files.allocate(descriptor, size)
     finally:
         files.close(descriptor)

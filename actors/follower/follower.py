@@ -147,7 +147,7 @@ class Follower(Service):
             try:
                 await threads.run(remove_database_directories, self.path(os.path.join("databases", database)))
             except Unreachable:
-                return m.Unknown(database, 0, dropped=True)
+                return m.NoSuchLog(database, 0, dropped=True)
             await threads.run(remove_restored_files, self.path("past"), database)
         return answer
 
@@ -246,7 +246,7 @@ class Follower(Service):
                     for database in await self.around.peers.registrar().held_by_others(self.name, asked):
                         history = await asyncio.to_thread(self._archived_history, database)
                         if logs.is_leaderless(database, boottime(), seconds):
-                            logs.leave(database, history)
+                            logs.drop_obsolete(database, history)
                 await asyncio.sleep(_LEADERLESS_PAUSE_SECONDS)
 
     def _archived_history(self, database: str) -> History | None:

@@ -66,7 +66,7 @@ class LogStore:
 
     Attributes:
         full: The latest out-of-space error, or None once there is space again.
-        conflicts: The commit positions of the logs that `leave` has kept, by database.
+        conflicts: The commit positions of the logs that `drop_obsolete` has kept, by database.
     """
 
     def __init__(
@@ -148,7 +148,7 @@ class LogStore:
             if self.is_leaderless(database, now, seconds) and database not in self.conflicts
         ]
 
-    def leave(self, database: str, history: History | None = None) -> None:
+    def drop_obsolete(self, database: str, history: History | None = None) -> None:
         """Drop an obsolete log by replacing it with the empty log of a new incarnation.
 
         A log with committed entries that the database's `history` lacks is kept instead.
@@ -220,7 +220,7 @@ class LogStore:
         if isinstance(payload, m.Drop):
             return m.Dropped(payload.database)
         is_deleted = payload.database in self._deleted
-        return m.Unknown(payload.database, getattr(payload, "number", 0), dropped=is_deleted)
+        return m.NoSuchLog(payload.database, getattr(payload, "number", 0), dropped=is_deleted)
 
     def tick(self, now: float) -> None:
         """Answer the deferred promise requests that are due, and maintain the journal. Raises `StorageFailed`."""
@@ -406,7 +406,7 @@ def _max_bytes_written(payload: m.ToFollower, log: core.FollowerLog | None) -> i
     match payload:
         case m.Append() if payload.chunks or (log and payload.epoch > log.promise_state.promised):
             return record * (_MAX_EXTRA_RECORDS + len(payload.chunks)) + sum(map(len, payload.chunks))
-        case m.Append() | m.Inspect() | m.Read():
+        case m.Append() | m.InspectLog() | m.Read():
             return 0
         case m.Bootstrap() | m.Rebase():
             return record * _MAX_EXTRA_RECORDS + len(msgspec.msgpack.encode(payload))

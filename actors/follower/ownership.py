@@ -11,7 +11,7 @@ from pathlib import Path
 
 import msgspec
 
-from raylite.actors.storage.files import Files, full_as_error
+from raylite.actors.storage.files import Files, translate_disk_full
 from raylite.policies.errors import Corrupt, ForeignDirectory, Unreachable
 
 LOCK = "lock"
@@ -39,7 +39,7 @@ def claim(files: Files, directory: Path, owner: JournalOwner, seconds: float) ->
         ForeignDirectory: The directory has another owner.
         StorageFull: There is no space for the lock file or the owner file.
     """
-    with full_as_error(directory):
+    with translate_disk_full(directory):
         return _claim(files, directory, owner, seconds)
 
 

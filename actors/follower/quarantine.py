@@ -14,7 +14,7 @@ from typing import Final
 
 from raylite.actors.follower import checkpoint, segment
 from raylite.actors.platform import log
-from raylite.actors.storage.files import Files, full_as_error
+from raylite.actors.storage.files import Files, translate_disk_full
 from raylite.policies import limits
 
 FOLDER: Final = "quarantine"
@@ -31,7 +31,7 @@ def preserve(files: Files, directory: Path) -> None:
     sources = [(number, "segment", segment.path_of(directory, number)) for number in numbers]
     if checkpoint.NAME in files.names(directory):
         sources.append((max(numbers, default=0), checkpoint.NAME, directory / checkpoint.NAME))
-    with full_as_error(directory):
+    with translate_disk_full(directory):
         files.make_directory(folder)
         present = set(files.names(folder))
         for number, kind, path in sources:

@@ -29,7 +29,7 @@ from raylite.actors.follower.records import (
     RecordEncoder,
     RecordFields,
 )
-from raylite.actors.storage.files import Files, full_as_error, is_full
+from raylite.actors.storage.files import Files, is_full, translate_disk_full
 from raylite.policies.errors import StorageFull
 from raylite.policies.limits import JOURNAL_ZERO_BYTES
 from raylite.policies.versions import check_stored
@@ -155,7 +155,7 @@ def create(files: Files, directory: Path, header: SegmentHeader, body: bytes, si
     `sizes` lists the sizes to preallocate, which are tried in order until one fits on the disk. If none does, this
     raises `StorageFull` and changes nothing.
     """
-    with full_as_error(directory):
+    with translate_disk_full(directory):
         descriptor = files.open(directory / _SPARE, create=True)
         try:
             _reserve(files, descriptor, sizes)
@@ -172,7 +172,7 @@ def create(files: Files, directory: Path, header: SegmentHeader, body: bytes, si
 
 def prepare(files: Files, directory: Path, size: int) -> bool:
     """Preallocate the file for the next segment. Return False if there is no space."""
-    with suppress(StorageFull), full_as_error(directory):
+    with suppress(StorageFull), translate_disk_full(directory):
         descriptor = files.open(directory / _SPARE, create=True)
         try:
             _reserve(files, descriptor, [size])

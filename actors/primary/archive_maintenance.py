@@ -23,7 +23,7 @@ from raylite.actors.cold.uploader import Uploader
 from raylite.actors.platform import machine, threads
 from raylite.actors.platform.machine import boottime, wall
 from raylite.actors.storage.directory import scratch_folder
-from raylite.actors.storage.files import RealFiles, full_as_error
+from raylite.actors.storage.files import RealFiles, translate_disk_full
 from raylite.policies import limits
 from raylite.policies.backoff import Backoff
 from raylite.policies.errors import Corrupt, Error, StorageFull
@@ -173,7 +173,7 @@ class ArchiveMaintenance:
     def _snapshot(self, archive: Archive, held: Held) -> None:
         folder = scratch_folder(self._directory)
         try:
-            with full_as_error(folder):
+            with translate_disk_full(folder):
                 folder.mkdir()
             state = restore(archive, held.newest.bookmark, RealFiles(), folder / "database")
             with FilePages(folder / "database", state) as pages:

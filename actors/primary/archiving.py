@@ -35,7 +35,7 @@ from raylite.actors.scheduler.past_read import read_past
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.sqlite.snapshot import Snapshot
 from raylite.actors.storage.directory import scratch_folder
-from raylite.actors.storage.files import RealFiles, full_as_error
+from raylite.actors.storage.files import RealFiles, translate_disk_full
 from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.policies import limits
 from raylite.policies.backoff import Backoff
@@ -300,6 +300,6 @@ async def _scratch(directory: Path) -> AsyncGenerator[Path]:
 
 def _clone(snapshot: Snapshot, path: Path) -> None:
     with contextlib.closing(snapshot):
-        with full_as_error(path.parent):
+        with translate_disk_full(path.parent):
             path.parent.mkdir()
         snapshot.clone(path)

@@ -227,11 +227,11 @@ class MemberDiscovery:
                 known += registered.everyone if registered else ()
         return {one.follower for one in known}
 
-    async def _inspect(self, follower: str) -> m.Holding | None:
+    async def _inspect(self, follower: str) -> m.LogStatus | None:
         with contextlib.suppress(Error, TimeoutError):
             async with asyncio.timeout(limits.HINT_SECONDS):
-                response = await self._send_request(follower, m.Inspect(self._takeover.database))
-                return response if isinstance(response, m.Holding) else None
+                response = await self._send_request(follower, m.InspectLog(self._takeover.database))
+                return response if isinstance(response, m.LogStatus) else None
         return None
 
 

@@ -64,7 +64,7 @@ async def recover_file(
     try:
         return await _recover_to(read, advance, generation, position)
     except Corrupt as error:
-        fresh = await threads.run(Generation.anew, directory, database_id, str(error))
+        fresh = await threads.run(Generation.create_empty, directory, database_id, str(error))
         return await _recover_to(read, advance, fresh, position)
 
 

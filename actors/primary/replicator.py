@@ -180,7 +180,7 @@ class Replicator:
         """Abandon a membership change whose new follower has not caught up."""
         self._carry_out(self.core.change_members(self.core.members.current, boottime()))
 
-    async def send_request(self, member: Member, message: m.Join | m.Inspect) -> Payload | None:
+    async def send_request(self, member: Member, message: m.Join | m.InspectLog) -> Payload | None:
         """Send a request to a follower, whatever its incarnation, and return the response. Raises an `Error`."""
         connection = self._link(member).connection
         if connection is None:
@@ -347,7 +347,7 @@ class Replicator:
 
     def _fetched(self, effect: FetchChunks, reply: Payload | Error | None) -> None:
         if not isinstance(reply, m.FromFollower):
-            reply = m.Unknown(self.core.database, 0)
+            reply = m.NoSuchLog(self.core.database, 0)
         chunks = describe_all(reply.after, reply.chunks) if isinstance(reply, m.Chunks) else []
         self._carry_out(self.core.fetched(effect.peer, reply, chunks, boottime()))
 

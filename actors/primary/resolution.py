@@ -17,7 +17,7 @@ from raylite.actors.primary.replay import ArchiveReplay, recover_file
 from raylite.actors.primary.replicator import Replicator
 from raylite.actors.service.service import Service
 from raylite.actors.storage.directory import Directory
-from raylite.actors.storage.files import RealFiles, full_as_error
+from raylite.actors.storage.files import RealFiles, translate_disk_full
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Error, NotPrimary, Unreachable
@@ -48,7 +48,7 @@ class Resolution:
         if leader is None or history is None:
             raise NotPrimary(self._core.name, self._core.epoch)
         followers = sorted({*others, *(one.follower for one in self._core.contacts)})
-        inspect = m.Inspect(self._core.database)
+        inspect = m.InspectLog(self._core.database)
         requests = (self._service.ask_once(one, inspect) for one in followers)
         answers = await asyncio.gather(*requests, return_exceptions=True)
         # The entries of a newer primary would look like a conflict.
@@ -60,7 +60,7 @@ class Resolution:
                 messages.append(f"could not check {follower}, because it does not respond")
             elif isinstance(holding, BaseException):
                 raise holding
-            elif isinstance(holding, m.Holding) and not history.contains(holding.committed):
+            elif isinstance(holding, m.LogStatus) and not history.contains(holding.committed):
                 path = await self._save(follower, holding)
                 messages.append(
                     self._audit(
@@ -120,7 +120,7 @@ class Resolution:
                 )
             )
 
-    async def _save(self, follower: str, holding: m.Holding) -> Path:
+    async def _save(self, follower: str, holding: m.LogStatus) -> Path:
         """Build the database at the follower's last entry, which may have been acknowledged too."""
 
         async def read(after: Bookmark) -> m.Chunks | m.Missing:
@@ -135,7 +135,7 @@ class Resolution:
             folder / f"{self._core.name}-{holding.tail}.sqlite",
             folder / f"scratch-{token_hex(8)}",
         )
-        with full_as_error(folder):
+        with translate_disk_full(folder):
             directory = await threads.run(Directory.claim, scratch, 0.0, discard=Directory.release)
             try:
                 advance = ArchiveReplay(self._service.settings, holding.database, holding.tail)

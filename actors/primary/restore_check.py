@@ -13,7 +13,7 @@ from raylite.actors.cold import pools
 from raylite.actors.cold.access import as_problem
 from raylite.actors.cold.schedule import start_delay
 from raylite.actors.platform import machine, threads
-from raylite.actors.storage.files import full_or
+from raylite.actors.storage.files import as_storage_full
 from raylite.policies import limits
 from raylite.policies.errors import Error
 from raylite.policies.status import Verified
@@ -106,4 +106,4 @@ def _write(path: Path, record: _CheckRecord) -> None:
     try:
         path.write_bytes(msgspec.json.encode(record))
     except OSError as error:
-        raise full_or(error, str(path)) from error
+        raise as_storage_full(error, str(path)) from error

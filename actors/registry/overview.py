@@ -136,7 +136,7 @@ async def log_holders(dial: Dial, databases: Mapping[str, Members]) -> Mapping[s
     A follower that has lost its disk or dropped the database is left out. `databases` has the members from the
     catalogue, which may have rejoined with new incarnations since.
     """
-    holder_sets: dict[str, dict[str, m.Holding]] = {database: {} for database in databases}
+    holder_sets: dict[str, dict[str, m.LogStatus]] = {database: {} for database in databases}
     followers = sorted({one.follower for members in databases.values() for one in members.current})
 
     async def inspect_follower(follower: str) -> None:
@@ -153,18 +153,18 @@ def _is_member(members: Members, follower: str) -> bool:
     return any(one.follower == follower for one in members.current)
 
 
-def _members_among(found: Mapping[str, m.Holding]) -> set[str]:
+def _members_among(found: Mapping[str, m.LogStatus]) -> set[str]:
     if not found:
         return set()
     newest = max(found.values(), key=lambda one: (one.tail.epoch, one.tail.sequence)).members
     return {name for name, one in found.items() if Member(name, one.incarnation) in newest.everyone}
 
 
-async def _inspect_logs(dial: Dial, follower: str, databases: Sequence[str]) -> list[m.Holding]:
+async def _inspect_logs(dial: Dial, follower: str, databases: Sequence[str]) -> list[m.LogStatus]:
     connection = await dial(follower)
     try:
-        calls = (connection.call(m.Inspect(one), limits.CALL_SECONDS) for one in databases)
+        calls = (connection.call(m.InspectLog(one), limits.CALL_SECONDS) for one in databases)
         answers = await asyncio.gather(*calls, return_exceptions=True)
-        return [one for one in answers if isinstance(one, m.Holding)]
+        return [one for one in answers if isinstance(one, m.LogStatus)]
     finally:
         connection.close()

@@ -157,7 +157,7 @@ class ReplicaDatabase:
     def _reload(self, directory: Directory, base: Bookmark) -> Generation:
         """Rebuild the file at the entry where the followers' logs begin. Leave it empty if cold storage fails."""
         settings, reason = self._settings, "cold storage holds a different history of this database"
-        generation = Generation.anew(directory, self._database_id, reason)
+        generation = Generation.create_empty(directory, self._database_id, reason)
         try:
             return advance_to(
                 open_archive(settings.cold, settings.system_id, self._database_id), generation, base
@@ -165,7 +165,7 @@ class ReplicaDatabase:
         except StorageFull:
             raise
         except Error:
-            return Generation.anew(directory, self._database_id, reason)
+            return Generation.create_empty(directory, self._database_id, reason)
 
     @property
     def spool(self) -> Path:

@@ -33,7 +33,13 @@ from raylite.actors.replica.wal_index import WalIndex
 from raylite.actors.sqlite.apsw_types import Connection
 from raylite.actors.sqlite.connection import connect
 from raylite.actors.storage.directory import Directory, Record
-from raylite.actors.storage.files import RealWalMedium, WalMedium, full_as_error, full_or, is_full
+from raylite.actors.storage.files import (
+    RealWalMedium,
+    WalMedium,
+    as_storage_full,
+    is_full,
+    translate_disk_full,
+)
 from raylite.actors.storage.generation import Generation
 from raylite.actors.storage.wal_format import FRAME_BYTES, PAGE_SIZE, start_frame
 from raylite.policies import limits
@@ -205,7 +211,7 @@ class ReplicaFile:
             return True
         self._generation.set_goal(self.published)
         path = self._generation.path
-        with full_as_error(path), tempfile.TemporaryFile(dir=path) as saved:
+        with translate_disk_full(path), tempfile.TemporaryFile(dir=path) as saved:
             try:
                 with self._guard.unlocked():
                     if not self._guard.copy_wal():
@@ -433,7 +439,7 @@ def sqlite_errors(database: Path, connection: Connection | None = None) -> Gener
     try:
         yield
     except OSError as error:
-        raise full_or(error, str(database)) from error
+        raise as_storage_full(error, str(database)) from error
     except apsw.Error as error:
         os_error = OSError(connection.system_errno if connection else 0, str(error))
         if isinstance(error, apsw.FullError) or (isinstance(error, apsw.IOError) and is_full(os_error)):

@@ -23,7 +23,7 @@ from raylite.actors.replica.read_counter import ReadCounter
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.storage.directory import DATABASE, MARKS, generations_at
-from raylite.actors.storage.files import WalMedium, full_or
+from raylite.actors.storage.files import WalMedium, as_storage_full
 from raylite.policies import limits
 from raylite.policies.bookmark import PACKED_BYTES, Bookmark
 from raylite.policies.config import DEFAULT_CONFIG, Config
@@ -63,7 +63,7 @@ class MarksWriter:
         try:
             path.write_bytes(bytes(_BOOT_ID_OFFSET) + current_boot_id())
         except OSError as error:
-            raise full_or(error, str(path)) from error
+            raise as_storage_full(error, str(path)) from error
         with path.open("r+b") as file:
             self._map = mmap.mmap(file.fileno(), _MARKS_BYTES)
         self._memory, self._medium = memoryview(self._map), medium

@@ -23,7 +23,7 @@ import msgspec
 import numpy as np
 
 from raylite.actors.platform import machine
-from raylite.actors.storage.files import WalMedium, full_or
+from raylite.actors.storage.files import WalMedium, as_storage_full
 from raylite.actors.storage.wal_format import PAGE_SIZE, Checksum, checksum, native_order
 from raylite.policies.errors import Corrupt
 
@@ -205,7 +205,7 @@ class WalIndex:
             # storing to a mapped page without a disk block raises SIGBUS
             machine.here.allocate(self._fd, offset, size)
         except OSError as error:
-            raise full_or(error, "a replica's WAL-index") from error
+            raise as_storage_full(error, "a replica's WAL-index") from error
         mapped = mmap.mmap(self._fd, size, offset=offset)
         memory = memoryview(mapped)
         self._maps.append(mapped)

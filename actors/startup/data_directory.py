@@ -18,7 +18,7 @@ import msgspec
 from raylite.actors.follower.ownership import LOCK, OWNER, JournalOwner
 from raylite.actors.platform import machine
 from raylite.actors.platform.machine import token_hex
-from raylite.actors.storage.files import RealFiles, full_as_error
+from raylite.actors.storage.files import RealFiles, translate_disk_full
 from raylite.policies import limits
 from raylite.policies.config import Config, changed_settings, checked_config
 from raylite.policies.errors import Corrupt, ForeignDirectory, ParameterError, Unreachable
@@ -159,7 +159,7 @@ class DataDirectory:
             owner = f"system {found.system_id}" if found else "an unknown system"
             raise ForeignDirectory(str(self.path), owner, f"system {record.system_id}")
         if self._format() != RECORD_VERSION:  # from here on, earlier releases refuse this directory
-            with full_as_error(self.path):
+            with translate_disk_full(self.path):
                 self._replace("system.json", msgspec.json.encode(record))
         if members is not None:
             if self.registry_members() is None:

@@ -20,7 +20,7 @@ import msgspec
 from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.actors.platform import machine, threads
 from raylite.actors.platform.machine import token_hex
-from raylite.actors.storage.files import RealFiles, full_or, write_all
+from raylite.actors.storage.files import RealFiles, as_storage_full, write_all
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import BookmarkError, Corrupt, Error, Unreachable
@@ -201,7 +201,7 @@ class Directory:
                 (self.path / _NEW_RECORD).write_bytes(encoded)
                 os.replace(self.path / _NEW_RECORD, self.path / _RECORD)
         except OSError as error:
-            raise full_or(error, str(self.path)) from error
+            raise as_storage_full(error, str(self.path)) from error
 
     def read_keys(self, certain: Bookmark) -> IdempotencyKeys:
         """Return the idempotency keys saved at entry `applied`. Without them, all keys up to it count as evicted."""
@@ -220,7 +220,7 @@ class Directory:
                 file.write(sealed)
                 file.truncate()
         except OSError as error:
-            raise full_or(error, str(self.path)) from error
+            raise as_storage_full(error, str(self.path)) from error
 
     @property
     def spool(self) -> Path:
@@ -247,7 +247,7 @@ class Directory:
         try:
             folder.mkdir()
         except OSError as error:
-            raise full_or(error, str(folder)) from error
+            raise as_storage_full(error, str(folder)) from error
         return folder
 
     def folder(self, number: int) -> Path:

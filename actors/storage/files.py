@@ -22,7 +22,7 @@ def is_full(error: OSError) -> bool:
 
 
 @contextmanager
-def full_as_error(directory: Path) -> Generator[None]:
+def translate_disk_full(directory: Path) -> Generator[None]:
     """Convert an OSError that means lack of space into `StorageFull`."""
     try:
         yield
@@ -243,9 +243,9 @@ def write_all(fd: int, data: bytes | bytearray | memoryview, offset: int, what: 
         while written < len(data):
             written += os.pwrite(fd, memoryview(data)[written:], offset + written)
     except OSError as error:
-        raise full_or(error, what) from error
+        raise as_storage_full(error, what) from error
 
 
-def full_or(error: OSError, what: str) -> StorageFull | OSError:
+def as_storage_full(error: OSError, what: str) -> StorageFull | OSError:
     """Return `StorageFull` if the error means lack of space, and otherwise the error itself."""
     return StorageFull(what, describe_cause(error, what)) if is_full(error) else error

@@ -27,7 +27,7 @@ import msgspec
 from raylite.actors.core.chunk import decode_pages, describe, outcomes_of
 from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.actors.storage.directory import DATABASE, Directory, Record, remove_generation, stop_readers
-from raylite.actors.storage.files import full_or, write_all
+from raylite.actors.storage.files import as_storage_full, write_all
 from raylite.actors.storage.wal_format import EMPTY, PAGE_SIZE
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.errors import Corrupt, Unreachable
@@ -63,9 +63,9 @@ class Generation:
             record, database = _find_database_file(directory, database_id)
             stop_readers(database.parent)
         except Corrupt as error:
-            return cls.anew(directory, database_id, error.summary)
+            return cls.create_empty(directory, database_id, error.summary)
         if record is None:
-            return cls.anew(directory, database_id, "")
+            return cls.create_empty(directory, database_id, "")
         folder = directory.next_folder()
         os.replace(database, folder / DATABASE)
         _remove_all_but(directory, folder)
@@ -74,18 +74,20 @@ class Generation:
             try:
                 generation._extend_to_header_size()
             except OSError as error:
-                return cls.anew(directory, database_id, f"page 1 gives an invalid database size: {error}")
+                return cls.create_empty(
+                    directory, database_id, f"page 1 gives an invalid database size: {error}"
+                )
         return generation
 
     @classmethod
-    def anew(cls, directory: Directory, database_id: str, reset_reason: str) -> Generation:
+    def create_empty(cls, directory: Directory, database_id: str, reset_reason: str) -> Generation:
         """Start a generation with an empty database at the origin of the log, and delete all earlier generations."""
 
         def write(path: Path) -> None:
             try:
                 path.write_bytes(EMPTY)
             except OSError as error:
-                raise full_or(error, str(path)) from error
+                raise as_storage_full(error, str(path)) from error
 
         return cls._create(
             directory, Record(database_id, directory.boot, origin(database_id)), write, reset_reason

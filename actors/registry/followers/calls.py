@@ -49,18 +49,19 @@ class FollowerCalls:
         for dial in self._dials.values():
             _close_dial(dial)
 
-    async def ask(self, follower: str, message: m.Inspect | m.Drop | m.CheckLogs | m.Read) -> object:
+    async def ask(self, follower: str, message: m.InspectLog | m.Drop | m.CheckLogs | m.Read) -> object:
         """Send a request and return the response, or raise an `Error`."""
         return await self._ask(follower, message)
 
     async def inspect(self, database_id: str, member: Member) -> object:
         """Return the state of a database's log on one member, or raise an `Error`."""
-        return await self.ask(member.follower, m.Inspect(database_id))
+        return await self.ask(member.follower, m.InspectLog(database_id))
 
     async def responding(self, followers: Sequence[str]) -> list[str]:
         """Return those of the followers that respond to a probe."""
         probes = (
-            asyncio.wait_for(self.ask(one, m.Inspect(self._catalogue_id)), PROBE_SECONDS) for one in followers
+            asyncio.wait_for(self.ask(one, m.InspectLog(self._catalogue_id)), PROBE_SECONDS)
+            for one in followers
         )
         answers = await asyncio.gather(*probes, return_exceptions=True)
         return [

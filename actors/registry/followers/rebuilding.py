@@ -29,7 +29,7 @@ from raylite.policies.quorum import Member, Members, is_quorum
 from raylite.policies.rebuilt import Rebuilt, RebuiltDatabase, Recovery
 from raylite.policies.system import REGISTRY_DATABASE, Settings
 
-CallFollower = Callable[[str, m.Inspect | m.CheckLogs | m.Read], Awaitable[object]]
+CallFollower = Callable[[str, m.InspectLog | m.CheckLogs | m.Read], Awaitable[object]]
 """Returns the named follower's response, or raises an `Error`."""
 
 
@@ -37,7 +37,7 @@ class RemainingLogs(msgspec.Struct, frozen=True):
     """The remaining logs of a database, by follower. `longest` names the follower with the longest log, or is ""."""
 
     members: Members
-    logs: dict[str, m.Holding]
+    logs: dict[str, m.LogStatus]
     longest: str
 
 
@@ -132,9 +132,9 @@ class DatabaseRebuilder:
         """Return a database's remaining logs. Raise `NotAllowed` unless it has certainly lost its quorum."""
         recorded = entry.members.everyone if entry.members else ()
         asked = sorted({*present, *(one.follower for one in recorded)}.difference(gone))
-        requests = (self._ask(one, m.Inspect(entry.database_id)) for one in asked)
+        requests = (self._ask(one, m.InspectLog(entry.database_id)) for one in asked)
         answers = dict(zip(asked, await asyncio.gather(*requests, return_exceptions=True), strict=True))
-        logs = {one: answer for one, answer in answers.items() if isinstance(answer, m.Holding)}
+        logs = {one: answer for one, answer in answers.items() if isinstance(answer, m.LogStatus)}
         longest = max(logs, key=lambda one: (logs[one].tail.epoch, logs[one].tail.sequence), default="")
         members = logs[longest].members if longest else entry.members
         if members is None and entry.rebuilt and entry.rebuilt.problem:  # cold storage may be repaired by now
@@ -174,7 +174,7 @@ class DatabaseRebuilder:
                 f"If they are permanently lost, run `raylite recover {entry.name} --gone {names}`.",
             )
 
-    async def _drop_stale_rescue(self, database_id: str, log: m.Holding) -> None:
+    async def _drop_stale_rescue(self, database_id: str, log: m.LogStatus) -> None:
         """Drop the entries that a failed attempt rescued if this log is longer. The database has advanced since."""
 
         def drop() -> None:

@@ -176,4 +176,4 @@ async def lease_is_over(members: Members, inspect: AskMember, seconds: float) ->
 
 def _grants_no_lease(answer: object) -> bool:
     """Return whether the follower's lease has expired, or the follower lacks the database."""
-    return isinstance(answer, m.Unknown) or (isinstance(answer, m.Holding) and answer.lease_seconds <= 0)
+    return isinstance(answer, m.NoSuchLog) or (isinstance(answer, m.LogStatus) and answer.lease_seconds <= 0)

@@ -43,7 +43,7 @@ def test_a_dropped_database_stays_dropped_through_restarts_and_late_messages(tmp
             ]
             for message in late:
                 answer = await system.ask_follower(index, message)
-                assert isinstance(answer, m.Unknown)
+                assert isinstance(answer, m.NoSuchLog)
                 assert answer.dropped
             status = await follower.status()
             assert (status.databases, status.problems) == (0, ())
@@ -84,7 +84,7 @@ def test_a_copy_in_use_is_left_alone_until_it_is_free(tmp_path: Path) -> None:
         system.database_id = "another"
         used = tmp_path / "databases" / "another" / "primary"
         with holding(used):  # what else is deleted does not wait for that
-            assert await system.ask_follower(0, m.Drop("another")) == m.Unknown("another", 0, dropped=True)
+            assert await system.ask_follower(0, m.Drop("another")) == m.NoSuchLog("another", 0, dropped=True)
         assert await system.ask_follower(0, m.Drop("another")) == m.Dropped("another")
         assert not (tmp_path / "databases" / "another").exists()
 

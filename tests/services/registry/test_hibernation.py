@@ -264,8 +264,8 @@ def test_an_idle_primary_asks_for_rest_and_gives_everything_up_when_it_is_told_t
         assert (await primary.status()).cold == status.bookmark  # all of it is in cold storage
         with pytest.raises((Unreachable, NotPrimary)):
             await system.ask_once("primary:shop", "SELECT 1")
-        found = await system.ask_follower(0, m.Inspect(system.database_id))
-        assert isinstance(found, m.Holding)
+        found = await system.ask_follower(0, m.InspectLog(system.database_id))
+        assert isinstance(found, m.LogStatus)
         assert found.lease_seconds == 0
         system.forget_connections()
         system.start_primary("another")

@@ -42,7 +42,7 @@ class Cold:
         """Rebuild a lagging file at the newest archived entry that is not later than `until`."""
         if file.certain.sequence >= self.held.sequence:
             return
-        file.anew()
+        file.create_empty()
         keys = file.keys.copy()
         for chunk, encoded in self._chunks:
             if until is not None and chunk.position.sequence > until.sequence:

@@ -27,7 +27,7 @@ class DatabaseFile:
         self.certain = start
         self.goal: Bookmark | None = None
 
-    def anew(self) -> None:
+    def create_empty(self) -> None:
         """Starts with an empty file."""
         self.pages, self.certain, self.goal = {}, self.origin, None
         self.keys = self._first_keys

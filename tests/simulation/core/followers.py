@@ -95,7 +95,7 @@ class FollowerProcess(Process):
 
     def unknown(self, message: m.ToFollower, answer: Answer) -> None:
         """An empty disk knows nothing."""
-        answer(m.Unknown(self.follower.database, getattr(message, "number", 0)))
+        answer(m.NoSuchLog(self.follower.database, getattr(message, "number", 0)))
 
     def start_log(self, incarnation: str) -> core.FollowerLog:
         """Joins the database with an empty log."""

@@ -28,17 +28,17 @@ class Replaying:
     def start(self) -> None:
         """Begins; calls `Primary.replayed` at the end."""
         if self._old_goal is not None and self._old_goal.sequence > self._position.sequence:
-            self._anew()
+            self._start_empty()
         self._go_on()
 
-    def _anew(self) -> None:
-        self._file.anew()
+    def _start_empty(self) -> None:
+        self._file.create_empty()
         self._reached, self._old_goal = self._file.certain, None
         self._keys = self._file.keys.copy()
 
     def _from_cold_storage(self) -> None:
         """Followers have compacted the next entries."""
-        self._anew()
+        self._start_empty()
         self._primary.around.cold.restore(self._file, self._position)
         self._reached = self._file.certain
         self._keys = self._file.keys.copy()
@@ -49,7 +49,7 @@ class Replaying:
             self._primary.replayed()
             return
         if self._reached.sequence >= self._position.sequence:
-            self._anew()
+            self._start_empty()
         if self._file.goal != self._position:
             self._primary.around.checkers.visible(self._position, f"the file of {self._primary.name}")
             self._file.goal = self._position
@@ -78,7 +78,7 @@ class Replaying:
             case m.Missing() if reply.base.sequence > self._reached.sequence:
                 self._from_cold_storage()
             case m.Chunks() | m.Missing():
-                self._anew()
+                self._start_empty()
             case _:
                 pass
         self._go_on()

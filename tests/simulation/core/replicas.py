@@ -142,7 +142,7 @@ class Replica(Process):
     def _rebuild(self) -> None:
         """Exit, so that the next process starts with an empty file. The published entry is not in the log."""
         self.around.rebuilt(self.log.published)
-        self.directory.file.anew()
+        self.directory.file.create_empty()
         self.directory.left_over = []
         self.around.gone(self)
 

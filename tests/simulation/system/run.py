@@ -233,10 +233,10 @@ async def _half_done(system: System, driver: Driver, name: str) -> str:
         return f"{name} has two sets of members"
     for member in core.members.current:
         try:
-            held = await system.told(driver.around, member.follower, m.Inspect(core.database))
+            held = await system.told(driver.around, member.follower, m.InspectLog(core.database))
         except Error as error:
             return str(error)
-        if not isinstance(held, m.Holding) or held.incarnation != member.incarnation:
+        if not isinstance(held, m.LogStatus) or held.incarnation != member.incarnation:
             return f"{member.follower} does not hold {name}: {held}"
         if held.tail.sequence < core.leader.committed.sequence:
             return f"{member.follower} is behind in {name}"

@@ -83,7 +83,7 @@ class Shop:
 
     async def log_of(self, follower):
         """Return the follower's last entry, and the entry behind which its log begins."""
-        held = await self.system.told(self.driver.around, follower, m.Inspect(self.id))
+        held = await self.system.told(self.driver.around, follower, m.InspectLog(self.id))
         log = self.system.actors[follower].service._logs._logs[self.id]
         return held.tail, log.base
 

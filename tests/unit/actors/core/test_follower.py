@@ -73,7 +73,9 @@ class Leaders:
             self.entries.make(self.entries.positions[BRANCH_AT[epoch]], texts)
             path = self.entries.path(texts[-1].partition("*")[0])
             self.positions[epoch] = [START, *(chunk.position for chunk in path)]
-            self.encoded[epoch] = [self.entries.encoded(self.entries.name_of(chunk.position)) for chunk in path]
+            self.encoded[epoch] = [
+                self.entries.encoded(self.entries.name_of(chunk.position)) for chunk in path
+            ]
 
     def append(self, data: st.DataObject, number: int) -> m.Append:
         """Some run of one leader's log, with some mark that it may have confirmed by then."""
@@ -142,7 +144,7 @@ def check_reply(disk: Disk, reply: m.FromFollower) -> None:
         case m.LogMismatch():
             assert disk.promised == reply.epoch
             assert reply.tail in positions
-        case m.Unknown():
+        case m.NoSuchLog():
             assert disk.discarded
         case _:
             raise AssertionError(f"not expected: {reply}")

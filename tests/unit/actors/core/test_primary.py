@@ -82,7 +82,7 @@ def test_what_is_committed_is_unknown_until_the_reign_has_a_log() -> None:
     core.lost(A)
     assert core.committed is None
     assert core.queries is None
-    assert core.fetched(A, m.Unknown(DATABASE, 0), [], 0.0) == []
+    assert core.fetched(A, m.NoSuchLog(DATABASE, 0), [], 0.0) == []
     assert core.chunks_unavailable(A, 0, 0.0) == []
     assert core.change_members(MEMBERS.current, 0.0) == []
     entries = Entries()

@@ -43,13 +43,13 @@ def test_a_follower_that_was_told_knows_nothing_any_more_and_never_joins_again()
     assert (first, replies([answer])) == (StoreDropped(), [m.Dropped("db")])
     assert replies(log.receive(m.Drop("db"), None, 11.0)) == [m.Dropped("db")]
     late: list[m.ToFollower] = [
-        m.Join("db"), m.Inspect("db"), m.Bootstrap("db", "i0", MEMBERS), m.Promise("db", "i0", 7, 9, "dir"),
+        m.Join("db"), m.InspectLog("db"), m.Bootstrap("db", "i0", MEMBERS), m.Promise("db", "i0", 7, 9, "dir"),
         m.Append("db", "i0", 7, 9, "dir", ORIGIN, [], ORIGIN, ORIGIN), m.Read("db", "i0", ORIGIN, 1),
     ]  # fmt: skip
     for message in late:
         effects = log.receive(message, None, 12.0)
         number = getattr(message, "number", 0)
-        assert effects == [core.SendReply(None, m.Unknown("db", number, False, True))]
+        assert effects == [core.SendReply(None, m.NoSuchLog("db", number, False, True))]
     assert not log.tick(100.0)
     assert log.lease_overdue_seconds(100.0) == 0
 
@@ -64,9 +64,9 @@ def test_one_that_gave_the_database_up_drops_it_all_the_same() -> None:
 def test_a_primary_that_hears_of_it_ends_its_reign_for_good(phase: Phase) -> None:
     primary = PrimaryCore("db", "shop", MEMBERS, "dir", jitter=0.0)
     primary.phase = phase
-    assert not primary.received("follower:0/i0", m.Unknown("db", 1), 0.0)
+    assert not primary.received("follower:0/i0", m.NoSuchLog("db", 1), 0.0)
     assert primary.phase is phase
-    effects = primary.received("follower:0/i0", m.Unknown("db", 1, False, True), 0.0)
+    effects = primary.received("follower:0/i0", m.NoSuchLog("db", 1, False, True), 0.0)
     assert any(isinstance(one, lead.Fenced) for one in effects)
     assert primary.phase is Phase.OVER
 

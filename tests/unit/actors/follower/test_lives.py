@@ -51,7 +51,7 @@ class Leader:
         if not self.log and not self.base.sequence:
             await self._join(life)
         for answer in await asyncio.gather(*self.say(life)):
-            assert not isinstance(answer, m.StaleEpoch | m.LogMismatch | m.DiskFull | m.Unknown), answer
+            assert not isinstance(answer, m.StaleEpoch | m.LogMismatch | m.DiskFull | m.NoSuchLog), answer
         if self._random.random() < 0.03:
             await self._contradict(life)
 
@@ -77,7 +77,9 @@ class Leader:
             await life.ask(self._append(last, []))
             other = entry(self.database, before[-1], epoch=self.epoch, size=100)
             answer = await life.ask(self._append(before[-1], [chunk_of(one) for one in other]))
-            assert isinstance(answer, m.LogMismatch) or answer == m.Unknown(self.database, self.number, True)
+            assert isinstance(answer, m.LogMismatch) or answer == m.NoSuchLog(
+                self.database, self.number, True
+            )
             self._begin()
 
     def _write(self) -> m.ToFollower:
@@ -132,8 +134,8 @@ class Leader:
 
 async def state(life: Life, database: str) -> object:
     """All that the follower says of a database."""
-    held = await life.ask(m.Inspect(database))
-    if not isinstance(held, m.Holding):
+    held = await life.ask(m.InspectLog(database))
+    if not isinstance(held, m.LogStatus):
         return held
     missing = await life.ask(m.Read(database, held.incarnation, NOWHERE, 1))
     assert isinstance(missing, m.Missing)
@@ -169,7 +171,7 @@ def test_the_next_life_goes_on_with_all_that_the_one_before_had(
         return [await state(life, one.database) for one in leaders]
 
     async def main() -> None:
-        known: list[object] = [m.Unknown(one.database, 0) for one in leaders]
+        known: list[object] = [m.NoSuchLog(one.database, 0) for one in leaders]
         for _ in range(6):
             known = await live(known)
             (disk.kill if random.random() < 0.5 else disk.lose_power)()
@@ -201,8 +203,8 @@ def test_power_that_fails_before_the_answers_takes_nothing_that_was_committed(
         disk.lose_power()
         life = Life(disk)
         for leader, sequence in zip(led, committed, strict=True):
-            held = await life.ask(m.Inspect(leader.database))
-            assert isinstance(held, m.Holding)
+            held = await life.ask(m.InspectLog(leader.database))
+            assert isinstance(held, m.LogStatus)
             assert held.tail.sequence >= sequence
 
     asyncio.run(asyncio.wait_for(main(), 60))

@@ -263,8 +263,8 @@ def test_a_disk_without_any_room_refuses_each_request_that_would_change_somethin
         assert answer == m.DiskFull("a", 1, epoch)
         assert isinstance(await life.ask(m.Join("b")), Failure)
         assert isinstance(await life.ask(m.Drop("a")), Failure)
-        held = await life.ask(m.Inspect("a"))
-        assert isinstance(held, m.Holding)
+        held = await life.ask(m.InspectLog("a"))
+        assert isinstance(held, m.LogStatus)
         assert held.promised == epoch - 1
 
     assert not play(disk, body).crashes
@@ -327,7 +327,7 @@ def test_a_database_whose_joining_was_damaged_is_given_up_and_all_others_are_ser
 
     async def body(life: Life) -> None:
         assert life.logs.corrupt_logs == ["b"]
-        assert isinstance(await life.ask(m.Inspect("a")), m.Holding)
+        assert isinstance(await life.ask(m.InspectLog("a")), m.LogStatus)
         assert isinstance(await life.ask(m.Join("b")), m.Joined)
 
     assert not play(disk, body).crashes
@@ -371,8 +371,8 @@ def test_a_log_whose_beginning_is_damaged_is_given_up_also_when_older_segments_a
 
 async def _fill(life: Life) -> None:
     """Begins one more segment, and has nothing in those before it that is needed."""
-    newest, held = life.journal.newest_segment, await life.ask(m.Inspect("a"))
-    assert isinstance(held, m.Holding)
+    newest, held = life.journal.newest_segment, await life.ask(m.InspectLog("a"))
+    assert isinstance(held, m.LogStatus)
     end = held.tail
     while life.journal.newest_segment == newest:
         one = chunk_of(entry("a", end, size=4096)[0])
@@ -417,7 +417,7 @@ def test_assembled_checkpoint_equals_one_made_from_all_logs() -> None:
         await compact(life, 10.0)
         await life.ask(m.Promise("b", trims["b"].incarnation, 1, 7, ""))
         await life.ask(m.Drop("c"))
-        life.logs.leave("d")
+        life.logs.drop_obsolete("d")
         await compact(life, 20.0)
         life.logs.close()
         life = Life(disk)

@@ -29,16 +29,16 @@ def members_of(names: str) -> Members:
 def look(noted: str, logs: dict[str, str], gone: str) -> RemainingLogs:
     """What is left if the catalogue notes these members, and only those in `logs` answer: by whom their logs go."""
 
-    async def ask(follower: str, message: m.Inspect | m.CheckLogs | m.Read) -> object:
+    async def ask(follower: str, message: m.InspectLog | m.CheckLogs | m.Read) -> object:
         if follower not in logs:
             raise Unreachable(follower, "it is away")
         if isinstance(message, m.CheckLogs):
             held = message.incarnations[0][1] == f"{follower}.1" and logs[follower]
             return m.MissingLogs("", () if held else ("db",))
         if not logs[follower]:
-            return m.Unknown("db", 0)
+            return m.NoSuchLog("db", 0)
         position = Bookmark(1, len(logs[follower]), b"\0" * 4, b"\0" * 12)
-        return m.Holding("db", f"{follower}.1", 1, position, position, members_of(logs[follower]), 0.0)
+        return m.LogStatus("db", f"{follower}.1", 1, position, position, members_of(logs[follower]), 0.0)
 
     catalogue: Any = None
     rebuilding = DatabaseRebuilder(catalogue, Settings("system", "", b"", Regions()), "registry", None, ask)
@@ -72,9 +72,9 @@ def test_the_longest_log_is_rescued_though_its_clock_was_set_back(tmp_path: Path
     chunks = [made.source for made in (writer.empty() for _ in range(5)) if isinstance(made.source, bytes)]
     positions = [origin("db"), *(one.position for one in describe_all(origin("db"), chunks))]
 
-    async def ask(_follower: str, message: m.Inspect | m.CheckLogs | m.Read) -> object:
-        if isinstance(message, m.Inspect):
-            return m.Holding("db", "a.1", 1, positions[-1], positions[0], members_of("abcde"), 0.0)
+    async def ask(_follower: str, message: m.InspectLog | m.CheckLogs | m.Read) -> object:
+        if isinstance(message, m.InspectLog):
+            return m.LogStatus("db", "a.1", 1, positions[-1], positions[0], members_of("abcde"), 0.0)
         if isinstance(message, m.CheckLogs):
             return m.MissingLogs("", ("db",))
         return m.Chunks(

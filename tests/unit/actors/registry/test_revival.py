@@ -25,7 +25,7 @@ async def _asked(member: Member, states: Mapping[str, str]) -> object:
     if state == LOST:
         raise Unreachable(member.follower, "it is gone")
     position = origin("db")
-    return m.Holding("db", "x", 1, position, position, MEMBERS, 1.5 if state == HELD else 0.0)
+    return m.LogStatus("db", "x", 1, position, position, MEMBERS, 1.5 if state == HELD else 0.0)
 
 
 def _over(*states: str) -> bool:
@@ -50,6 +50,6 @@ def test_a_lease_is_over_once_those_who_say_so_leave_no_quorum(states: tuple[str
 
 def test_a_follower_that_holds_the_database_no_more_gives_no_lease() -> None:
     async def unknown(member: Member) -> object:
-        return m.Unknown("db", 0)
+        return m.NoSuchLog("db", 0)
 
     assert asyncio.run(lease_is_over(MEMBERS, unknown, SECONDS))

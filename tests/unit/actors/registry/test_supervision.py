@@ -54,7 +54,7 @@ class World:
 
     async def _inspect(self, database: str, member: Member) -> object:
         position = origin(database)
-        return m.Holding(
+        return m.LogStatus(
             database, "x", 1, position, position, MEMBERS, 1.5 * self.leased(now() - self._began)
         )
 

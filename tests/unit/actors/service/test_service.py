@@ -8,7 +8,7 @@ from collections.abc import Awaitable
 import pytest
 from tests.services.local_system import LocalSurroundings
 
-from raylite.actors.core.messages import Inspect
+from raylite.actors.core.messages import InspectLog
 from raylite.actors.service.service import Service
 from raylite.actors.stream.codec import Payload, encode_payload
 from raylite.actors.stream.connection import Connection
@@ -46,7 +46,7 @@ def test_a_defect_ends_the_process_also_when_the_request_came_by_ray() -> None:
         around = LocalSurroundings()
         service = Broken("broken", "enam", SETTINGS, around)
         with pytest.raises(KeyError):
-            await service.ask(encode_payload(Inspect("db")))
+            await service.ask(encode_payload(InspectLog("db")))
         assert [type(one) for one in around.crashes] == [KeyError]
         await service.stop()
 

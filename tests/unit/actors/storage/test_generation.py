@@ -125,7 +125,7 @@ def test_a_replayed_file_is_the_primary_s_and_moves_on_without_wal_and_index(
 
 def test_a_folder_is_never_used_twice(directory: Directory) -> None:
     names = [Generation.begin(directory, DATABASE).path.name for _ in range(3)]
-    names += [Generation.anew(directory, DATABASE, "for a reason").path.name for _ in range(3)]
+    names += [Generation.create_empty(directory, DATABASE, "for a reason").path.name for _ in range(3)]
     assert sorted(set(names)) == names
 
 
@@ -158,7 +158,7 @@ def test_a_replay_that_ends_before_an_older_goal_leaves_that_to_the_next(
     """Cold storage may be behind what a checkpoint had begun to copy: such files were fetched anew, whole."""
     entries = primary.entries
     for start, end, goal in combinations(range(len(entries)), 3):
-        generation = Generation.anew(directory, DATABASE, "")
+        generation = Generation.create_empty(directory, DATABASE, "")
         replay(generation, entries[: start + 1], entries[start].position)
         running = Replay(generation, entries[goal].position)
         running.__enter__()

@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 from tests.unit.stream_world import DIALLER, LARGE, LISTENER, LOOPS, Run, run_on, until
 
-from raylite.actors.core.messages import Inspect, Joined
+from raylite.actors.core.messages import InspectLog, Joined
 from raylite.actors.stream.codec import (
     REPLY,
     REQUEST,
@@ -136,7 +136,7 @@ def test_a_member_outlives_the_hellos_deadline(run: Run, monkeypatch: pytest.Mon
         server = await Server.start(LISTENER, lambda _, message: message, "127.0.0.1")
         member, stranger = await connect(DIALLER, server.endpoint, no_handler), await Raw.dial(server)
         assert await stranger.was_dropped()
-        assert await member.call(Inspect("db")) == Inspect("db")
+        assert await member.call(InspectLog("db")) == InspectLog("db")
         await stranger.close()
         await member.stop()
         await server.stop()
@@ -170,7 +170,7 @@ def test_requests_before_the_proof_are_not_heard(run: Run) -> None:
         server = await Server.start(LISTENER, no_handler, "127.0.0.1")
         raw = await Raw.dial(server)
         raw.writer.write(DiallerHandshake(DIALLER, server.endpoint).hello())
-        raw.send(REQUEST, 1, Inspect("db"))
+        raw.send(REQUEST, 1, InspectLog("db"))
         assert await raw.was_dropped()
         assert not server.connections
         await raw.close()
@@ -189,7 +189,7 @@ def test_a_recorded_hello_opens_nothing(run: Run) -> None:
         await until(lambda: len(server.connections) == 1)
         second = await Raw.dial(server)
         second.writer.write(dialling.hello() + proof)
-        second.send(REQUEST, 1, Inspect("db"))
+        second.send(REQUEST, 1, InspectLog("db"))
         assert await second.was_dropped()
         assert (len(server.connections), server.failed_handshakes) == (1, 1)
         await first.close()
@@ -205,10 +205,10 @@ def test_requests_sent_along_with_the_proof_are_heard(run: Run) -> None:
         raw, dialling = await Raw.dial(server), DiallerHandshake(DIALLER, server.endpoint)
         raw.writer.write(dialling.hello())
         buffer = bytearray(dialling.receive(await raw.frame())[1])
-        append_payload(buffer, REQUEST, 9, Inspect("db"))
+        append_payload(buffer, REQUEST, 9, InspectLog("db"))
         raw.writer.write(bytes(buffer))
         frame = await raw.frame()
-        assert (frame.kind, frame.number, decode_payload(frame.payload)) == (REPLY, 9, Inspect("db"))
+        assert (frame.kind, frame.number, decode_payload(frame.payload)) == (REPLY, 9, InspectLog("db"))
         await raw.close()
         await server.stop()
 
@@ -220,7 +220,7 @@ def test_requests_sent_along_with_the_proof_are_heard(run: Run) -> None:
     [
         (REQUEST, b"\xc1", "invalid message"),
         (REQUEST, b"", "invalid message"),
-        (REPLY, Inspect("db"), "matches no pending request"),
+        (REPLY, InspectLog("db"), "matches no pending request"),
         (5, b"", "matches no pending request"),
         (3, b"", "matches no pending request"),
         (16, b"", "kind 16"),
@@ -276,7 +276,7 @@ def test_a_flood_of_requests_is_read_only_as_far_as_the_bound(
         server = await Server.start(LISTENER, handler, "127.0.0.1")
         raw = await Raw.member(server)
         for number in range(1000):
-            raw.send(REQUEST, number, Inspect("db"))
+            raw.send(REQUEST, number, InspectLog("db"))
         await until(lambda: len(waiting) == 17)
         replies: list[int] = []
         while len(replies) < 1000:
@@ -298,10 +298,10 @@ def test_replies_are_held_back_from_a_peer_that_does_not_read(run: Run) -> None:
         await until(lambda: len(server.connections) == 1)
         (connection,) = server.connections
         for number in range(64):
-            raw.send(REQUEST, number, Inspect("db"))
+            raw.send(REQUEST, number, InspectLog("db"))
         other = await connect(DIALLER, server.endpoint, no_handler)
         await until(lambda: connection.unanswered_requests > 0)
-        assert await other.call(Inspect("db")) == LARGE
+        assert await other.call(InspectLog("db")) == LARGE
         assert connection._outgoing.unsent_bytes <= limits.WRITE_BUFFER_BYTES + (3 << 20)
         for number in range(64):
             assert (await raw.frame()).number == number
@@ -367,7 +367,7 @@ def test_stopping_does_not_wait_for_a_peer_that_does_not_read(
         server = await Server.start(LISTENER, lambda _, message: LARGE, "127.0.0.1")
         raw = await Raw.member(server)
         for number in range(32):
-            raw.send(REQUEST, number, Inspect("db"))
+            raw.send(REQUEST, number, InspectLog("db"))
         await until(lambda: any(connection.unanswered_requests for connection in server.connections))
         await server.stop()
         assert await raw.was_dropped()

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raylite.actors.core.messages import Append, Chunks, Inspect, Read
+from raylite.actors.core.messages import Append, Chunks, InspectLog, Read
 from raylite.actors.stream.codec import (
     HEADER,
     PING,
@@ -84,7 +84,7 @@ PAYLOADS: st.SearchStrategy[Payload] = st.one_of(
         st.lists(st.one_of(st.text(), st.integers(0, 9)), max_size=3).map(tuple),
         st.text(),
     ),
-    st.builds(Inspect, st.text()),
+    st.builds(InspectLog, st.text()),
     st.builds(Read, st.text(), st.text(), st.just(PLACE), st.integers(0, 2**40)),
     st.builds(
         Chunks, st.text(), st.just(PLACE), st.lists(st.binary(max_size=99)), st.just(PLACE), st.just(PLACE)
@@ -261,7 +261,7 @@ def test_only_messages_of_the_union_are_accepted(message: object) -> None:
 
 
 def test_deep_nesting_is_refused_without_a_crash() -> None:
-    nested = b"\x93" + encode_payload(Inspect("db"))[1:] + b"\x91" * 200_000 + b"\xc0"
+    nested = b"\x93" + encode_payload(InspectLog("db"))[1:] + b"\x91" * 200_000 + b"\xc0"
     with pytest.raises(ProtocolViolation):
         decode_payload(nested)
 
@@ -283,7 +283,7 @@ def test_a_query_that_cannot_be_encoded_is_the_callers_fault_and_leaves_no_trace
 def test_an_answer_that_cannot_be_encoded_is_our_own_fault() -> None:
     buffer = bytearray(b"before")
     with pytest.raises(UnicodeEncodeError):
-        append_payload(buffer, REPLY, 1, Inspect("\ud800"))
+        append_payload(buffer, REPLY, 1, InspectLog("\ud800"))
     assert buffer == b"before"
 
 

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from tests.unit.stream_world import KEY, LOOPS, Run, after, append, run_on, until
 
-from raylite.actors.core.messages import Inspect
+from raylite.actors.core.messages import InspectLog
 from raylite.actors.stream.codec import REQUEST, FrameParser, Payload
 from raylite.actors.stream.connection import Connection, Cork, SendBuffer
 from raylite.actors.stream.hello import Identity
@@ -190,7 +190,7 @@ def test_distant_regions_are_a_round_trip_apart_and_near_ones_are_not(run: Run) 
             replies: list[object] = []
             for number in range(100):
                 connection.post(append(number), replies.append)
-            assert await connection.call(Inspect("db")) == Inspect("db")
+            assert await connection.call(InspectLog("db")) == InspectLog("db")
             assert replies == [append(number) for number in range(100)]
             assert time.monotonic() - begin < 100 * 0.04
             await connection.stop()
@@ -203,7 +203,7 @@ def test_a_request_that_is_still_on_its_delayed_way_has_not_left(run: Run) -> No
     async def body() -> None:
         server = await Server.start(Identity("follower:1", "enam", KEY), echo, "127.0.0.1")
         connection = await connect(Identity("p", "weur", KEY), server.endpoint, echo, distance=far)
-        call = asyncio.ensure_future(connection.call(Inspect("db")))
+        call = asyncio.ensure_future(connection.call(InspectLog("db")))
         await turn()
         connection.close()
         with pytest.raises(Unreachable):

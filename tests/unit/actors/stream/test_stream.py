@@ -12,7 +12,7 @@ from functools import partial
 import pytest
 from tests.unit.stream_world import DIALLER, LISTENER, LOOPS, PLACE, Run, append, run_on, until
 
-from raylite.actors.core.messages import Append, Appended, Inspect, Joined
+from raylite.actors.core.messages import Append, Appended, InspectLog, Joined
 from raylite.actors.platform import machine
 from raylite.actors.platform.machine import Machine
 from raylite.actors.stream.codec import Payload
@@ -246,7 +246,7 @@ def test_a_callbacks_bug_ends_the_connection_and_is_reported(run: Run) -> None:
 def test_a_reply_that_cannot_be_encoded_is_a_bug(run: Run) -> None:
     async def body() -> None:
         crashes: list[BaseException] = []
-        async with pair(lambda _, message: Inspect("\ud800"), on_crash=crashes.append) as (connection, _):
+        async with pair(lambda _, message: InspectLog("\ud800"), on_crash=crashes.append) as (connection, _):
             with pytest.raises(NoReply):
                 await connection.call(append(1))
             assert [type(crash) for crash in crashes] == [UnicodeEncodeError]
