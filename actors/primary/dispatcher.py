@@ -142,7 +142,7 @@ class Dispatcher:
         return response
 
     async def run(self, job: FileJob) -> tuple[Ran, Bookmark]:
-        """Run a job on the writer. Return its result and its bookmark, once all that it saw has a quorum."""
+        """Run a job on the writer. Return its result and its bookmark, once everything that it saw is committed."""
         self._admit(job.query.bookmark)
         result: asyncio.Future[tuple[Ran, Bookmark]] = self._loop.create_future()
         self._jobs[job] = result
@@ -168,7 +168,7 @@ class Dispatcher:
         return [(one.query, one.arrived) for one in self._queries] + self.transactions.idle
 
     def committed(self) -> None:
-        """More entries have a quorum, so a checkpoint or the next group commit can start."""
+        """Start a checkpoint or the next group commit, if one was waiting for the commit index to advance."""
         self.checkpointer.start_if_due()
         self.writer.schedule_soon()
 
@@ -255,11 +255,11 @@ class Dispatcher:
     # Responses
 
     def read_finished(self, request: Request, execution: Execution, position: Bookmark) -> None:
-        """See `read_pool.Sink`."""
+        """Respond to a read that has run, once everything that it saw is committed."""
         self._finish(request, Ran(execution, position, False))
 
     def write_finished(self, request: WriteJob, ran: Ran) -> None:
-        """See `writer.Owner`."""
+        """Respond to a write job that has run, once its log entry is committed."""
         error = ran.execution.error
         if request.transaction is not None:
             self.transactions.step_ended(request.transaction, error)
@@ -284,7 +284,7 @@ class Dispatcher:
             result.set_exception(error)
 
     def _finish(self, request: Request, ran: Ran) -> None:
-        """Hold the response in the output gate until all that the request may have seen has a quorum."""
+        """Hold the response in the output gate until everything that the request may have seen is committed."""
         if isinstance(ran.execution.error, Corrupt):
             self.damaged(ran.execution.error)
         if request.is_final:
@@ -317,47 +317,47 @@ class Dispatcher:
     # The state of the primary, for the writer and the read pool
 
     def awaits_quorum(self) -> bool:
-        """See `writer.Owner`."""
+        """Return whether log entries are waiting for a quorum."""
         return self._leader.commit_index.uncommitted > 0
 
     def refusal(self) -> Error | None:
-        """See `writer.Owner`."""
+        """Return the error that a write gets now, because the followers' disks are full or uploads lag."""
         return self._gate.refusal_of_writes(boottime()) or (
             self._archiving.refusal if self._archiving else None
         )
 
     def wal_refusal(self) -> Error | None:
-        """See `writer.Owner`."""
+        """Return why writes must wait for a checkpoint, if they must."""
         return self.checkpointer.refusal()
 
     def position(self, deadline: float) -> Bookmark:
-        """See `read_pool.Source`."""
+        """Return a log entry that covers everything that the read connections have seen."""
         return self._file.seen(deadline)
 
     def counters(self) -> Counters:
-        """See `read_pool.Source`."""
+        """Return the write connection's row counters, which reads report too."""
         return self._file.engine.counters
 
     def is_committing(self) -> bool:
-        """See `read_pool.Source`."""
+        """Return whether a read could see a commit that has no log entry yet."""
         commits = self._file.engine.commits
         return self.writer.is_executing or commits.ended < commits.begun
 
     def needs_wal_restart(self) -> bool:
-        """See `read_pool.Source`. No pause helps while a transaction is open."""
+        """Return whether slow reads should pause so that the WAL can restart. An open transaction prevents that anyway."""
         return self._file.wal_bytes >= limits.WAL_PAUSE_BYTES and self.writer.holder is None
 
     def damaged(self, error: Exception) -> None:
-        """See `writer.Owner`."""
+        """Report that the database file is corrupt or no longer matches the log."""
         self._on_damage(error)
 
     def stuck(self, error: Error) -> None:
-        """See `writer.Owner`. The statement may still commit, but its entry never leaves the process."""
+        """End the primary, because a statement cannot be stopped. If it commits, its entry never leaves the process."""
         if not self._is_stuck:
             self._is_stuck = True
             self._hand_over.close()
             self._service.crash_soon(error)
 
     def crash(self, error: BaseException) -> None:
-        """See `writer.Owner`."""
+        """End the primary because of a bug."""
         self._service.around.crash(error)

@@ -26,9 +26,7 @@ from raylite.actors.sqlite.engine import Engine, Extensions
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.sqlite.snapshot import Snapshot, Snapshots, checked
 from raylite.actors.storage.generation import Generation
-from raylite.actors.storage.wal_format import (
-    PAGE_SIZE,
-)
+from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.actors.writer.idempotency import decode_outcome, encode_outcome, is_settled
 from raylite.actors.writer.wal_reader import WalReader
 from raylite.policies import limits
@@ -47,13 +45,15 @@ from raylite.policies.status import CopyCheck
 
 _FIRST_PAUSE: Final = 0.0002
 _LONGEST_PAUSE: Final = 0.02
-"""Between looks whether a commit is an entry: usually that takes less than a millisecond."""
+"""The longest pause while a read waits for a commit to become a log entry, which usually takes less than 1 ms."""
 
 
 class Ran(msgspec.Struct, frozen=True):
-    """What a query did.
+    """The result of a write job or a read.
 
-    mark: the newest entry that it may have seen; committed: whether it made an entry.
+    Attributes:
+        position: The newest log entry that it may have seen.
+        wrote_entry: Whether it, or an earlier attempt with the same idempotency key, created a log entry.
     """
 
     execution: Execution
@@ -62,10 +62,9 @@ class Ran(msgspec.Struct, frozen=True):
 
 
 class PrimaryFile:
-    """An open copy at the end of the log of `writer`.
+    """The open database file of a primary. Its state is always that of the newest entry of `writer`.
 
-    Invariant: the database file holds only confirmed pages, so nothing is checkpointed while an entry in the WAL
-    waits for its quorum.
+    The main file holds only committed pages, so no checkpoint runs while an entry in the WAL waits for its quorum.
 
     Attributes:
         memory: The memory budget of the process.
@@ -81,7 +80,7 @@ class PrimaryFile:
         extensions: Extensions,
         hosted: bool = False,
     ) -> None:
-        """`hand_on` takes every new piece in the log's order, whether or not anyone still waits for its query."""
+        """Open the file. `hand_on` gets every new chunk in log order, even if its client no longer waits."""
         self.database = generation.database
         self._generation, self._writer, self._hand_on = generation, writer, hand_on
         self._keys = generation.keys
@@ -103,10 +102,10 @@ class PrimaryFile:
     def run(
         self, query: Query, seconds: float, refusal: Error | None = None, cursor: Cursor | None = None
     ) -> Ran:
-        """Runs a query, or of it only what reads if there is a refusal; what it committed is handed on by then.
+        """Run a query, and deliver the chunks of its commits. With a `refusal`, the query may only read.
 
-        One that was run before, as its key tells, has the outcome that it had then; where nobody can tell it is not
-        run, but `KeyForgotten`.
+        A query whose idempotency key is known gets its stored outcome. If the key may have been forgotten, the query
+        does not run, and fails with `KeyForgotten`.
         """
         before, known = self._writer.tail, self.known(query)
         if known is not None:
@@ -119,13 +118,16 @@ class PrimaryFile:
                 partial(self.memory.execute, self.engine, query, seconds, refusal, math.inf)
             )
         if query.repeated and is_settled(execution) and self._writer.tail == before:
-            # In the log though it changed nothing: an earlier attempt that is still on its way must not run after it.
+            # The retry changed nothing, but an earlier attempt may still be in flight, and must not run later.
             self.store_outcome(query, execution)
         self._asked = ()
         return self.result_of(execution, before)
 
     def settle(self, query: Query) -> Ran:
-        """What came of the write with this key; one that has not run never will. SQLite has no part in it."""
+        """Return the outcome of the write with the query's idempotency key, without using SQLite.
+
+        If the write has not run, it is recorded as abandoned, so that it never runs.
+        """
         before, known = self._writer.tail, self.known(query)
         if known is not None:
             return known
@@ -134,13 +136,13 @@ class PrimaryFile:
         return self.result_of(given_up, before)
 
     def skip(self, error: Error | None = None) -> Ran:
-        """What is said of a query that need not run any more, or must not."""
+        """Return the result for a query that does not run, with the error that says why."""
         return self.result_of(Execution([], False, error), self._writer.tail)
 
     def commit_group(self, queries: Sequence[Query], seconds: float) -> list[Ran]:
-        """Runs queries in one transaction, which becomes one entry; see `Engine.execute_group`, also for `Apart`.
+        """Run queries in one transaction, which becomes one log entry. Raises as `Engine.execute_group` does.
 
-        Those that need not run, or must not, as their keys tell, hold up no others.
+        A query with a known or forgotten idempotency key gets its result as in `run`, and does not affect the others.
         """
         before, known = self._writer.tail, list(map(self.known, queries))
         self._asked = [query for query, one in zip(queries, known, strict=True) if one is None]
@@ -172,7 +174,7 @@ class PrimaryFile:
             self._hand_on([self._writer.empty(self._notes([outcome]))])
 
     def result_of(self, execution: Execution, before: Bookmark) -> Ran:
-        """What came of it. before: the newest entry when it began."""
+        """Return the result of work that began when `before` was the newest log entry."""
         mark = self._writer.tail
         return Ran(execution, mark, mark != before)
 
@@ -188,22 +190,22 @@ class PrimaryFile:
             return self.result_of(write(self.engine), before)
 
     def replace(self, source: apsw.Connection) -> tuple[Bookmark, Ran]:
-        """Makes the database what the one there is, as one entry; the bookmark of the entry before it."""
+        """Replace the content with that of `source`, as one log entry. Return the previous bookmark and the result."""
         before = self._writer.tail
         self.engine.replace(source)
         mark = self._writer.tail
         return before, Ran(Execution([], wrote=True), mark, mark != before)
 
     def snapshot(self) -> tuple[Snapshot, Ran]:
-        """The state that the database has now, and its bookmark in what a query would give that only reads."""
+        """Return a snapshot of the current state, and a result that has the snapshot's position."""
         first_page = self._wal.first_page() or os.pread(self._pages, PAGE_SIZE, 0)
         ran = Ran(Execution([], False), self._writer.tail, False)
         return self._snapshots.add(Snapshot(self.database, first_page, lambda: self._wal.size)), ran
 
     def seen(self, deadline: float) -> Bookmark:
-        """An entry that covers all that other connections have seen until now. Any thread but this file's may ask.
+        """Return a log entry that covers everything that the read connections have seen. Not for the writer's thread.
 
-        They see a commit before it is an entry: what they found would be of no entry yet.
+        A reader can see a commit before it has become a log entry, so this waits for any commit in progress.
         """
         commits = self.engine.commits
         begun, pause = commits.begun, _FIRST_PAUSE
@@ -219,25 +221,25 @@ class PrimaryFile:
 
     @property
     def wal_bytes(self) -> int:
-        """The part of the WAL that is in use, as of the last commit or checkpoint. Any thread may ask."""
+        """The size of the used part of the WAL, as of the last commit or checkpoint. Any thread may read it."""
         return self._wal.size
 
     @property
     def wal_bound(self) -> int:
-        """How large the WAL may become: more while a snapshot is copied, for that keeps it from starting anew."""
+        """The size at which writes pause. It is larger while a snapshot is open, because the WAL cannot restart then."""
         return limits.WAL_SNAPSHOT_BYTES if self._snapshots.any_open else limits.WAL_PAUSE_BYTES
 
     @property
     def lost_commit(self) -> bool:
-        """Whether SQLite has committed what no entry was made of: nothing may follow it."""
+        """Whether SQLite committed a transaction that did not become a log entry. No write may follow it."""
         return self.engine.lost_commit
 
     def members(self, members: Members) -> None:
-        """Makes an entry that changes the members, and hands it on."""
+        """Create and deliver a log entry that changes the membership."""
         self._hand_on([self._writer.members(members)])
 
     def checkpoint(self, committed: Bookmark) -> int:
-        """Copies the WAL into the database file if all of it is confirmed; the WAL's bytes in use after that."""
+        """Copy the WAL into the database file if all of it is committed. Return the WAL's used size afterwards."""
         if committed.digest != self._writer.tail.digest:
             return self._wal.size
         self._generation.set_goal(committed)
@@ -249,7 +251,7 @@ class PrimaryFile:
         return self._wal.size
 
     def check(self, actor: str, region: str) -> CopyCheck:
-        """This copy, read whole in one snapshot."""
+        """Check the whole database file in one read transaction."""
         return checked(self.engine, actor, region, self._writer.tail)
 
     def release_memory(self) -> None:
@@ -258,7 +260,7 @@ class PrimaryFile:
         self._wal.release_memory()
 
     def close(self) -> None:
-        """Closes the copy and its snapshots without copying anything into the database file."""
+        """Close the file and its snapshots, without a checkpoint."""
         self._snapshots.close()
         self._wal.close()
         self.engine.close()
@@ -267,7 +269,10 @@ class PrimaryFile:
             os.close(pages)
 
     def known(self, query: Query) -> Ran | None:
-        """What this query came to if it was run before, `KeyForgotten` where nobody can tell; None if it is to run."""
+        """Return the stored result for the query's idempotency key, or None if the query must run.
+
+        If the key may have been forgotten, the result has the error `KeyForgotten`.
+        """
         if not query.key:
             return None
         tail, known, sequence = self._writer.tail, self._keys.outcome(query.key), 0
@@ -283,7 +288,7 @@ class PrimaryFile:
         return None
 
     def _notes(self, executions: Sequence[Execution]) -> bytes:
-        """What the entry that is made next says of the queries that make it; a script's is made without a word."""
+        """Remember and encode the outcomes that the next log entry stores. A script's entries store none."""
         notes = [
             query.key + encode_outcome(execution)
             for query, execution in zip(self._asked, executions, strict=bool(executions))

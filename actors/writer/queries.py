@@ -42,7 +42,10 @@ class QueryJob(WriteJob):
         return ran
 
     def may_run_inline(self, file: PrimaryFile) -> bool:
-        """Return whether the query is a point statement, or the commit of a few point statements."""
+        """Return whether the query is a point statement, or the commit of a few point statements.
+
+        If it is not known to be one, `run` records its plan.
+        """
         query, transaction = self.query, self.transaction
         if transaction is not None and query.mode is Mode.COMMIT:
             return transaction.is_small

@@ -24,9 +24,7 @@ from raylite.actors.storage.wal_format import (
     WalHeader,
     frame_offset,
 )
-from raylite.policies.errors import (
-    Corrupt,
-)
+from raylite.policies.errors import Corrupt
 
 
 class Commit(msgspec.Struct, frozen=True):

@@ -40,7 +40,7 @@ class WriterState(enum.IntEnum):
 
 
 class WriterEvent(enum.IntEnum):
-    """A job starts, ends, or ends and leaves a transaction open (HOLD); or the writer closes."""
+    """An event of the writer's state machine. HOLD ends a job that leaves a transaction open."""
 
     START = enum.auto()
     END = enum.auto()
@@ -89,11 +89,15 @@ class Owner(Protocol):
 
 
 class Writer:
-    """Runs one job at a time on the write connection. All methods belong to the event loop.
+    """Runs one job, or one group of jobs, at a time on the write connection. All methods belong to the event loop.
 
-    The next job is, in this order: a job that overtakes an open transaction, which is the transaction's own query
-    or a check of an idempotency key; the rollback of an abandoned transaction; maintenance; the head of the queue.
-    Jobs at the head step aside while their group lacks a resource, so that other writes do not wait for it.
+    The writer chooses, in this order:
+
+    1. The next step of the open transaction, or a check of an idempotency key, which overtakes that transaction.
+    2. The rollback of an abandoned transaction.
+    3. Maintenance, such as a checkpoint.
+    4. The head of the queue, with the jobs that can join its group. A group that lacks a resource steps aside, so that
+       other writes do not wait for it.
 
     Attributes:
         holder: The transaction that is open on the connection.
@@ -142,7 +146,7 @@ class Writer:
             self._overtaking.push(job)
             self._schedule()
         elif len(self._queue) + len(self._paused) + len(self._aside) >= limit and not query.repeated:
-            # A retry is let in, because only the writer can tell its client what became of the write.
+            # A retry is exempt, because only the writer can tell its client the outcome of the write.
             what = f"the write queue of database {self._name!r} is full ({limit:,} writes)"
             self._owner.fail(job, Overloaded(what, limit, SEE_QUERIES))
         elif job.may_group:
@@ -205,7 +209,7 @@ class Writer:
                 future.set_exception(self._closed())
 
     async def join(self) -> None:
-        """Interrupt a running job and wait for the job to end. A stuck statement is reported to the owner."""
+        """Interrupt a running job and wait for it to end. A stuck statement is reported to the owner."""
 
         def has_ended() -> bool:
             if self._running:  # maintenance is never interrupted

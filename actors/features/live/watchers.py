@@ -38,7 +38,7 @@ from raylite.policies.query import (
 )
 
 Progress = Callable[[], tuple[Bookmark, History]]
-"""Returns a committed entry that every later read sees, and the log's history. Raises if the copy cannot serve."""
+"""Returns a committed entry that every later read sees, and the log's history. Raises if the actor cannot serve."""
 
 _RUN_OVERHEAD_SECONDS: Final = 0.0003
 """An estimate of the CPU time of one run outside SQLite."""
@@ -63,7 +63,7 @@ class _Waiter:
     response: Later[Answer | Failure]
 
     def is_due(self, position: str) -> bool:
-        """Return whether a run that sees `position` can be news to the client, and cannot take it back in time."""
+        """Return whether a run that sees `position` is newer than the last result, and reaches the bookmark."""
         return position > self.after and position >= self.bookmark
 
 
@@ -131,7 +131,7 @@ class Watchers:
         return self._count
 
     def submit(self, query: Query, watch: Watch) -> Awaitable[Answer | Failure]:
-        """Start a poll and return its future response. Raises if the copy cannot serve it."""
+        """Start a poll and return its future response. Raises if the actor cannot serve it."""
         position, history = self._progress()
         for text in filter(None, (watch.after, query.bookmark)):
             history.check_database(bookmark := Bookmark.parse(text))
@@ -168,14 +168,14 @@ class Watchers:
         return waiter.response
 
     def committed(self) -> None:
-        """Note that readers see a new commit."""
+        """Wake the queries that wait for a commit, because readers now see a new one."""
         if self._sleeping:
             sleeping, self._sleeping = self._sleeping, {}
             for group in sleeping:
                 group.woken.set()
 
     def stop(self) -> None:
-        """Fail all polls, so that their clients move to another copy."""
+        """Fail all polls, so that their clients move to another actor."""
         for group in [*self._groups.values()]:
             self._fail(group, Unreachable(self._service.name, "the actor has stopped"))
             self._remove(group)
@@ -224,7 +224,7 @@ class Watchers:
             group.is_pausing = False
 
     async def _rerun(self, group: _Group, position: str) -> _Run:
-        """Run the query when a lane has room. Fail it if that takes longer than its timeout."""
+        """Run the query when a lane is free. Fail it if that takes longer than its timeout."""
         lanes, seconds = self._lanes[group.query.only_reads], group.query.seconds
         due_at = group.due_at = group.due_at or boottime()
         waited = boottime() - due_at
