@@ -24,8 +24,8 @@ from raylite.actors.service.service import Service
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.stream.connection import Connection, Later
 from raylite.actors.writer.checkpointer import Checkpointer
-from raylite.actors.writer.file import PrimaryFile, Ran
-from raylite.actors.writer.handoff import HandOver
+from raylite.actors.writer.file import JobResult, PrimaryFile
+from raylite.actors.writer.handoff import ChunkHandoff
 from raylite.actors.writer.jobs import FileJob, JobFactory, WriteJob
 from raylite.actors.writer.transactions import Transactions
 from raylite.actors.writer.writer import Writer
@@ -61,11 +61,11 @@ class Dispatcher:
         replicator: Replicator,
         file: PrimaryFile,
         workers: Workers,
-        hand_over: HandOver,
+        handoff: ChunkHandoff,
         idleness: IdleTimer,
         archiving: Archiving | None,
         cursors: Cursors,
-        damaged: Callable[[Exception], None],
+        report_corruption: Callable[[Exception], None],
         job_factories: Mapping[type[Query], JobFactory],
         after_write: Callable[[], None],
     ) -> None:
@@ -74,17 +74,17 @@ class Dispatcher:
         assert core.leader is not None, "the takeover is complete"
         self._name, self._gate, self._leader = core.name, core.queries, core.leader
         self._service, self._served, self._replicator, self._file = service, service.served, replicator, file
-        self._hand_over, self._idleness, self._archiving = hand_over, idleness, archiving
-        self._on_damage, self._max_seconds = damaged, config.max_query_seconds
+        self._handoff, self._idleness, self._archiving = handoff, idleness, archiving
+        self._report_corruption, self._max_seconds = report_corruption, config.max_query_seconds
         self._loop, self._cursors = asyncio.get_running_loop(), cursors
         self._queries: dict[Request, Later[Answer | Failure]] = {}
-        self._jobs: dict[Request, asyncio.Future[tuple[Ran, Bookmark]]] = {}
+        self._jobs: dict[Request, asyncio.Future[tuple[JobResult, Bookmark]]] = {}
         self._is_stuck = False
         self._admission = workers.resources.admission
         self._admitted = self._drains = 0
         self.drained_until = 0.0
         self._job_factories, self._after_write = job_factories, after_write
-        self.writer = Writer(core.name, file, workers, hand_over, self, config.transaction_seconds)
+        self.writer = Writer(core.name, file, workers, handoff, self, config.transaction_seconds)
         self.reads = ReadPool(
             core.name,
             str(file.database),
@@ -118,12 +118,12 @@ class Dispatcher:
             self._admit(query.bookmark, goes_on=query.step > 0, checks_key=query.mode is Mode.SETTLE)
             read = Request(query, arrived, seconds)
             response = self._queries[read] = Later(loop=self._loop)
-            if (found := self.reads.read_inline(query, seconds - waited)) is None:
+            if (inline := self.reads.read_inline(query, seconds - waited)) is None:
                 read.cursor = self._cursors.prepare(query)
                 self.reads.submit(read)
             else:
                 read.apply(Transition.START)
-                self.read_finished(read, *found)
+                self.read_finished(read, *inline)
             return response
         write = self._job_factories[type(query)](query, arrived, seconds)
         query = write.query
@@ -141,14 +141,14 @@ class Dispatcher:
             self.writer.submit(write)
         return response
 
-    async def run(self, job: FileJob) -> tuple[Ran, Bookmark]:
+    async def run(self, job: FileJob) -> tuple[JobResult, Bookmark]:
         """Run a job on the writer. Return its result and its bookmark, once everything that it saw is committed."""
         self._admit(job.query.bookmark)
-        result: asyncio.Future[tuple[Ran, Bookmark]] = self._loop.create_future()
-        self._jobs[job] = result
+        future: asyncio.Future[tuple[JobResult, Bookmark]] = self._loop.create_future()
+        self._jobs[job] = future
         self.writer.submit(job)
         try:
-            return await result
+            return await future
         except asyncio.CancelledError:
             self.writer.withdraw(job, Cancelled("the request"))
             raise
@@ -160,7 +160,7 @@ class Dispatcher:
         try:
             yield
         finally:
-            self._dismiss()
+            self._end_query()
 
     @property
     def in_flight(self) -> list[tuple[Query, float]]:
@@ -246,7 +246,7 @@ class Dispatcher:
         self._admitted += 1
         self._admission.in_flight += 1
 
-    def _dismiss(self) -> None:
+    def _end_query(self) -> None:
         self._admitted -= 1
         self._admission.in_flight -= 1
         self._idleness.add(-1)
@@ -256,17 +256,17 @@ class Dispatcher:
 
     def read_finished(self, request: Request, execution: Execution, position: Bookmark) -> None:
         """Respond to a read that has run, once everything that it saw is committed."""
-        self._finish(request, Ran(execution, position, False))
+        self._finish(request, JobResult(execution, position, False))
 
-    def write_finished(self, request: WriteJob, ran: Ran) -> None:
+    def write_finished(self, request: WriteJob, result: JobResult) -> None:
         """Respond to a write job that has run, once its log entry is committed."""
-        error = ran.execution.error
+        error = result.execution.error
         if request.transaction is not None:
             self.transactions.step_ended(request.transaction, error)
         elif isinstance(error, TransactionLost):  # a retried COMMIT; the engine does not know the reason
             lost = self.transactions.lost(request.query)
-            ran = msgspec.structs.replace(ran, execution=Execution([], False, lost))
-        self._finish(request, ran)
+            result = msgspec.structs.replace(result, execution=Execution([], False, lost))
+        self._finish(request, result)
         self._after_write()
 
     def fail(self, request: Request, error: Error) -> None:
@@ -277,41 +277,43 @@ class Dispatcher:
         request.apply(Transition.FAIL)
         if isinstance(request, WriteJob) and request.transaction is not None and not has_run:
             self.transactions.step_ended(request.transaction, error)
-        self._dismiss()
+        self._end_query()
         if request in self._queries:
             self._queries.pop(request).resolve(self._served.fail(error))
-        elif not (result := self._jobs.pop(request)).done():
-            result.set_exception(error)
+        elif not (future := self._jobs.pop(request)).done():
+            future.set_exception(error)
 
-    def _finish(self, request: Request, ran: Ran) -> None:
+    def _finish(self, request: Request, result: JobResult) -> None:
         """Hold the response in the output gate until everything that the request may have seen is committed."""
-        if isinstance(ran.execution.error, Corrupt):
-            self.damaged(ran.execution.error)
+        if isinstance(result.execution.error, Corrupt):
+            self.report_corruption(result.execution.error)
         if request.is_final:
             return
         request.apply(Transition.FINISH)
         now = boottime()
-        release = partial(self._release, request, ran, now)
-        self._replicator.finished(Waiting(release, ran.mark, ran.committed, request.deadline, now))
+        release = partial(self._release, request, result, now)
+        self._replicator.finished(
+            Waiting(release, result.position, result.wrote_entry, request.deadline, now)
+        )
 
     def _release(
-        self, request: Request, ran: Ran, ran_at: float, bookmark: Bookmark, error: Error | None
+        self, request: Request, result: JobResult, ran_at: float, bookmark: Bookmark, error: Error | None
     ) -> None:
         if error is not None:
             self.fail(request, error)
         if request.is_final:
             return
         request.apply(Transition.RESPOND)
-        self._dismiss()
+        self._end_query()
         if request in self._jobs:
-            if not (result := self._jobs.pop(request)).done():
-                result.set_result((ran, bookmark))
-        elif ran.execution.forward:
+            if not (future := self._jobs.pop(request)).done():
+                future.set_result((result, bookmark))
+        elif result.execution.forward:
             self._queries.pop(request).resolve(NEEDS_WRITER)
         else:
-            answer = self._served.answer(request.query, ran.execution, bookmark, request.arrived, ran_at)
+            answer = self._served.answer(request.query, result.execution, bookmark, request.arrived, ran_at)
             if type(answer) is Failure and isinstance(request, WriteJob):
-                answer = request.add_details(answer, ran.execution)
+                answer = request.add_details(answer, result.execution)
             self._queries.pop(request).resolve(answer)
 
     # The state of the primary, for the writer and the read pool
@@ -332,7 +334,7 @@ class Dispatcher:
 
     def position(self, deadline: float) -> Bookmark:
         """Return a log entry that covers everything that the read connections have seen."""
-        return self._file.seen(deadline)
+        return self._file.read_position(deadline)
 
     def counters(self) -> Counters:
         """Return the write connection's row counters, which reads report too."""
@@ -344,18 +346,18 @@ class Dispatcher:
         return self.writer.is_executing or commits.ended < commits.begun
 
     def needs_wal_restart(self) -> bool:
-        """Return whether slow reads should pause so that the WAL can restart. An open transaction prevents that anyway."""
-        return self._file.wal_bytes >= limits.WAL_PAUSE_BYTES and self.writer.holder is None
+        """Return whether slow reads should pause so that the WAL restarts. No pause helps in an open transaction."""
+        return self._file.wal_bytes >= limits.WAL_PAUSE_BYTES and self.writer.open_transaction is None
 
-    def damaged(self, error: Exception) -> None:
+    def report_corruption(self, error: Exception) -> None:
         """Report that the database file is corrupt or no longer matches the log."""
-        self._on_damage(error)
+        self._report_corruption(error)
 
     def stuck(self, error: Error) -> None:
         """End the primary, because a statement cannot be stopped. If it commits, its entry never leaves the process."""
         if not self._is_stuck:
             self._is_stuck = True
-            self._hand_over.close()
+            self._handoff.close()
             self._service.crash_soon(error)
 
     def crash(self, error: BaseException) -> None:

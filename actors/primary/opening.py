@@ -10,7 +10,7 @@ from contextlib import AbstractContextManager
 from raylite.actors.platform.machine import boottime
 from raylite.actors.primary.dispatcher import Dispatcher
 from raylite.actors.stream.connection import Connection, Later
-from raylite.actors.writer.file import Ran
+from raylite.actors.writer.file import JobResult
 from raylite.actors.writer.jobs import FileJob
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
@@ -74,7 +74,7 @@ class Opening:
         """Submit a query to the dispatcher. Raises as `_require_dispatcher` and `Dispatcher.submit` do."""
         return self._require_dispatcher(query.database).submit(query, waited, caller)
 
-    async def run(self, database_id: str, job: FileJob) -> tuple[Ran, Bookmark]:
+    async def run(self, database_id: str, job: FileJob) -> tuple[JobResult, Bookmark]:
         """Run a job through the dispatcher. Raises as `_require_dispatcher` and `Dispatcher.run` do."""
         return await self._require_dispatcher(database_id).run(job)
 
@@ -89,9 +89,9 @@ class Opening:
         with self.admitted(database_id, ""):
             yield
 
-    def damaged(self, error: Corrupt) -> None:
+    def report_corruption(self, error: Corrupt) -> None:
         """Report that the primary's database file is corrupt."""
-        self._require_dispatcher(self._database_id).damaged(error)
+        self._require_dispatcher(self._database_id).report_corruption(error)
 
     def _require_dispatcher(self, database: str) -> Dispatcher:
         """Return the dispatcher for the database with this id. Raises `NotPrimary`, or why the primary cannot open."""

@@ -17,8 +17,8 @@ from raylite.actors.core.entry_writer import EntryWriter, NewChunk
 from raylite.actors.core.history import History
 from raylite.actors.core.leader import Leader
 from raylite.actors.core.takeover import Adopted
-from raylite.actors.features.calls.jobs import Calls
-from raylite.actors.features.calls.run import CallSite
+from raylite.actors.features.calls.jobs import PrimaryCalls
+from raylite.actors.features.calls.run import CallContext
 from raylite.actors.features.extensions import WRITER_EXTENSIONS
 from raylite.actors.features.files.imports import PrimaryTransfers
 from raylite.actors.features.live.watchers import Watchers
@@ -56,7 +56,7 @@ from raylite.actors.storage.spool import Spool
 from raylite.actors.stream.codec import Payload
 from raylite.actors.stream.connection import Connection, Later
 from raylite.actors.writer.file import PrimaryFile
-from raylite.actors.writer.handoff import HandOver
+from raylite.actors.writer.handoff import ChunkHandoff
 from raylite.actors.writer.queries import QueryJob
 from raylite.actors.writer.writer import Writer
 from raylite.policies import limits
@@ -88,7 +88,7 @@ class Primary(Service):
         super().__init__(
             self._actor_name(), config.region, settings, around, primary=True, host=self.hosting.host
         )
-        self._hand_over = HandOver(self._replicate)
+        self._handoff = ChunkHandoff(self._replicate)
         self._workers = Workers(config.database, around.crash, self.hosting.resources)
         self._directory: Directory | None = None
         self.replicator: Replicator | None = None
@@ -98,7 +98,7 @@ class Primary(Service):
         self._dispatcher: Dispatcher | None = None
         self._accepts_queries = False
         self._transfers: PrimaryTransfers | None = None
-        self._calls: Calls | None = None
+        self._calls: PrimaryCalls | None = None
         self._cursors: Cursors | None = None
         self._replacer: FollowerReplacer | None = None
         self._restore_check: RestoreCheck | None = None
@@ -369,7 +369,7 @@ class Primary(Service):
         spool = Spool(self._directory.spool, clear=False)
         self._transfers = PrimaryTransfers(self.name, self.region, spool, self._opening)
         self._cursors = Cursors(
-            config.database, spool.folder, self.settings.config, self.served, self._opening.damaged
+            config.database, spool.folder, self.settings.config, self.served, self._opening.report_corruption
         )
         self.idleness.holds += self._transfers.any_open, self._cursors.any_open
         core = create_core(config, self._directory, self.settings.config.lease_seconds, hosted=self.is_guest)
@@ -419,10 +419,10 @@ class Primary(Service):
                 self._time_us,
                 defer=self.is_guest,
             )
-        damaged = partial(self._damaged, generation)
+        report_corruption = partial(self._handle_corruption, generation)
         config = self.settings.config
-        self._calls = Calls(
-            CallSite(self.config.database, self.name, self.region, config, self.hosting.functions)
+        self._calls = PrimaryCalls(
+            CallContext(self.config.database, self.name, self.region, config, self.hosting.functions)
         )
         indexing = VectorIndexing(database_id, self._file, self._opening, self.hold)
         self._dispatcher = Dispatcher(
@@ -430,11 +430,11 @@ class Primary(Service):
             self.replicator,
             self._file,
             self._workers,
-            self._hand_over,
+            self._handoff,
             self.idleness,
             self.archiving,
             self._cursors,
-            damaged,
+            report_corruption,
             job_factories={Query: QueryJob, Call: self._calls.create_job},
             after_write=indexing.start_if_due,
         )
@@ -463,13 +463,13 @@ class Primary(Service):
         return PrimaryFile(
             generation,
             writer,
-            self._hand_over.put,
+            self._handoff.put,
             self.settings.config,
             hosted=self.is_guest,
             extensions=WRITER_EXTENSIONS,
         )
 
-    def _damaged(self, generation: Generation, error: Exception) -> None:
+    def _handle_corruption(self, generation: Generation, error: Exception) -> None:
         """Restart with an empty file, unless that was just done. Then the corruption is in the log itself."""
         if self._replaces_corrupt_file and boottime() - self._opened_at < limits.DAMAGED_AGAIN_SECONDS:
             cause = error.summary if isinstance(error, Error) else str(error)
@@ -477,7 +477,7 @@ class Primary(Service):
                 f"the database is still corrupt after the primary rebuilt its file: {cause}. "
                 "Recover an earlier state with `raylite time-travel restore` or `raylite fork`"
             )
-            if self._dispatcher is None or not self._dispatcher.writer.is_lost:
+            if self._dispatcher is None or not self._dispatcher.writer.has_lost_commit:
                 return
         generation.forget()
         self.around.crash(error)
@@ -547,12 +547,12 @@ class Primary(Service):
 
     async def _propose(self, writer: Writer, file: PrimaryFile, members: Members) -> None:
         with contextlib.suppress(Unreachable):  # the writer has closed; the next primary continues the change
-            await writer.maintain(partial(file.members, members))
+            await writer.maintain(partial(file.log_members, members))
 
     def committed(self) -> None:
         """Tell the parts that wait for commits: the writer, the checkpointer, uploads and live queries."""
         if self.replicator is not None:
-            self._hand_over.regulate(self.replicator.core.leader)
+            self._handoff.regulate(self.replicator.core.leader)
         if self._dispatcher is not None:
             self._dispatcher.committed()
         if self.archiving is not None:
@@ -583,7 +583,7 @@ class Primary(Service):
 
     def fence(self) -> None:
         """Stop serving and replicating at once. See `Service.fence`."""
-        self._hand_over.close()
+        self._handoff.close()
         self._opening.close()
         self._accepts_queries = False
         if self.replicator is not None:
@@ -633,7 +633,7 @@ class Primary(Service):
             return
         if chunks:
             self.replicator.replicate(chunks)
-        self._hand_over.regulate(self.replicator.core.leader)
+        self._handoff.regulate(self.replicator.core.leader)
 
     def _epoch(self) -> int:
         return self.replicator.core.epoch if self.replicator else 0

@@ -6,7 +6,7 @@ import threading
 from pathlib import Path
 
 from raylite.actors.features.files.load import opened
-from raylite.actors.writer.file import PrimaryFile, Ran
+from raylite.actors.writer.file import JobResult, PrimaryFile
 from raylite.actors.writer.jobs import FileJob
 from raylite.policies import limits
 from raylite.policies.errors import (
@@ -38,17 +38,17 @@ class RestoreJob(FileJob):
         if self._in_use.acquire(blocking=False):
             self._source.close()
 
-    def run(self, file: PrimaryFile, seconds: float, refusal: Error | None) -> Ran:
+    def run(self, file: PrimaryFile, seconds: float, refusal: Error | None) -> JobResult:
         """Replace the content. Raises the refusal or SQLite's error, and then nothing has changed."""
         if refusal is not None:
             raise refusal.with_traceback(None)
         if not self._in_use.acquire(blocking=False):
             raise Interrupted("the restore")
         try:
-            before, ran = file.replace(self._source)
+            before, result = file.replace(self._source)
         finally:
             self._in_use.release()
             if self._is_closed:
                 self.close()
         self.undo = str(before)
-        return ran
+        return result

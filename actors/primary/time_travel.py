@@ -137,7 +137,7 @@ class TimeTravel:
         finally:
             taken.snapshot.close()
         if isinstance(found, Corrupt):
-            self._opening.damaged(found)
+            self._opening.report_corruption(found)
             raise found
         return found
 

@@ -35,7 +35,7 @@ class Checkpointer:
         size = self._file.wal_bytes
         if size < limits.WAL_PAUSE_BYTES:
             return None
-        bound = limits.WAL_SNAPSHOT_BYTES if self._reads.pins_wal else self._file.wal_bound
+        bound = limits.WAL_SNAPSHOT_BYTES if self._reads.pins_wal else self._file.wal_limit_bytes
         if size < bound:
             return None
         what = (
@@ -51,10 +51,12 @@ class Checkpointer:
         if not self._leader.commit_index.uncommitted and self._writer.state is not WriterState.CLOSED:
             self._is_running, committed = True, self._leader.committed
             self._hold(
-                self._await(self._writer.maintain(partial(self._file.checkpoint, committed)), committed)
+                self._await_checkpoint(
+                    self._writer.maintain(partial(self._file.checkpoint, committed)), committed
+                )
             )
 
-    async def _await(self, checkpoint: asyncio.Future[int], committed: Bookmark) -> None:
+    async def _await_checkpoint(self, checkpoint: asyncio.Future[int], committed: Bookmark) -> None:
         """Wait for the checkpoint, and retry after a pause if the disk was full or a reader held the WAL."""
         pause = 0.0
         try:

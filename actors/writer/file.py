@@ -27,7 +27,7 @@ from raylite.actors.sqlite.execution import Execution
 from raylite.actors.sqlite.snapshot import Snapshot, Snapshots, checked
 from raylite.actors.storage.generation import Generation
 from raylite.actors.storage.wal_format import PAGE_SIZE
-from raylite.actors.writer.idempotency import decode_outcome, encode_outcome, is_settled
+from raylite.actors.writer.idempotency import decode_outcome, encode_outcome, is_final_outcome
 from raylite.actors.writer.wal_reader import WalReader
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
@@ -48,7 +48,7 @@ _LONGEST_PAUSE: Final = 0.02
 """The longest pause while a read waits for a commit to become a log entry, which usually takes less than 1 ms."""
 
 
-class Ran(msgspec.Struct, frozen=True):
+class JobResult(msgspec.Struct, frozen=True):
     """The result of a write job or a read.
 
     Attributes:
@@ -57,8 +57,8 @@ class Ran(msgspec.Struct, frozen=True):
     """
 
     execution: Execution
-    mark: Bookmark
-    committed: bool
+    position: Bookmark
+    wrote_entry: bool
 
 
 class PrimaryFile:
@@ -74,86 +74,90 @@ class PrimaryFile:
         self,
         generation: Generation,
         writer: EntryWriter,
-        hand_on: Callable[[Sequence[NewChunk]], None],
+        deliver: Callable[[Sequence[NewChunk]], None],
         config: Config = DEFAULT_CONFIG,
         *,
         extensions: Extensions,
         hosted: bool = False,
     ) -> None:
-        """Open the file. `hand_on` gets every new chunk in log order, even if its client no longer waits."""
+        """Open the file. `deliver` gets every new chunk in log order, even if its client no longer waits."""
         self.database = generation.database
-        self._generation, self._writer, self._hand_on = generation, writer, hand_on
+        self._generation, self._entry_writer, self._deliver = generation, writer, deliver
         self._keys = generation.keys
-        self._asked: Sequence[Query] = ()
+        self._running_queries: Sequence[Query] = ()
         self._given_outcomes: Sequence[Execution] = ()
         self._snapshots = Snapshots()
         self.memory = MemoryBudget()
         path = generation.database
         # Closing any descriptor of a file drops all locks that this process has on it, SQLite's too: this one stays
         # open for as long as SQLite's.
-        self._pages = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+        self._descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         try:
-            self.engine = Engine.writer(str(path), self._committed, config, extensions, hosted=hosted)
+            self.engine = Engine.writer(str(path), self._log_commit, config, extensions, hosted=hosted)
         except Error:
-            os.close(self._pages)
+            os.close(self._descriptor)
             raise
         self._wal = WalReader(Path(f"{path}-wal"))
 
     def run(
         self, query: Query, seconds: float, refusal: Error | None = None, cursor: Cursor | None = None
-    ) -> Ran:
+    ) -> JobResult:
         """Run a query, and deliver the chunks of its commits. With a `refusal`, the query may only read.
 
         A query whose idempotency key is known gets its stored outcome. If the key may have been forgotten, the query
         does not run, and fails with `KeyForgotten`.
         """
-        before, known = self._writer.tail, self.known(query)
-        if known is not None:
-            return known
-        self._asked = (query,)
+        before, stored = self._entry_writer.tail, self.stored_result(query)
+        if stored is not None:
+            return stored
+        self._running_queries = (query,)
         if cursor is None:
             execution = self.memory.execute(self.engine, query, seconds, refusal)
         else:
             execution = cursor.fill(
                 partial(self.memory.execute, self.engine, query, seconds, refusal, math.inf)
             )
-        if query.repeated and is_settled(execution) and self._writer.tail == before:
+        if query.repeated and is_final_outcome(execution) and self._entry_writer.tail == before:
             # The retry changed nothing, but an earlier attempt may still be in flight, and must not run later.
             self.store_outcome(query, execution)
-        self._asked = ()
+        self._running_queries = ()
         return self.result_of(execution, before)
 
-    def settle(self, query: Query) -> Ran:
+    def resolve_key(self, query: Query) -> JobResult:
         """Return the outcome of the write with the query's idempotency key, without using SQLite.
 
         If the write has not run, it is recorded as abandoned, so that it never runs.
         """
-        before, known = self._writer.tail, self.known(query)
-        if known is not None:
-            return known
-        given_up = Execution([], False, StatementError("the write was abandoned after its response was lost"))
-        self.store_outcome(query, given_up)
-        return self.result_of(given_up, before)
+        before, stored = self._entry_writer.tail, self.stored_result(query)
+        if stored is not None:
+            return stored
+        abandoned = Execution(
+            [], False, StatementError("the write was abandoned after its response was lost")
+        )
+        self.store_outcome(query, abandoned)
+        return self.result_of(abandoned, before)
 
-    def skip(self, error: Error | None = None) -> Ran:
+    def skip(self, error: Error | None = None) -> JobResult:
         """Return the result for a query that does not run, with the error that says why."""
-        return self.result_of(Execution([], False, error), self._writer.tail)
+        return self.result_of(Execution([], False, error), self._entry_writer.tail)
 
-    def commit_group(self, queries: Sequence[Query], seconds: float) -> list[Ran]:
+    def commit_group(self, queries: Sequence[Query], seconds: float) -> list[JobResult]:
         """Run queries in one transaction, which becomes one log entry. Raises as `Engine.execute_group` does.
 
         A query with a known or forgotten idempotency key gets its result as in `run`, and does not affect the others.
         """
-        before, known = self._writer.tail, list(map(self.known, queries))
-        self._asked = [query for query, one in zip(queries, known, strict=True) if one is None]
+        before, stored = self._entry_writer.tail, list(map(self.stored_result, queries))
+        self._running_queries = [query for query, one in zip(queries, stored, strict=True) if one is None]
         try:
             with self.memory.metered(self.engine):
-                executions = self.engine.execute_group(self._asked, seconds) if self._asked else []
+                executions = (
+                    self.engine.execute_group(self._running_queries, seconds) if self._running_queries else []
+                )
         finally:
-            self._asked = ()
-        mark = self._writer.tail
-        ran = iter([Ran(one, mark, one.wrote and mark != before) for one in executions])
-        return [one or next(ran) for one in known]
+            self._running_queries = ()
+        position = self._entry_writer.tail
+        new_results = iter([JobResult(one, position, one.wrote and position != before) for one in executions])
+        return [one or next(new_results) for one in stored]
 
     def run_step(self, query: Query, refusal: Error | None = None) -> Execution:
         """Run a query of a transaction that a job drives itself. The query's idempotency key is ignored."""
@@ -162,47 +166,47 @@ class PrimaryFile:
     @contextlib.contextmanager
     def storing_outcomes(self, queries: Sequence[Query], outcomes: Sequence[Execution]) -> Generator[None]:
         """Make a commit within the block store these outcomes under the queries' idempotency keys."""
-        self._asked, self._given_outcomes = queries, outcomes
+        self._running_queries, self._given_outcomes = queries, outcomes
         try:
             yield
         finally:
-            self._asked = self._given_outcomes = ()
+            self._running_queries = self._given_outcomes = ()
 
     def store_outcome(self, query: Query, outcome: Execution) -> None:
         """Create a log entry that holds only the query's outcome, so that no other attempt at the query can run."""
         with self.storing_outcomes((query,), (outcome,)):
-            self._hand_on([self._writer.empty(self._notes([outcome]))])
+            self._deliver([self._entry_writer.empty(self._encode_outcomes([outcome]))])
 
-    def result_of(self, execution: Execution, before: Bookmark) -> Ran:
+    def result_of(self, execution: Execution, before: Bookmark) -> JobResult:
         """Return the result of work that began when `before` was the newest log entry."""
-        mark = self._writer.tail
-        return Ran(execution, mark, mark != before)
+        position = self._entry_writer.tail
+        return JobResult(execution, position, position != before)
 
     @property
     def tail(self) -> Bookmark:
         """The newest log entry, which may not be committed yet."""
-        return self._writer.tail
+        return self._entry_writer.tail
 
-    def apply(self, write: Callable[[Engine], Execution]) -> Ran:
+    def apply(self, write: Callable[[Engine], Execution]) -> JobResult:
         """Run a feature's write on the engine, within the memory budget."""
-        before = self._writer.tail
+        before = self._entry_writer.tail
         with self.memory.metered(self.engine):
             return self.result_of(write(self.engine), before)
 
-    def replace(self, source: apsw.Connection) -> tuple[Bookmark, Ran]:
+    def replace(self, source: apsw.Connection) -> tuple[Bookmark, JobResult]:
         """Replace the content with that of `source`, as one log entry. Return the previous bookmark and the result."""
-        before = self._writer.tail
+        before = self._entry_writer.tail
         self.engine.replace(source)
-        mark = self._writer.tail
-        return before, Ran(Execution([], wrote=True), mark, mark != before)
+        position = self._entry_writer.tail
+        return before, JobResult(Execution([], wrote=True), position, position != before)
 
-    def snapshot(self) -> tuple[Snapshot, Ran]:
+    def snapshot(self) -> tuple[Snapshot, JobResult]:
         """Return a snapshot of the current state, and a result that has the snapshot's position."""
-        first_page = self._wal.first_page() or os.pread(self._pages, PAGE_SIZE, 0)
-        ran = Ran(Execution([], False), self._writer.tail, False)
-        return self._snapshots.add(Snapshot(self.database, first_page, lambda: self._wal.size)), ran
+        first_page = self._wal.first_page() or os.pread(self._descriptor, PAGE_SIZE, 0)
+        result = JobResult(Execution([], False), self._entry_writer.tail, False)
+        return self._snapshots.add(Snapshot(self.database, first_page, lambda: self._wal.size)), result
 
-    def seen(self, deadline: float) -> Bookmark:
+    def read_position(self, deadline: float) -> Bookmark:
         """Return a log entry that covers everything that the read connections have seen. Not for the writer's thread.
 
         A reader can see a commit before it has become a log entry, so this waits for any commit in progress.
@@ -217,7 +221,7 @@ class PrimaryFile:
                 )
             machine.here.sleep(pause)
             pause = min(2 * pause, _LONGEST_PAUSE)
-        return self._writer.last_complete
+        return self._entry_writer.last_complete
 
     @property
     def wal_bytes(self) -> int:
@@ -225,8 +229,8 @@ class PrimaryFile:
         return self._wal.size
 
     @property
-    def wal_bound(self) -> int:
-        """The size at which writes pause. It is larger while a snapshot is open, because the WAL cannot restart then."""
+    def wal_limit_bytes(self) -> int:
+        """The size at which writes pause. It is larger while an open snapshot keeps the WAL from restarting."""
         return limits.WAL_SNAPSHOT_BYTES if self._snapshots.any_open else limits.WAL_PAUSE_BYTES
 
     @property
@@ -234,13 +238,13 @@ class PrimaryFile:
         """Whether SQLite committed a transaction that did not become a log entry. No write may follow it."""
         return self.engine.lost_commit
 
-    def members(self, members: Members) -> None:
+    def log_members(self, members: Members) -> None:
         """Create and deliver a log entry that changes the membership."""
-        self._hand_on([self._writer.members(members)])
+        self._deliver([self._entry_writer.members(members)])
 
     def checkpoint(self, committed: Bookmark) -> int:
         """Copy the WAL into the database file if all of it is committed. Return the WAL's used size afterwards."""
-        if committed.digest != self._writer.tail.digest:
+        if committed.digest != self._entry_writer.tail.digest:
             return self._wal.size
         self._generation.set_goal(committed)
         frames, copied = self.engine.checkpoint_passive()
@@ -252,7 +256,7 @@ class PrimaryFile:
 
     def check(self, actor: str, region: str) -> CopyCheck:
         """Check the whole database file in one read transaction."""
-        return checked(self.engine, actor, region, self._writer.tail)
+        return checked(self.engine, actor, region, self._entry_writer.tail)
 
     def release_memory(self) -> None:
         """Free the caches and descriptors that an idle database does not need."""
@@ -264,20 +268,20 @@ class PrimaryFile:
         self._snapshots.close()
         self._wal.close()
         self.engine.close()
-        pages, self._pages = self._pages, -1
+        pages, self._descriptor = self._descriptor, -1
         if pages >= 0:
             os.close(pages)
 
-    def known(self, query: Query) -> Ran | None:
+    def stored_result(self, query: Query) -> JobResult | None:
         """Return the stored result for the query's idempotency key, or None if the query must run.
 
         If the key may have been forgotten, the result has the error `KeyForgotten`.
         """
         if not query.key:
             return None
-        tail, known, sequence = self._writer.tail, self._keys.outcome(query.key), 0
-        if known is not None:
-            return Ran(decode_outcome(known), tail, True)
+        tail, stored, sequence = self._entry_writer.tail, self._keys.outcome(query.key), 0
+        if stored is not None:
+            return JobResult(decode_outcome(stored), tail, True)
         with contextlib.suppress(BookmarkError):
             since = Bookmark.parse(query.since)
             sequence = since.sequence if since.history == tail.history else 0
@@ -287,25 +291,27 @@ class PrimaryFile:
             )
         return None
 
-    def _notes(self, executions: Sequence[Execution]) -> bytes:
+    def _encode_outcomes(self, executions: Sequence[Execution]) -> bytes:
         """Remember and encode the outcomes that the next log entry stores. A script's entries store none."""
         notes = [
             query.key + encode_outcome(execution)
-            for query, execution in zip(self._asked, executions, strict=bool(executions))
+            for query, execution in zip(self._running_queries, executions, strict=bool(executions))
             if query.key and (execution.wrote or query.repeated)
         ]
-        self._keys.remember(self._writer.tail.sequence + 1, notes)
+        self._keys.remember(self._entry_writer.tail.sequence + 1, notes)
         return encode_outcomes(notes)
 
-    def _committed(self, frames: int, executions: Sequence[Execution]) -> None:
+    def _log_commit(self, frames: int, executions: Sequence[Execution]) -> None:
         commit = self._wal.commit(frames)
-        pages, notes = commit.pages, self._notes(self._given_outcomes or executions)
-        made: list[NewChunk] = []
-        made_bytes = 0
-        for one in self._writer.write(commit.page_size, commit.database_pages, pages, self._wal.read, notes):
-            made.append(one)
-            made_bytes += one.size
-            if made_bytes >= limits.APPEND_BYTES:
-                self._hand_on(made)
-                made, made_bytes = [], 0
-        self._hand_on(made)
+        pages, notes = commit.pages, self._encode_outcomes(self._given_outcomes or executions)
+        chunks: list[NewChunk] = []
+        chunk_bytes = 0
+        for one in self._entry_writer.write(
+            commit.page_size, commit.database_pages, pages, self._wal.read, notes
+        ):
+            chunks.append(one)
+            chunk_bytes += one.size
+            if chunk_bytes >= limits.APPEND_BYTES:
+                self._deliver(chunks)
+                chunks, chunk_bytes = [], 0
+        self._deliver(chunks)

@@ -11,28 +11,28 @@ from raylite.actors.platform import machine
 from raylite.policies import limits
 
 
-class HandOver:
+class ChunkHandoff:
     """Carries new chunks from the writer's thread to the event loop, no faster than the followers commit them.
 
     The loop takes the chunks before it handles the results of the queries that created them.
     """
 
-    def __init__(self, take: Callable[[Sequence[NewChunk]], None]) -> None:
-        self._take, self._is_closed = take, False
-        self._made: deque[Sequence[NewChunk]] = deque()
-        self._flow = machine.here.event()
-        self._flow.set()
+    def __init__(self, deliver: Callable[[Sequence[NewChunk]], None]) -> None:
+        self._deliver, self._is_closed = deliver, False
+        self._pending: deque[Sequence[NewChunk]] = deque()
+        self._may_put = machine.here.event()
+        self._may_put.set()
 
     @property
     def would_block(self) -> bool:
         """Whether `put` would wait for the followers."""
-        return not self._flow.is_set()
+        return not self._may_put.is_set()
 
-    def put(self, made: Sequence[NewChunk]) -> None:
+    def put(self, chunks: Sequence[NewChunk]) -> None:
         """Add new chunks, from the writer's thread. Blocks while too much of the log is uncommitted."""
         if not self._is_closed:
-            self._made.append(made)
-            self._flow.wait(limits.CONFIRM_SECONDS)
+            self._pending.append(chunks)
+            self._may_put.wait(limits.CONFIRM_SECONDS)
 
     def regulate(self, leader: Leader | None) -> None:
         """Block or unblock `put`. A script or a large transaction can create chunks faster than they commit."""
@@ -41,19 +41,19 @@ class HandOver:
             and not self._is_closed
             and leader.window.end - leader.commit_index.quorum_ordinal > limits.UNCOMMITTED_ENTRIES
         ):
-            self._flow.clear()
+            self._may_put.clear()
         else:
-            self._flow.set()
+            self._may_put.set()
 
-    def take_over(self) -> None:
+    def flush(self) -> None:
         """Deliver the waiting chunks, on the event loop. While `put` is blocked, deliver even an empty list."""
-        made: list[NewChunk] = []
-        while self._made:
-            made += self._made.popleft()
-        if (made or not self._flow.is_set()) and not self._is_closed:
-            self._take(made)
+        chunks: list[NewChunk] = []
+        while self._pending:
+            chunks += self._pending.popleft()
+        if (chunks or not self._may_put.is_set()) and not self._is_closed:
+            self._deliver(chunks)
 
     def close(self) -> None:
         """Discard all chunks from now on, because clients were told that their writes were not applied."""
         self._is_closed = True
-        self._flow.set()  # nothing more will be committed, and `stop` waits for the thread
+        self._may_put.set()  # nothing more will be committed, and `stop` waits for the thread

@@ -19,7 +19,7 @@ from raylite.policies.errors import (
 from raylite.policies.limits import OUTCOME_BYTES
 from raylite.policies.query import Rows, check_values
 
-_OF_THIS_COPY: Final = (Corrupt, Unavailable)
+_PRIMARY_ERRORS: Final = (Corrupt, Unavailable)
 """Errors that are due to this primary and not to the query, so that another primary may still run the query."""
 
 
@@ -27,11 +27,11 @@ _STATEMENT_BYTES: Final = 64
 """The approximate encoded size of a result without rows."""
 
 
-def is_settled(execution: Execution) -> bool:
+def is_final_outcome(execution: Execution) -> bool:
     """Return whether this outcome is final, also on another primary, and must be stored. A read's need not be."""
     if execution.error is None:
         return execution.wrote
-    return isinstance(execution.error, TransactionLost) or not isinstance(execution.error, _OF_THIS_COPY)
+    return isinstance(execution.error, TransactionLost) or not isinstance(execution.error, _PRIMARY_ERRORS)
 
 
 class _Outcome(msgspec.Struct, frozen=True, array_like=True):
@@ -56,10 +56,12 @@ def encode_outcome(execution: Execution) -> bytes:
 def decode_outcome(encoded: bytes) -> Execution:
     """Decode a stored outcome. Raises `Corrupt`."""
     try:
-        found = msgspec.msgpack.decode(encoded, type=_Outcome)
-        for one in found.results:
+        outcome = msgspec.msgpack.decode(encoded, type=_Outcome)
+        for one in outcome.results:
             check_values(one.rows)
-        return Execution(found.results, found.wrote, errors.decode(*found.error) if found.error else None)
+        return Execution(
+            outcome.results, outcome.wrote, errors.decode(*outcome.error) if outcome.error else None
+        )
     except (ValueError, TypeError, RecursionError) as error:
         raise Corrupt(
             "the result that the primary saved for retries of a write",

@@ -14,7 +14,7 @@ from raylite.actors.platform.machine import boottime
 from raylite.actors.scheduler.request import Request
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.stream.connection import Connection
-from raylite.actors.writer.file import PrimaryFile, Ran
+from raylite.actors.writer.file import JobResult, PrimaryFile
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Error
 from raylite.policies.query import Failure, Mode, Query
@@ -33,7 +33,7 @@ class TransactionState(enum.IntEnum):
     ENDED = enum.auto()
 
 
-class Transaction:
+class InteractiveTransaction:
     """An interactive transaction.
 
     Attributes:
@@ -75,9 +75,9 @@ class WriteJob(Request):
     def __init__(self, query: Query, arrived: float, seconds: float, may_group: bool = False) -> None:
         super().__init__(query, arrived, seconds)
         self.may_group, self.gather_until = may_group, 0.0
-        self.transaction: Transaction | None = None
+        self.transaction: InteractiveTransaction | None = None
 
-    def run(self, file: PrimaryFile, seconds: float, refusal: Error | None) -> Ran:
+    def run(self, file: PrimaryFile, seconds: float, refusal: Error | None) -> JobResult:
         """Run the job alone, within `seconds`. If there is a `refusal`, the job must fail with it rather than write."""
         raise NotImplementedError
 
@@ -118,7 +118,7 @@ class JobGroup(abc.ABC):
 
     def __init__(self, jobs: Sequence[WriteJob]) -> None:
         self.jobs = jobs
-        self.finished: list[tuple[WriteJob, Ran]] = []
+        self.finished: list[tuple[WriteJob, JobResult]] = []
         self.must_run_alone: list[WriteJob] = []
         self.rolled_back_by: Exception | None = None
 
@@ -158,7 +158,7 @@ class JobRunner(Protocol):
     async def wait(self, seconds: float) -> None:
         """Wait for up to `seconds` while the primary is opening."""
 
-    async def run(self, database_id: str, job: FileJob) -> tuple[Ran, Bookmark]:
+    async def run(self, database_id: str, job: FileJob) -> tuple[JobResult, Bookmark]:
         """Queue a job. Return its result and its bookmark, once everything that it saw is committed."""
         ...
 

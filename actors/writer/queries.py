@@ -7,7 +7,7 @@ from typing import Final
 
 from raylite.actors.sqlite.authorizer import keeps_compiled
 from raylite.actors.sqlite.execution import Apart
-from raylite.actors.writer.file import PrimaryFile, Ran
+from raylite.actors.writer.file import JobResult, PrimaryFile
 from raylite.actors.writer.jobs import JobGroup, Wake, WriteJob
 from raylite.policies import limits
 from raylite.policies.errors import Error
@@ -31,15 +31,15 @@ class QueryJob(WriteJob):
         super().__init__(query, arrived, seconds, may_group)
         self._learns_plan = False
 
-    def run(self, file: PrimaryFile, seconds: float, refusal: Error | None) -> Ran:
+    def run(self, file: PrimaryFile, seconds: float, refusal: Error | None) -> JobResult:
         """Run the query, or check its idempotency key."""
         query = self.query
         if query.mode is Mode.SETTLE:
-            return file.settle(query)
-        ran = file.run(query, seconds, refusal, self.cursor)
-        if self._learns_plan and ran.execution.error is None:
+            return file.resolve_key(query)
+        result = file.run(query, seconds, refusal, self.cursor)
+        if self._learns_plan and result.execution.error is None:
             file.engine.learn_plan(query)
-        return ran
+        return result
 
     def may_run_inline(self, file: PrimaryFile) -> bool:
         """Return whether the query is a point statement, or the commit of a few point statements.

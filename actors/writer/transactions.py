@@ -9,7 +9,7 @@ import msgspec
 from raylite.actors.platform.machine import boottime
 from raylite.actors.service.idle_timer import IdleTimer
 from raylite.actors.stream.connection import Connection
-from raylite.actors.writer.jobs import Transaction, TransactionState, WriteJob
+from raylite.actors.writer.jobs import InteractiveTransaction, TransactionState, WriteJob
 from raylite.actors.writer.writer import Writer
 from raylite.policies import limits
 from raylite.policies.config import Config
@@ -29,7 +29,7 @@ class Transactions:
 
     def __init__(self, name: str, writer: Writer, idleness: IdleTimer, config: Config) -> None:
         self._name, self._writer, self._idleness, self._config = name, writer, idleness, config
-        self._open: dict[str, Transaction] = {}
+        self._open: dict[str, InteractiveTransaction] = {}
         self._ended: SqlCache[str] = SqlCache(limits.WAITING_QUERIES)
         self._callers: set[Connection] = set()
 
@@ -66,11 +66,11 @@ class Transactions:
         transaction.state, transaction.job = TransactionState.BUSY, job
         job.transaction = transaction
 
-    def step_ended(self, transaction: Transaction, error: Error | None) -> None:
+    def step_ended(self, transaction: InteractiveTransaction, error: Error | None) -> None:
         """Wait for the client's next query, or close the transaction if its last step ended it."""
         if transaction.state is TransactionState.ENDED:
             return
-        if transaction.reason or self._writer.holder is not transaction:
+        if transaction.reason or self._writer.open_transaction is not transaction:
             reason = f"a statement failed: {error.summary}" if error else "the transaction is no longer open"
             self._close(transaction, reason)
             return
@@ -79,7 +79,7 @@ class Transactions:
         if transaction.timer is None:
             self._set_timer(transaction)
 
-    def keep_alive(self, transaction: Transaction) -> None:
+    def keep_alive(self, transaction: InteractiveTransaction) -> None:
         """Restart the idle timeout, because the client is reading a cursor of the transaction."""
         if transaction.state is TransactionState.IDLE:
             transaction.idle_until = min(
@@ -113,24 +113,24 @@ class Transactions:
         for transaction in [*self._open.values()]:
             self._abort(transaction, "the primary stopped")
 
-    def _begin(self, name: str, job: WriteJob, caller: Connection | None) -> Transaction:
+    def _begin(self, name: str, job: WriteJob, caller: Connection | None) -> InteractiveTransaction:
         statements = job.query.statements
         sql = f"(idle in a transaction that began with) {statements[0].sql if statements else ''}"
         first = msgspec.structs.replace(job.query, statements=(Statement(sql),))
-        transaction = self._open[name] = Transaction(name, caller, first, job)
+        transaction = self._open[name] = InteractiveTransaction(name, caller, first, job)
         self._idleness.add(1)
         if caller is not None and caller not in self._callers:
             self._callers.add(caller)
             caller.on_closed(lambda _: self._disconnected(caller))
         return transaction
 
-    def _set_timer(self, transaction: Transaction) -> None:
+    def _set_timer(self, transaction: InteractiveTransaction) -> None:
         seconds = max(0.0, transaction.idle_until - boottime())
         transaction.timer = asyncio.get_running_loop().call_later(
             seconds, self._time_out, transaction, transaction.idle_until
         )
 
-    def _time_out(self, transaction: Transaction, due: float) -> None:
+    def _time_out(self, transaction: InteractiveTransaction, due: float) -> None:
         transaction.timer = None
         if transaction.state is not TransactionState.IDLE:  # the end of the step sets the next timer
             return
@@ -147,13 +147,13 @@ class Transactions:
         for transaction in [one for one in self._open.values() if one.caller is caller]:
             self._abort(transaction, "the client's connection to the primary was closed")
 
-    def _abort(self, transaction: Transaction, reason: str) -> None:
+    def _abort(self, transaction: InteractiveTransaction, reason: str) -> None:
         transaction.reason = transaction.reason or reason
         self._writer.abort(transaction)
         if transaction.state is TransactionState.IDLE:
             self._close(transaction, reason)
 
-    def _close(self, transaction: Transaction, reason: str) -> None:
+    def _close(self, transaction: InteractiveTransaction, reason: str) -> None:
         if transaction.timer is not None:
             transaction.timer.cancel()
         transaction.state, transaction.reason = TransactionState.ENDED, transaction.reason or reason

@@ -27,7 +27,7 @@ from raylite.actors.storage.wal_format import (
 from raylite.policies.errors import Corrupt
 
 
-class Commit(msgspec.Struct, frozen=True):
+class WalCommit(msgspec.Struct, frozen=True):
     """One committed transaction in the WAL.
 
     Attributes:
@@ -42,7 +42,7 @@ class Commit(msgspec.Struct, frozen=True):
     generation: bytes
 
 
-class Recent(msgspec.Struct, frozen=True):
+class _RecentFrames(msgspec.Struct, frozen=True):
     """A cache of the raw WAL frames from number `first` on."""
 
     first: int
@@ -63,7 +63,7 @@ class WalReader:
         self._header = WalHeader("little", 0, b"")
         self._frames, self._end = 0, HEADER_BYTES
         self._first_page = 0
-        self._recent = Recent(1, b"")
+        self._recent = _RecentFrames(1, b"")
         self.size = 0
 
     @property
@@ -71,7 +71,7 @@ class WalReader:
         """The WAL's salts. When they change, frame numbers restart and the earlier frames are gone."""
         return self._header.salts
 
-    def commit(self, frames: int) -> Commit:
+    def commit(self, frames: int) -> WalCommit:
         """Return the transaction that has just committed. `frames` is the count that the WAL hook reported.
 
         Only page numbers are kept in memory, and `read` loads the pages again. Raises `Corrupt` if the frames are not
@@ -88,7 +88,7 @@ class WalReader:
                     "the primary's SQLite WAL file", f"frame {first}", f"the file ends before frame {frames}"
                 )
             end += len(data)
-            self._recent = Recent(first, data)
+            self._recent = _RecentFrames(first, data)
             for frame in range(first, first + count):
                 ends_before = database_pages
                 page, database_pages, salts, *_ = FRAME_HEADER.unpack_from(
@@ -112,7 +112,7 @@ class WalReader:
         self._first_page = latest.get(1, self._first_page)
         self.size = self._end = end
         pages = sorted((page, frame) for page, frame in latest.items() if page <= database_pages)
-        return Commit(PAGE_SIZE, database_pages, pages, self._header.salts)
+        return WalCommit(PAGE_SIZE, database_pages, pages, self._header.salts)
 
     def read(self, frame: int) -> bytes:
         """Return the page in a frame. Once the WAL's generation has changed, this can be an unrelated page.
@@ -142,12 +142,12 @@ class WalReader:
 
     def release_memory(self) -> None:
         """Drop the cached frames. The descriptor stays open, because other threads may call `read` at any time."""
-        self._recent = Recent(1, b"")
+        self._recent = _RecentFrames(1, b"")
 
     def close(self) -> None:
         """Close the reader's own descriptor."""
         fd, self._fd = self._fd, -1
-        self._recent = Recent(1, b"")
+        self._recent = _RecentFrames(1, b"")
         if fd >= 0:
             os.close(fd)
 
@@ -157,6 +157,6 @@ class WalReader:
         raw = os.pread(self._fd, HEADER_BYTES, 0)
         if raw != self._raw:
             self._header = WalHeader.decode(raw)
-            self._raw, self._recent = raw, Recent(1, b"")
+            self._raw, self._recent = raw, _RecentFrames(1, b"")
             self._frames, self._end = 0, HEADER_BYTES
             self._first_page = 0

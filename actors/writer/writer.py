@@ -19,9 +19,9 @@ from raylite.actors.scheduler.job import Job, wait_until
 from raylite.actors.scheduler.request import SEE_QUERIES, Request, RequestQueue, RequestState, Transition
 from raylite.actors.scheduler.watchdog import check_overrun
 from raylite.actors.scheduler.workers import Workers, resolve
-from raylite.actors.writer.file import PrimaryFile, Ran
-from raylite.actors.writer.handoff import HandOver
-from raylite.actors.writer.jobs import JobGroup, Transaction, WriteJob
+from raylite.actors.writer.file import JobResult, PrimaryFile
+from raylite.actors.writer.handoff import ChunkHandoff
+from raylite.actors.writer.jobs import InteractiveTransaction, JobGroup, WriteJob
 from raylite.policies import limits
 from raylite.policies.errors import Error, OutcomeUnknown, Overloaded, TransactionLost, Unreachable
 from raylite.policies.query import Mode
@@ -59,10 +59,10 @@ WRITER_TRANSITIONS: Final = {
 }
 
 
-class Owner(Protocol):
+class WriterOwner(Protocol):
     """What the writer needs from the rest of the primary."""
 
-    def write_finished(self, job: WriteJob, ran: Ran) -> None:
+    def write_finished(self, job: WriteJob, result: JobResult) -> None:
         """Respond to a job that has run, once its log entry has a quorum."""
 
     def fail(self, request: Request, error: Error) -> None:
@@ -78,14 +78,14 @@ class Owner(Protocol):
     def wal_refusal(self) -> Error | None:
         """Return why writes must wait for a checkpoint, if they must."""
 
-    def damaged(self, error: Exception) -> None:
+    def report_corruption(self, error: Exception) -> None:
         """End the primary, because the file no longer matches the log."""
 
     def stuck(self, error: Error) -> None:
         """End the primary, because a statement cannot be stopped."""
 
     def crash(self, error: BaseException) -> None:
-        """End the primary because of a bug. In a host, this and `damaged` return after `Writer.stop` has run."""
+        """End the primary because of a bug. In a host, this and `report_corruption` return after `Writer.stop`."""
 
 
 class Writer:
@@ -100,8 +100,8 @@ class Writer:
        other writes do not wait for it.
 
     Attributes:
-        holder: The transaction that is open on the connection.
-        is_lost: Whether SQLite committed something that did not become a log entry.
+        open_transaction: The transaction that is open on the connection.
+        has_lost_commit: Whether SQLite committed something that did not become a log entry.
     """
 
     def __init__(
@@ -109,16 +109,16 @@ class Writer:
         name: str,
         file: PrimaryFile,
         workers: Workers,
-        hand_over: HandOver,
-        owner: Owner,
+        handoff: ChunkHandoff,
+        owner: WriterOwner,
         transaction_seconds: float,
     ) -> None:
         self._name, self._file, self._workers, self._owner = name, file, workers, owner
-        self._hand_over, self._transaction_seconds = hand_over, transaction_seconds
+        self._handoff, self._transaction_seconds = handoff, transaction_seconds
         self._loop = asyncio.get_running_loop()
         self.state = WriterState.IDLE
-        self.holder: Transaction | None = None
-        self.is_lost = False
+        self.open_transaction: InteractiveTransaction | None = None
+        self.has_lost_commit = False
         self._queue = RequestQueue[WriteJob](self._expired)
         self._overtaking = RequestQueue[WriteJob](self._expired)
         self._paused = RequestQueue[WriteJob](self._expired_in_pause)
@@ -141,8 +141,10 @@ class Writer:
         """Queue a job. The owner gets its outcome, possibly before this method returns."""
         query, limit = job.query, limits.WAITING_QUERIES
         if self.state is WriterState.CLOSED:
-            self._owner.fail(job, self._closed())
-        elif query.mode is Mode.SETTLE or (self.holder is not None and job.transaction is self.holder):
+            self._owner.fail(job, self._closed_error())
+        elif query.mode is Mode.SETTLE or (
+            self.open_transaction is not None and job.transaction is self.open_transaction
+        ):
             self._overtaking.push(job)
             self._schedule()
         elif len(self._queue) + len(self._paused) + len(self._aside) >= limit and not query.repeated:
@@ -168,13 +170,13 @@ class Writer:
         """Run the primary's own work on the connection, before queued jobs. Such work is never refused for load."""
         future: asyncio.Future[T] = self._loop.create_future()
         if self.state is WriterState.CLOSED:
-            future.set_exception(self._closed())
+            future.set_exception(self._closed_error())
         else:
             self._maintenance.append((function, future))
             self._loop.call_soon(self._schedule)
         return future
 
-    def abort(self, transaction: Transaction) -> None:
+    def abort(self, transaction: InteractiveTransaction) -> None:
         """Stop the query of a transaction that has a `reason` to end. The writer then rolls the transaction back."""
         job = transaction.job
         self.withdraw(job, TransactionLost(self._name, transaction.reason))
@@ -200,13 +202,13 @@ class Writer:
             self._gathering.cancel()
         for queue in (self._overtaking, self._paused, self._aside, self._queue):
             for job in queue.drain():
-                self._owner.fail(job, self._closed())
+                self._owner.fail(job, self._closed_error())
         if self._group is not None:
             self._group.interrupt()
         while self._maintenance:
             future = self._maintenance.popleft()[1]
             if not future.done():
-                future.set_exception(self._closed())
+                future.set_exception(self._closed_error())
 
     async def join(self) -> None:
         """Interrupt a running job and wait for it to end. A stuck statement is reported to the owner."""
@@ -240,8 +242,8 @@ class Writer:
         if (job := self._overtaking.first()) is not None:
             self._overtaking.remove(job)
             self._start_alone(job, None)
-        elif self.holder is not None:
-            if not self.holder.reason:
+        elif self.open_transaction is not None:
+            if not self.open_transaction.reason:
                 return False
             self._start((), self._file.engine.roll_back, self._rolled_back)
         elif self._maintenance:
@@ -299,18 +301,18 @@ class Writer:
         file, deadline = self._file, job.deadline
         refusal = self._owner.refusal() or wal_refusal
         if (transaction := job.transaction) is not None:
-            self.holder = transaction
+            self.open_transaction = transaction
             transaction.ends_at = min(transaction.ends_at, boottime() + self._transaction_seconds)
             deadline = min(deadline, transaction.ends_at)
 
-        def run() -> Ran:
+        def run() -> JobResult:
             # `abort` may have interrupted the engine before the statement began.
             if transaction is not None and transaction.reason:
                 return file.skip(TransactionLost(self._name, transaction.reason))
             return job.run(file, deadline - boottime(), refusal)
 
         is_short = self._allows_inline and job.may_run_inline(file)
-        inline = is_short and self._workers.may_block_loop and not self._hand_over.would_block
+        inline = is_short and self._workers.may_block_loop and not self._handoff.would_block
         self._start((job,), run, partial(self._job_ended, job, wal_refusal), inline=inline)
 
     def _start_group(self, jobs: Sequence[WriteJob]) -> None:
@@ -341,10 +343,10 @@ class Writer:
     ) -> None:
         def done(work: Job[T]) -> None:
             self._running = None
-            self._hand_over.take_over()  # new log entries reach the core before the responses that wait for them
+            self._handoff.flush()  # new log entries reach the core before the responses that wait for them
             if not self._file.engine.is_open:
-                self.holder = None
-            self._apply(WriterEvent.END if self.holder is None else WriterEvent.HOLD)
+                self.open_transaction = None
+            self._apply(WriterEvent.END if self.open_transaction is None else WriterEvent.HOLD)
             ended(work)
             self._schedule()
 
@@ -357,14 +359,14 @@ class Writer:
         else:
             self._workers.start(function, done, self._watch, wait=True)
 
-    def _job_ended(self, job: WriteJob, wal_refusal: Error | None, work: Job[Ran]) -> None:
+    def _job_ended(self, job: WriteJob, wal_refusal: Error | None, work: Job[JobResult]) -> None:
         try:
-            ran = work.result()
-        except Exception as error:  # noqa: BLE001 - `_raised` raises what is not a raylite error
-            self._owner.fail(job, self._raised(error))
+            result = work.result()
+        except Exception as error:  # noqa: BLE001 - `_check_error` raises what is not a raylite error
+            self._owner.fail(job, self._check_error(error))
             return
-        if wal_refusal is None or ran.execution.error is not wal_refusal:
-            self._owner.write_finished(job, ran)
+        if wal_refusal is None or result.execution.error is not wal_refusal:
+            self._owner.write_finished(job, result)
         elif self._requeue(job):
             self._paused.push(job)
 
@@ -374,14 +376,14 @@ class Writer:
         try:
             work.result()
         except Exception as error:  # noqa: BLE001 - as in `_job_ended`
-            cause = self._raised(error)
+            cause = self._check_error(error)
             for job in group.jobs:
                 self._owner.fail(job, OutcomeUnknown(self._name, cause.summary))
             return
         if group.rolled_back_by is not None:
-            self._check_file(group.rolled_back_by)
-        for job, ran in group.finished:
-            self._owner.write_finished(job, ran)
+            self._stop_if_commit_lost(group.rolled_back_by)
+        for job, result in group.finished:
+            self._owner.write_finished(job, result)
         if len(group.finished) < len(group.jobs):
             for job in group.must_run_alone:
                 job.may_group = False
@@ -398,31 +400,31 @@ class Writer:
             return False
         job.apply(Transition.REQUEUE)
         if self.state is WriterState.CLOSED:
-            self._owner.fail(job, self._closed())
+            self._owner.fail(job, self._closed_error())
         return not job.is_final
 
     def _rolled_back(self, work: Job[None]) -> None:
         try:
             work.result()
         except Exception as error:  # noqa: BLE001 - the connection may still hold uncommitted changes
-            self.is_lost = True
+            self.has_lost_commit = True
             self.stop()
-            self._owner.damaged(error)
+            self._owner.report_corruption(error)
 
-    def _raised(self, error: Exception) -> Error:
-        self._check_file(error)
+    def _check_error(self, error: Exception) -> Error:
+        self._stop_if_commit_lost(error)
         if not isinstance(error, Error):
             raise error
         return error
 
-    def _check_file(self, error: Exception) -> None:
+    def _stop_if_commit_lost(self, error: Exception) -> None:
         if self._file.lost_commit:
-            self.is_lost = True
+            self.has_lost_commit = True
             self.stop()
-            self._owner.damaged(error)
+            self._owner.report_corruption(error)
 
     def _watch(self) -> None:
-        self._hand_over.take_over()  # a script or a large transaction produces log entries while it runs
+        self._handoff.flush()  # a script or a large transaction produces log entries while it runs
         if self._group is not None:
             self._requeue_at_front(self._group.give_back())
         error = check_overrun(self._file.engine)
@@ -449,7 +451,7 @@ class Writer:
     # Errors
 
     def _expired(self, job: WriteJob) -> None:
-        blocker = "earlier queries" if self.holder is None else "an open transaction"
+        blocker = "earlier queries" if self.open_transaction is None else "an open transaction"
         what = f"the query timed out waiting for {blocker} on database {self._name!r}"
         self._owner.fail(job, Overloaded(what, len(self._queue), SEE_QUERIES))
 
@@ -463,5 +465,5 @@ class Writer:
     def _expired_aside(self, job: WriteJob) -> None:
         self._owner.fail(job, Overloaded(job.describe_wait(), len(self._aside), SEE_QUERIES))
 
-    def _closed(self) -> Unreachable:
+    def _closed_error(self) -> Unreachable:
         return Unreachable(f"database {self._name!r}", "the primary stopped before the query ran")

@@ -22,7 +22,7 @@ from raylite.actors.storage.directory import Directory
 from raylite.actors.storage.files import WalMedium
 from raylite.actors.storage.generation import Generation
 from raylite.actors.storage.wal_format import EMPTY, PAGE_SIZE
-from raylite.actors.writer.wal_reader import Commit, WalReader
+from raylite.actors.writer.wal_reader import WalCommit, WalReader
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.query import Value
 
@@ -93,7 +93,7 @@ class Primary:
         self.connection.set_wal_hook(self._on_commit)
         self.reader = WalReader(self.path.with_name("primary.db-wal"))
         self.entries: list[Entry] = []
-        self.commits: list[Commit] = []
+        self.commits: list[WalCommit] = []
         self.origin_state = state_of(self.connection)
 
     @classmethod

@@ -9,14 +9,14 @@ from collections.abc import Sequence
 from raylite.actors.features.calls.pool import FunctionProcess
 from raylite.actors.features.calls.protocol import QUICK_SECONDS
 from raylite.actors.features.calls.recording import Recording
-from raylite.actors.features.calls.run import TRANSACTION, CallRun, CallSite, Evicted
+from raylite.actors.features.calls.run import TRANSACTION, CallContext, CallRun, Evicted
 from raylite.actors.platform.cancellation import cancelled_queries
 from raylite.actors.platform.machine import boottime
 from raylite.actors.scheduler.request import SEE_QUERIES
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.sqlite.result_limits import row_bytes
-from raylite.actors.writer.file import PrimaryFile, Ran
-from raylite.actors.writer.idempotency import is_settled
+from raylite.actors.writer.file import JobResult, PrimaryFile
+from raylite.actors.writer.idempotency import is_final_outcome
 from raylite.actors.writer.jobs import JobGroup, WriteJob
 from raylite.policies import limits
 from raylite.policies.errors import Cancelled, Error, Overloaded
@@ -37,14 +37,14 @@ class CallGroup(JobGroup):
     def __init__(
         self,
         jobs: Sequence[WriteJob],
-        site: CallSite,
+        context: CallContext,
         file: PrimaryFile,
         process: FunctionProcess,
         refusal: Error | None,
     ) -> None:
         super().__init__(jobs)
         self.process = process
-        self._site, self._file, self._refusal = site, file, refusal
+        self._context, self._file, self._refusal = context, file, refusal
         self._later = deque(jobs[1:])  # the thread takes from the left, and the event loop from the right
         self._open_until = boottime() + limits.SLOW_SECONDS
         self._is_interrupted = False
@@ -56,7 +56,7 @@ class CallGroup(JobGroup):
 
     def close(self) -> None:
         """Return the process to its pool."""
-        self._site.pool.release(self.process)
+        self._context.pool.release(self.process)
 
     def give_back(self) -> list[WriteJob]:
         """Once the group is slow, remove the jobs that have not started, last first. For the event loop.
@@ -74,14 +74,14 @@ class CallGroup(JobGroup):
     def run(self) -> None:
         """Run as many calls as fit into `SLOW_SECONDS`, and commit them."""
         job: WriteJob | None = self.jobs[0]
-        evict_at, room_bytes = math.inf, limits.GROUP_COMMIT_BYTES
+        evict_at, free_bytes = math.inf, limits.GROUP_COMMIT_BYTES
         try:
             while job is not None:
-                room_bytes -= self._run_call(job, evict_at, room_bytes)
+                free_bytes -= self._run_call(job, evict_at, free_bytes)
                 now = boottime()
                 evict_at = min(evict_at, now + limits.CALL_SHARE_SECONDS, (now + job.start_by) / 2)
-                has_room = room_bytes > 0 and now + limits.SLOW_SECONDS < evict_at
-                is_open = has_room and now < self._open_until
+                fits_another = free_bytes > 0 and now + limits.SLOW_SECONDS < evict_at
+                is_open = fits_another and now < self._open_until
                 job = self._next() if is_open or self.process.started is not None else None
             self._commit()
         finally:
@@ -107,7 +107,11 @@ class CallGroup(JobGroup):
         call = job.query
         assert isinstance(call, Call), "the writer groups calls only with calls"
         is_in_time = horizon < min(self._open_until, job.start_by - limits.SLOW_SECONDS)
-        is_new = not call.repeated and call.number not in cancelled_queries and self._file.known(call) is None
+        is_new = (
+            not call.repeated
+            and call.number not in cancelled_queries
+            and self._file.stored_result(call) is None
+        )
         return call if is_in_time and is_new else None
 
     def _stop_unserved(self) -> None:
@@ -116,25 +120,25 @@ class CallGroup(JobGroup):
             self.process.started = None
             self.process.close()
 
-    def _run_call(self, job: WriteJob, evict_at: float, room_bytes: int) -> int:
+    def _run_call(self, job: WriteJob, evict_at: float, free_bytes: int) -> int:
         """Run one call, and return the size of its result and its recording."""
         call, file = job.query, self._file
         assert isinstance(call, Call), "the writer groups calls only with calls"
-        ran = file.known(call)
-        if ran is None and call.number in cancelled_queries:
-            ran = file.skip(Cancelled(f"the function {call.function}"))
-        if ran is None and boottime() >= job.start_by:
-            what = f"the call timed out waiting for earlier queries on database {self._site.database!r}"
-            ran = file.skip(Overloaded(what, len(self.jobs), SEE_QUERIES))
-        if ran is None and not file.engine.is_open and (error := self._begin()) is not None:
-            ran = file.skip(error)
-        if ran is not None:
+        result = file.stored_result(call)
+        if result is None and call.number in cancelled_queries:
+            result = file.skip(Cancelled(f"the function {call.function}"))
+        if result is None and boottime() >= job.start_by:
+            what = f"the call timed out waiting for earlier queries on database {self._context.database!r}"
+            result = file.skip(Overloaded(what, len(self.jobs), SEE_QUERIES))
+        if result is None and not file.engine.is_open and (error := self._begin()) is not None:
+            result = file.skip(error)
+        if result is not None:
             self._stop_unserved()
-            self.finished.append((job, ran))
+            self.finished.append((job, result))
             return 0
-        recording = Recording(room_bytes if len(self.jobs) > 1 else 0)  # a lone call is never replayed
+        recording = Recording(free_bytes if len(self.jobs) > 1 else 0)  # a lone call is never replayed
         run = CallRun(
-            call, self._site, file, self.process, recording, self._refusal, lambda: self._is_interrupted
+            call, self._context, file, self.process, recording, self._refusal, lambda: self._is_interrupted
         )
         try:
             execution = run.run(job.start_by, evict_at, self._following())
@@ -151,7 +155,7 @@ class CallGroup(JobGroup):
         return error
 
     def _query(self, mode: Mode, statements: tuple[Statement, ...], step: int) -> Query:
-        database, seconds = self.jobs[0].query.database, self._site.config.transaction_seconds
+        database, seconds = self.jobs[0].query.database, self._context.config.transaction_seconds
         return Query(database, mode, statements, "", seconds, transaction=TRANSACTION, step=step)
 
     def _commit(self) -> None:
@@ -163,17 +167,17 @@ class CallGroup(JobGroup):
         if has_written and not file.engine.is_open and not self._replay([one[1] for one in runs]):
             self.must_run_alone += [job for job, _, _ in runs]
             return
-        ran = self._end_transaction(commit=has_written)
-        if ran.execution.error is None:
+        result = self._end_transaction(commit=has_written)
+        if result.execution.error is None:
             for job, _, execution in runs:
-                committed = ran.committed and (execution.wrote or job.query.repeated)
-                self.finished.append((job, Ran(execution, ran.mark, committed)))
+                wrote_entry = result.wrote_entry and (execution.wrote or job.query.repeated)
+                self.finished.append((job, JobResult(execution, result.position, wrote_entry)))
         elif len(runs) == 1:
-            self.finished.append((runs[0][0], ran))
+            self.finished.append((runs[0][0], result))
         else:
             self.must_run_alone += [job for job, _, _ in runs]
 
-    def _end_transaction(self, *, commit: bool) -> Ran:
+    def _end_transaction(self, *, commit: bool) -> JobResult:
         """Commit or roll back. The log entry holds the outcomes of the calls."""
         file, before, error = self._file, self._file.tail, None
         calls, outcomes = [one[1].call for one in self._runs], [_for_retries(one[2]) for one in self._runs]
@@ -183,7 +187,11 @@ class CallGroup(JobGroup):
             file.engine.roll_back()
         if file.tail != before:  # any error came after the commit
             error = None
-        elif error is None and calls[0].repeated and (outcomes[0].error is None or is_settled(outcomes[0])):
+        elif (
+            error is None
+            and calls[0].repeated
+            and (outcomes[0].error is None or is_final_outcome(outcomes[0]))
+        ):
             # A retry runs alone. Its outcome is stored even if it only read, because a late attempt could write.
             file.store_outcome(calls[0], outcomes[0])
         return file.result_of(Execution([], False, error), before)
@@ -198,7 +206,7 @@ class CallGroup(JobGroup):
                 engine.begin_call(run.call)
                 if not run.recording.replay(self._file):
                     return False
-                engine.end_call(keep=run.keeps)
+                engine.end_call(keep=run.keeps_writes)
         except Error:
             return False
         return True

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from raylite.actors.features.calls.group import CallGroup
 from raylite.actors.features.calls.pool import FunctionProcess
-from raylite.actors.features.calls.run import CallSite
+from raylite.actors.features.calls.run import CallContext
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.writer.file import PrimaryFile
 from raylite.actors.writer.jobs import JobGroup, Wake, WriteJob
@@ -17,17 +17,17 @@ from raylite.policies.features.calls import PYTHON, Call, CallFailure, Returned
 from raylite.policies.query import Dialect, Failure, Mode, Query, Statement
 
 
-class Calls:
+class PrimaryCalls:
     """The calls of one primary. All methods belong to the event loop."""
 
-    def __init__(self, site: CallSite) -> None:
-        self.site = site
+    def __init__(self, context: CallContext) -> None:
+        self.context = context
         self._wake: Wake | None = None
 
     def create_job(self, call: Query, arrived: float, seconds: float) -> WriteJob:
         """Return the job for a call, or raise if this primary must not run the function."""
         assert isinstance(call, Call), "the primary registers this factory for calls"
-        error = _refusal(call, self.site.config)
+        error = _refusal(call, self.context.config)
         if error is None:
             return CallJob(self, call, arrived, seconds)
         if not call.repeated or call.only_reads:
@@ -42,12 +42,12 @@ class Calls:
     def take_process(self, wake: Wake) -> FunctionProcess | None:
         """Return a free process. If there is none, return None and call `wake` later."""
         self._wake = wake
-        return self.site.pool.take(wake)
+        return self.context.pool.take(wake)
 
     def stop(self) -> None:
         """Stop waiting for a process, and pass on one that was reserved for this database."""
         if self._wake is not None:
-            self.site.pool.withdraw(self._wake)
+            self.context.pool.withdraw(self._wake)
 
 
 class CallJob(WriteJob):
@@ -58,7 +58,7 @@ class CallJob(WriteJob):
     group_kind = "calls"
     needs_group = True
 
-    def __init__(self, calls: Calls, call: Call, arrived: float, seconds: float) -> None:
+    def __init__(self, calls: PrimaryCalls, call: Call, arrived: float, seconds: float) -> None:
         # A retry runs alone, so that two attempts at one call are never in the same group.
         super().__init__(call, arrived, seconds, may_group=not call.repeated)
         self._calls = calls
@@ -68,11 +68,11 @@ class CallJob(WriteJob):
     ) -> JobGroup | None:
         """Return the group that runs the calls, or None if no process is free."""
         process = self._calls.take_process(wake)
-        return None if process is None else CallGroup(jobs, self._calls.site, file, process, refusal)
+        return None if process is None else CallGroup(jobs, self._calls.context, file, process, refusal)
 
     def describe_wait(self) -> str:
         """Return the reason for the error of a call that got no process in time."""
-        database = self._calls.site.database
+        database = self._calls.context.database
         return f"the call on database {database!r} timed out waiting for a process to run its function"
 
     def add_details(self, failure: Failure, execution: Execution) -> Failure:

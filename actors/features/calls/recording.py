@@ -16,7 +16,7 @@ _QUERY: Final = msgspec.msgpack.Decoder(Query)
 
 
 class Recording:
-    """Holds either every query of one call, or none. A recording that outgrows `room_bytes` is discarded.
+    """Holds either every query of one call, or none. A recording that outgrows `limit_bytes` is discarded.
 
     A part of a recording would replay without an error, and the group would then commit only a part of the call.
 
@@ -24,9 +24,9 @@ class Recording:
         size_bytes: The encoded size of the queries and their outcomes. It stops growing once it exceeds the limit.
     """
 
-    def __init__(self, room_bytes: int) -> None:
-        self._room_bytes, self.size_bytes = room_bytes, 0
-        self._steps: list[tuple[bytes, bytes]] | None = [] if room_bytes > 0 else None
+    def __init__(self, limit_bytes: int) -> None:
+        self._limit_bytes, self.size_bytes = limit_bytes, 0
+        self._steps: list[tuple[bytes, bytes]] | None = [] if limit_bytes > 0 else None
 
     def add(self, query: Query, execution: Execution) -> None:
         """Record a query and its outcome."""
@@ -35,7 +35,7 @@ class Recording:
         encoded, observed = _ENCODER.encode(query), _observed(execution)
         self._steps.append((encoded, observed))
         self.size_bytes += len(encoded) + len(observed)
-        if self.size_bytes > self._room_bytes:
+        if self.size_bytes > self._limit_bytes:
             self._steps = None
 
     def replay(self, file: PrimaryFile) -> bool:

@@ -45,7 +45,7 @@ _MEMORY_ADVICE: Final = "Process less data in each call, or raise the `function_
 
 
 @dataclass(frozen=True, slots=True)
-class CallSite:
+class CallContext:
     """The context in which a database's functions run: its name, its primary, its settings and its processes."""
 
     database: str
@@ -64,7 +64,7 @@ class CallRun:
 
     Args:
         call: The call.
-        site: Its database.
+        context: Its database.
         file: The database's file.
         process: The process that runs the function. It is killed unless the function ends by itself.
         recording: Receives every query and its outcome, except one that ended the transaction.
@@ -72,22 +72,22 @@ class CallRun:
         is_interrupted: Returns whether the primary is stopping.
 
     Attributes:
-        keeps: Whether the call's savepoint was released rather than rolled back.
+        keeps_writes: Whether the call's savepoint was released rather than rolled back.
     """
 
     def __init__(
         self,
         call: Call,
-        site: CallSite,
+        context: CallContext,
         file: PrimaryFile,
         process: FunctionProcess,
         recording: Recording,
         refusal: Error | None,
         is_interrupted: Callable[[], bool],
     ) -> None:
-        self.call, self._site, self._file, self._process = call, site, file, process
+        self.call, self._context, self._file, self._process = call, context, file, process
         self.recording, self._refusal, self._is_interrupted = recording, refusal, is_interrupted
-        self.keeps = self._wrote = False
+        self.keeps_writes = self._wrote = False
         self._recalls = call.recalls or (0, 0)
         self._output = bytearray(), bytearray()
         self._started_at = self._ends_at = self._evict_at = 0.0
@@ -105,24 +105,24 @@ class CallRun:
             following: The next call of the group, which is offered to the process.
         """
         self._started_at, self._evict_at = boottime(), evict_at
-        self._ends_at = min(deadline, self._started_at + self._site.config.transaction_seconds)
+        self._ends_at = min(deadline, self._started_at + self._context.config.transaction_seconds)
         engine = self._file.engine
         try:
             engine.begin_call(self.call)
             try:
-                pickled, error = self._conclude(self._converse(following))
+                pickled, error = self._conclude(self._serve_function(following))
             finally:
-                engine.end_call(keep=self.keeps)
+                engine.end_call(keep=self.keeps_writes)
         except Error as raised:
-            pickled, error, self.keeps = b"", raised.with_traceback(None), False
-        wrote = self.keeps and self._wrote
+            pickled, error, self.keeps_writes = b"", raised.with_traceback(None), False
+        wrote = self.keeps_writes and self._wrote
         meta = StatementMeta(
             self._sql_ms, self._changes, self._recalls[0], wrote, engine.known_bytes, self._rows_read,
             self._rows_written, self._recalls[1],
         )  # fmt: skip
         return Execution([Returned(pickled, *map(bytes, self._output)).as_rows(meta)], wrote, error)
 
-    def _converse(self, following: Call | None) -> Finished:
+    def _serve_function(self, following: Call | None) -> Finished:
         """Start the function and serve its queries until it ends."""
         call, channel = self.call, self._process.channel
         is_started, self._process.started = self._process.started is call, None
@@ -158,7 +158,7 @@ class CallRun:
     def _invoke(self, call: Call, seconds: float) -> Invoke:
         recalls = call.recalls or (0, 0)
         return Invoke(
-            self._site.database, call.database, call.code, call.digest, call.arguments, recalls, seconds
+            self._context.database, call.database, call.code, call.digest, call.arguments, recalls, seconds
         )
 
     def _step(self, step: Step) -> Answer | Failure:
@@ -166,7 +166,7 @@ class CallRun:
             return to_failure(self._fatal)
         if self._rolled_back_by is not None:
             reason = f"a statement failed: {self._rolled_back_by.summary}"
-            return to_failure(TransactionLost(self._site.database, reason))
+            return to_failure(TransactionLost(self._context.database, reason))
         call, now = self.call, boottime()
         seconds = min(self._ends_at - now, self._evict_at - now, step.seconds)
         query = Query(
@@ -180,7 +180,9 @@ class CallRun:
             self._wrote = self._wrote or execution.wrote
             for rows in execution.results:
                 self._count(rows)
-            return Answer(execution.results, "", self._site.actor, self._site.region, True, execution.wrote)
+            return Answer(
+                execution.results, "", self._context.actor, self._context.region, True, execution.wrote
+            )
         if isinstance(error, TransactionLost):  # not the function's fault, so the client retries
             self._fatal = Interrupted("the function's transaction")
         elif not isinstance(error, Invalid):  # such as a full disk, which the function must not hide
@@ -197,27 +199,29 @@ class CallRun:
         self._rows_written += meta.rows_written or 0
 
     def _add_output(self, printed: Printed) -> None:
-        room = limits.CALL_OUTPUT_BYTES - sum(map(len, self._output))
-        if room >= 0:
+        free_bytes = limits.CALL_OUTPUT_BYTES - sum(map(len, self._output))
+        if free_bytes >= 0:
             output = self._output[printed.is_stderr]
-            output += printed.data if len(printed.data) <= room else printed.data[:room] + _TRUNCATED
+            output += (
+                printed.data if len(printed.data) <= free_bytes else printed.data[:free_bytes] + _TRUNCATED
+            )
 
     def _conclude(self, finished: Finished) -> tuple[bytes, Error | None]:
         """Decide whether the call keeps its writes. Return its pickle and the function's failure, or raise."""
         if self._fatal is not None:
             raise self._fatal
-        size, limit = len(finished.pickled), self._site.config.result_bytes
+        size, limit = len(finished.pickled), self._context.config.result_bytes
         if finished.failure is None and size > limit:
             raise LimitExceeded("the function's pickled result", size, limit, "bytes", "Return less data.")
         if finished.commits and self._rolled_back_by is not None:
             raise self._rolled_back_by
         if finished.commits and self._file.engine.violates_foreign_key:
             raise ConstraintError("FOREIGN KEY constraint failed", apsw.SQLITE_CONSTRAINT_FOREIGNKEY)
-        self.keeps, self._recalls = finished.commits, finished.recalls
+        self.keeps_writes, self._recalls = finished.commits, finished.recalls
         if finished.failure is None:
             return finished.pickled, None
         error = FunctionError(self.call.function, *finished.failure)
-        if self.keeps and self._wrote:
+        if self.keeps_writes and self._wrote:
             kept = "The function had called `commit`, so its writes were committed."
             return finished.pickled, PartlyApplied(type(error).__name__, error.summary, kept)
         return finished.pickled, error
@@ -244,7 +248,7 @@ class CallRun:
             raise LimitExceeded(what, took, allowed, "seconds", _TIME_ADVICE)
 
     def _check_memory(self, now: float) -> None:
-        process, limit = self._process, self._site.config.function_memory_bytes
+        process, limit = self._process, self._context.config.function_memory_bytes
         process.measured_at, process.resident_bytes = now, process.child.resident_bytes()
         if process.resident_bytes > limit:
             what = f"the memory of the function {self.call.function}"
@@ -252,7 +256,7 @@ class CallRun:
 
     def _inspect_process(self, finished: Finished) -> None:
         """Check the process's memory, and end the process if this function's leftovers could harm the next one."""
-        limit, now = self._site.config.function_memory_bytes, boottime()
+        limit, now = self._context.config.function_memory_bytes, boottime()
         if finished.is_out_of_memory:
             what = f"the memory that the function {self.call.function} needs"
             raise LimitExceeded(what, limit, limit, "bytes or more", _MEMORY_ADVICE)

@@ -17,7 +17,7 @@ from raylite.actors.platform import threads
 from raylite.actors.platform.stop import Stop
 from raylite.actors.storage.spool import Spool, SpoolFile
 from raylite.actors.stream.connection import Connection
-from raylite.actors.writer.file import PrimaryFile, Ran
+from raylite.actors.writer.file import JobResult, PrimaryFile
 from raylite.actors.writer.jobs import FileJob, JobRunner
 from raylite.policies import limits
 from raylite.policies.errors import Error, LimitExceeded, OutcomeUnknown, ParameterError, Unreachable
@@ -99,7 +99,7 @@ class ImportJob(FileJob):
         super().__init__(seconds)
         self._load = load
 
-    def run(self, file: PrimaryFile, seconds: float, refusal: Error | None) -> Ran:
+    def run(self, file: PrimaryFile, seconds: float, refusal: Error | None) -> JobResult:
         """Apply the file. After an error, the database is unchanged."""
         return file.apply(lambda engine: apply_load(engine, self._load, seconds, refusal))
 
@@ -183,9 +183,9 @@ class Imports:
 
     async def _apply(self, database: str, load: Load, seconds: float) -> str:
         """Apply a whole file. Return its bookmark or raise its error, once the state that it saw is committed."""
-        ran, mark = await self._runner.run(database, ImportJob(load, seconds))
-        if ran.execution.error is not None:
-            raise ran.execution.error
+        result, mark = await self._runner.run(database, ImportJob(load, seconds))
+        if result.execution.error is not None:
+            raise result.execution.error
         return str(mark)
 
     async def _close(self, transfer: str) -> None:
@@ -248,11 +248,11 @@ class _SnapshotJob(FileJob):
         super().__init__(limits.TRANSFER_CALL_SECONDS, bookmark)
         self._cleanup = cleanup
 
-    def run(self, file: PrimaryFile, seconds: float, refusal: Error | None) -> Ran:
-        snapshot, ran = file.snapshot()
+    def run(self, file: PrimaryFile, seconds: float, refusal: Error | None) -> JobResult:
+        snapshot, result = file.snapshot()
         self._cleanup.callback(snapshot.close)
-        self.taken = Taken(snapshot, ran.mark)
-        return ran
+        self.taken = Taken(snapshot, result.position)
+        return result
 
 
 async def take_snapshot(runner: JobRunner, database_id: str, bookmark: str) -> Taken:

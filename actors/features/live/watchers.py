@@ -133,8 +133,8 @@ class Watchers:
     def submit(self, query: Query, watch: Watch) -> Awaitable[Answer | Failure]:
         """Start a poll and return its future response. Raises if the actor cannot serve it."""
         position, history = self._progress()
-        for text in filter(None, (watch.after, query.bookmark)):
-            history.check_database(bookmark := Bookmark.parse(text))
+        for encoded in filter(None, (watch.after, query.bookmark)):
+            history.check_database(bookmark := Bookmark.parse(encoded))
             if history.covers(bookmark):
                 history.check(bookmark)
         if query.statements and not watch.after:
@@ -146,7 +146,7 @@ class Watchers:
         ):  # the timer of a short wait could fire before the group's task runs
             waiter.response.resolve(self._no_rows(str(position), str(position)))
             return waiter.response
-        self._check_room()
+        self._check_limits()
         shared = Query(
             query.database, query.mode, query.statements, "", watch.run_seconds, dialect=query.dialect,
             only_reads=query.only_reads, recalls=query.recalls,
@@ -180,7 +180,7 @@ class Watchers:
             self._fail(group, Unreachable(self._service.name, "the actor has stopped"))
             self._remove(group)
 
-    def _check_room(self) -> None:
+    def _check_limits(self) -> None:
         for count, limit, where in (
             (self._count, limits.WATCHERS, self._service.name),
             (self._budget.waiters, limits.HOST_WATCHERS, f"the host of {self._service.name}"),

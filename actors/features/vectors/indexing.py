@@ -8,7 +8,7 @@ from typing import Final
 from raylite.actors.features.vectors.extension import VectorExtension
 from raylite.actors.platform import machine
 from raylite.actors.service.service import Hold
-from raylite.actors.writer.file import PrimaryFile, Ran
+from raylite.actors.writer.file import JobResult, PrimaryFile
 from raylite.actors.writer.jobs import FileJob, JobRunner
 from raylite.policies import limits
 from raylite.policies.backoff import Backoff
@@ -22,7 +22,7 @@ _ATTEMPTS: Final = 14
 class IndexStep(FileJob):
     """One step of the vector indexer, in its own transaction."""
 
-    def run(self, file: PrimaryFile, seconds: float, refusal: Error | None) -> Ran:
+    def run(self, file: PrimaryFile, seconds: float, refusal: Error | None) -> JobResult:
         """Run the step."""
         return file.apply(lambda engine: engine.extension(VectorExtension).index_step(seconds, refusal))
 
@@ -56,7 +56,7 @@ class VectorIndexing:
     async def _step(self) -> bool:
         """Return whether the step succeeded. Searches are correct either way, because they read unindexed rows."""
         try:
-            ran, _ = await self._runner.run(self._database_id, IndexStep(limits.TRANSFER_SECONDS))
+            result, _ = await self._runner.run(self._database_id, IndexStep(limits.TRANSFER_SECONDS))
         except Error:
             return False
-        return ran.execution.error is None
+        return result.execution.error is None

@@ -317,7 +317,7 @@ def test_fetching_keeps_a_transaction_from_going_idle(
 ) -> None:
     connection.execute("BEGIN")
     cursor = connection.execute(ALL)
-    transaction = service(served)._dispatcher.writer.holder
+    transaction = service(served)._dispatcher.writer.open_transaction
     before = transaction.idle_until
     assert [*cursor.fetchmany(15), cursor.fetchone(), *cursor.fetchmany(40)] == EXPECTED[:56]
     assert transaction.idle_until > before

@@ -14,7 +14,7 @@ from tests.services.local_system import LocalSystem
 from tests.services.primary.test_system import running
 
 from raylite.actors.service.service import Service
-from raylite.actors.writer.file import PrimaryFile, Ran
+from raylite.actors.writer.file import JobResult, PrimaryFile
 from raylite.policies import limits
 from raylite.policies.errors import Cancelled, PartlyApplied, TransactionLost
 from raylite.policies.query import Query, Statement
@@ -129,7 +129,7 @@ def test_no_read_over_http_runs_on_the_writer(tmp_path: Path, monkeypatch: pytes
     """Some steps of SQLite's take for ever, and nothing interrupts them: `instr` of long texts."""
     runs, texts = PrimaryFile.run, list[str]()
 
-    def noted(self: PrimaryFile, query: Query, *options: Any) -> Ran:
+    def noted(self: PrimaryFile, query: Query, *options: Any) -> JobResult:
         texts.extend([one.sql for one in query.statements])
         return runs(self, query, *options)
 

@@ -47,7 +47,7 @@ from raylite.actors.replica import copy as replica_copy
 from raylite.actors.scheduler.read_pool import ReadPool
 from raylite.actors.writer.checkpointer import Checkpointer
 from raylite.actors.writer.file import PrimaryFile
-from raylite.actors.writer.handoff import HandOver
+from raylite.actors.writer.handoff import ChunkHandoff
 from raylite.actors.writer.jobs import WriteJob
 from raylite.actors.writer.transactions import Transactions
 from raylite.actors.writer.writer import Writer
@@ -109,7 +109,7 @@ def _leaves_sleepers(patch: Patch) -> None:
 
 
 def _keeps_damaged_copies(patch: Patch) -> None:
-    patch.setattr(Primary, "_damaged", _nothing)
+    patch.setattr(Primary, "_handle_corruption", _nothing)
 
 
 def _refuses_own_work(patch: Patch) -> None:
@@ -160,7 +160,7 @@ def _holds_snapshots_for_long(patch: Patch) -> None:
         return await verify(self, snapshot, goal)
 
     patch.setattr(Archiving, "verify", flushed_first)
-    patch.setattr(PrimaryFile, "wal_bound", property(lambda _: limits.WAL_PAUSE_BYTES))
+    patch.setattr(PrimaryFile, "wal_limit_bytes", property(lambda _: limits.WAL_PAUSE_BYTES))
 
 
 def _needs_cold_storage(patch: Patch) -> None:
@@ -185,7 +185,7 @@ def _lets_others_in(patch: Patch) -> None:
     submit = Writer.submit
 
     def overtake(self: Writer, request: WriteJob) -> None:
-        if self.holder is None:
+        if self.open_transaction is None:
             submit(self, request)
         else:
             self._overtaking.push(request)  # pyright: ignore[reportPrivateUsage]
@@ -199,25 +199,25 @@ def _keeps_what_was_left(patch: Patch) -> None:
 
 
 def _forgets_commits(patch: Patch) -> None:
-    notes = PrimaryFile._notes  # pyright: ignore[reportPrivateUsage]
+    notes = PrimaryFile._encode_outcomes  # pyright: ignore[reportPrivateUsage]
 
     def noted(self: PrimaryFile, executions: Any) -> bytes:
-        if any(query.mode is Mode.COMMIT for query in self._asked):  # pyright: ignore[reportPrivateUsage]
+        if any(query.mode is Mode.COMMIT for query in self._running_queries):  # pyright: ignore[reportPrivateUsage]
             return b""
         return notes(self, executions)
 
-    patch.setattr(PrimaryFile, "_notes", noted)
+    patch.setattr(PrimaryFile, "_encode_outcomes", noted)
 
 
 def _replicates_stuck_writes(patch: Patch) -> None:
-    patch.setattr(HandOver, "close", _nothing)
+    patch.setattr(ChunkHandoff, "close", _nothing)
 
 
 def _does_not_cancel_lost_writes(patch: Patch) -> None:
     def settle(self: PrimaryFile, _query: Any) -> Any:
         return self.skip()
 
-    patch.setattr(PrimaryFile, "settle", settle)
+    patch.setattr(PrimaryFile, "resolve_key", settle)
 
 
 def _never_pauses_writes(patch: Patch) -> None:

@@ -25,8 +25,8 @@ from raylite.actors.primary.dispatcher import Dispatcher
 from raylite.actors.primary.replicator import Replicator
 from raylite.actors.sqlite.execution import Apart
 from raylite.actors.sqlite.trace import Tracer
-from raylite.actors.writer.file import PrimaryFile, Ran
-from raylite.actors.writer.wal_reader import Commit, WalReader
+from raylite.actors.writer.file import JobResult, PrimaryFile
+from raylite.actors.writer.wal_reader import WalCommit, WalReader
 from raylite.policies import limits
 from raylite.policies.config import Config
 from raylite.policies.errors import (
@@ -120,7 +120,7 @@ def test_slow_write_leaves_its_group_and_the_others_regroup() -> None:
                 machine.here.sleep(2 * limits.SLOW_SECONDS)
             return repeat(self, cursor, statement)
 
-        def watched(self: PrimaryFile, queries: Sequence[Query], seconds: float) -> list[Ran]:
+        def watched(self: PrimaryFile, queries: Sequence[Query], seconds: float) -> list[JobResult]:
             groups.append(len(queries))
             return together(self, queries, seconds)
 
@@ -166,7 +166,7 @@ def test_concurrent_writes_have_independent_outcomes() -> None:
         await asyncio.gather(add.bind(-1).run(), insert(database, 0))
         undone, together = list[int](), PrimaryFile.commit_group
 
-        def watched(self: PrimaryFile, queries: Sequence[Query], seconds: float) -> list[Ran]:
+        def watched(self: PrimaryFile, queries: Sequence[Query], seconds: float) -> list[JobResult]:
             assert all(query.mode is not Mode.SCRIPT for query in queries)
             try:
                 return together(self, queries, seconds)
@@ -222,7 +222,7 @@ def test_commit_in_progress_is_not_reported_as_lost() -> None:
         limits.GROUP_COMMIT_QUERIES = 2
         commit = WalReader.commit
 
-        def slow(self: WalReader, frames: int) -> Commit:
+        def slow(self: WalReader, frames: int) -> WalCommit:
             machine.here.sleep(0.05)
             return commit(self, frames)
 

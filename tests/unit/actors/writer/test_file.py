@@ -48,7 +48,7 @@ class Copy:
     def write(self, sql: str = "INSERT INTO t VALUES (randomblob(9000))") -> Bookmark:
         ran = self.file.run(asked(sql), 5.0)
         assert ran.execution.error is None
-        return ran.mark
+        return ran.position
 
     def close(self) -> None:
         self.file.close()
@@ -208,7 +208,7 @@ def test_what_other_connections_read_is_covered_by_an_entry(copy: Copy) -> None:
     def read() -> None:
         while not ended.is_set():
             rows = reader.execute(asked("SELECT max(a) FROM t"), 5.0).results[0].rows
-            row, position = int(str(rows[0][0] or 0)), copy.file.seen(boottime() + 5.0)
+            row, position = int(str(rows[0][0] or 0)), copy.file.read_position(boottime() + 5.0)
             found.append(
                 row if row <= position.sequence and position in whole | {copy.writer.last_complete} else -row
             )

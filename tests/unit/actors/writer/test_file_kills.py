@@ -221,7 +221,7 @@ def restore(life: Life, path: Path) -> None:
     life.confirm()
     path.write_bytes(life.entries[3].image)
     before, ran = life.file.replace(opened(path))
-    assert ran.committed
+    assert ran.wrote_entry
     assert before == life.committed
     assert life.file.checkpoint(life.committed) > 0
     life.confirm()

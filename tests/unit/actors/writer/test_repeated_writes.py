@@ -16,7 +16,7 @@ from raylite.actors.features.extensions import WRITER_EXTENSIONS
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.storage.directory import Directory
 from raylite.actors.storage.generation import Generation, Replay
-from raylite.actors.writer.file import PrimaryFile, Ran
+from raylite.actors.writer.file import JobResult, PrimaryFile
 from raylite.actors.writer.idempotency import decode_outcome, encode_outcome
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark, origin
@@ -67,7 +67,9 @@ class Primary:
             key=key, repeated=repeated, since=str(since or ""),
         )  # fmt: skip
 
-    def run(self, *sql: str, key: bytes = KEY, repeated: bool = False, since: Bookmark | None = None) -> Ran:
+    def run(
+        self, *sql: str, key: bytes = KEY, repeated: bool = False, since: Bookmark | None = None
+    ) -> JobResult:
         return self.file.run(self.query(*sql, key=key, repeated=repeated, since=since), 5.0)
 
     def count(self) -> Value:
@@ -89,7 +91,7 @@ def test_a_write_that_comes_again_has_its_first_outcome(primary: Primary, sql: t
     again = primary.run(*sql, repeated=True)
     assert again.execution == first.execution
     assert first.execution.results[0].rows == [(14,)]
-    assert (again.mark, again.committed) == (first.mark, True)
+    assert (again.position, again.wrote_entry) == (first.position, True)
     assert primary.count() == 1
 
 
@@ -147,8 +149,8 @@ def test_an_attempt_runs_only_if_nothing_behind_what_was_seen_is_forgotten(
         primary.run(f"INSERT INTO t VALUES ({n})", key=n.to_bytes(KEY_BYTES), since=primary.tail)
     ran = primary.run(INSERT, repeated=repeated, since=seen)
     assert isinstance(ran.execution.error, KeyForgotten)
-    assert not ran.committed
-    assert primary.run("INSERT INTO t VALUES (9)", key=OTHER, since=ran.mark).execution.error is None
+    assert not ran.wrote_entry
+    assert primary.run("INSERT INTO t VALUES (9)", key=OTHER, since=ran.position).execution.error is None
     assert primary.count() == 5
 
 
@@ -167,7 +169,7 @@ def test_what_is_no_place_of_this_log_counts_as_nothing_seen(primary: Primary, s
 )
 def test_a_second_attempt_that_changes_nothing_or_fails_is_in_the_log(primary: Primary, sql: str) -> None:
     first = primary.run(sql, repeated=True)
-    assert first.committed
+    assert first.wrote_entry
     assert decode_header(primary.encoded[-1])[0].kind is Kind.EMPTY
     primary.run("INSERT INTO t VALUES (1)", key=OTHER)
     primary.kill()
@@ -180,16 +182,16 @@ def test_a_second_attempt_that_changes_nothing_or_fails_is_in_the_log(primary: P
 
 def test_a_read_or_a_first_attempt_that_changes_nothing_makes_no_entry(primary: Primary) -> None:
     before = primary.tail
-    assert not primary.run("SELECT 1", repeated=True).committed
-    assert not primary.run("DELETE FROM t WHERE a = 0").committed
-    assert not primary.run("INSERT INTO u VALUES (1)", key=OTHER).committed
+    assert not primary.run("SELECT 1", repeated=True).wrote_entry
+    assert not primary.run("DELETE FROM t WHERE a = 0").wrote_entry
+    assert not primary.run("INSERT INTO u VALUES (1)", key=OTHER).wrote_entry
     assert primary.tail == before
 
 
 def test_a_refused_write_is_not_remembered(primary: Primary) -> None:
     query = Query(DATABASE, Mode.RUN, (Statement(INSERT),), "", 5.0, key=KEY, repeated=True)
     ran = primary.file.run(query, 5.0, StorageFull("/data", "no space left"))
-    assert (type(ran.execution.error), ran.committed) == (StorageFull, False)
+    assert (type(ran.execution.error), ran.wrote_entry) == (StorageFull, False)
     assert primary.run(INSERT, repeated=True).execution.error is None
     assert primary.count() == 1
 
@@ -220,8 +222,8 @@ def test_each_write_of_a_shared_transaction_has_its_own_outcome(primary: Primary
     ]
     ran = primary.file.commit_group([*queries, primary.query("SELECT 1", key=OTHER)], 5.0)
     assert len(primary.encoded) == before + 1
-    assert {one.mark for one in ran} == {primary.tail}
-    assert [one.committed for one in ran] == [True] * 9 + [False]
+    assert {one.position for one in ran} == {primary.tail}
+    assert [one.wrote_entry for one in ran] == [True] * 9 + [False]
     for _ in range(2):
         for query, first in zip(queries, ran, strict=False):
             again = primary.file.run(msgspec.structs.replace(query, repeated=True), 5.0)
@@ -235,7 +237,7 @@ def test_each_write_of_a_shared_transaction_has_its_own_outcome(primary: Primary
     entries = len(primary.encoded)
     for query, first in zip(queries, ran, strict=False):
         _, again = primary.file.commit_group([primary.query("SELECT 1", key=OTHER), query], 5.0)
-        assert (again.execution, again.committed) == (first.execution, True)
+        assert (again.execution, again.wrote_entry) == (first.execution, True)
     assert (primary.count(), len(primary.encoded)) == (0, entries)
 
 
@@ -250,7 +252,7 @@ def test_a_write_that_may_have_been_forgotten_holds_up_none_that_come_with_it(pr
     entries = len(primary.encoded)
     told, ran = primary.file.commit_group([late, now], 5.0)
     assert isinstance(told.execution.error, KeyForgotten)
-    assert (ran.execution.error, ran.committed) == (None, True)
+    assert (ran.execution.error, ran.wrote_entry) == (None, True)
     assert (primary.count(), len(primary.encoded)) == (1, entries + 1)
     (told,) = primary.file.commit_group([late], 5.0)
     assert isinstance(told.execution.error, KeyForgotten)

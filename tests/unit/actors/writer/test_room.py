@@ -18,7 +18,7 @@ from raylite.actors.core.log_index import LogIndex
 from raylite.actors.core.progress import follower_peer_id
 from raylite.actors.core.sending import SendAppend
 from raylite.actors.core.takeover import Adopted
-from raylite.actors.writer.handoff import HandOver
+from raylite.actors.writer.handoff import ChunkHandoff
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.errors import OutcomeUnknown, StorageFull
@@ -132,7 +132,7 @@ def test_a_large_entry_waits_for_followers_only_while_they_are_behind(
     """It is confirmed with its last piece alone; its thread waited for that with every piece behind the bound."""
     monkeypatch.setattr(limits, "UNCOMMITTED_ENTRIES", 2)
     monkeypatch.setattr(limits, "CONFIRM_SECONDS", 1000.0)
-    reign, hand_over = Reign(), HandOver(lambda made: None)
+    reign, handoff = Reign(), ChunkHandoff(lambda made: None)
     *chunks, last = reign.writer.write(
         4096, 2048, [(page, page) for page in range(1, 2049)], lambda _: bytes(4096)
     )
@@ -140,8 +140,8 @@ def test_a_large_entry_waits_for_followers_only_while_they_are_behind(
         reign.propose(made)
         for peer in PEERS[:3]:
             reign.answer(peer)
-        hand_over.regulate(reign.leader)
-        hand_over.put([made])
+        handoff.regulate(reign.leader)
+        handoff.put([made])
     assert reign.leader.commit_index.uncommitted == len(chunks) > 2
     reign.propose(last)
     for peer in PEERS[:3]:
@@ -157,15 +157,15 @@ def test_the_thread_goes_on_once_followers_have_caught_up_within_an_entry(
     monkeypatch.setattr(limits, "UNCOMMITTED_ENTRIES", 2)
     monkeypatch.setattr(limits, "CONFIRM_SECONDS", 1000.0)
     reign = Reign()
-    hand_over = HandOver(lambda made: hand_over.regulate(reign.leader))
+    handoff = ChunkHandoff(lambda made: handoff.regulate(reign.leader))
     pages = [(page, page) for page in range(1, 2049)]
     for made in [*reign.writer.write(4096, 2048, pages, lambda _: bytes(4096))][:4]:
         reign.propose(made)
-    hand_over.regulate(reign.leader)
+    handoff.regulate(reign.leader)
     for peer in PEERS[:3]:
         reign.answer(peer)
-    hand_over.take_over()
-    hand_over.put([])
+    handoff.flush()
+    handoff.put([])
 
 
 def test_a_refusal_is_no_acknowledgement() -> None:
