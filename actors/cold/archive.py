@@ -19,7 +19,7 @@ from raylite.actors.cold.names import SegmentName, SnapshotName
 from raylite.actors.cold.segment import IndexedChunk, SegmentIndex, encode_segment
 from raylite.actors.cold.segment_reader import SegmentReader
 from raylite.actors.cold.snapshot import EmptyDatabasePages, PageSource, Run, write_snapshot
-from raylite.actors.cold.store import Object, Store
+from raylite.actors.cold.store import ObjectInfo, Store
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.errors import BookmarkError, Corrupt
 from raylite.policies.limits import COLD_LOG_LEAST_BYTES, COLD_LOG_SEGMENTS
@@ -49,7 +49,7 @@ class Held(msgspec.Struct, frozen=True):
     problems: tuple[str, ...] = ()
     gap: str = ""
 
-    def check_whole(self) -> None:
+    def check_no_gap(self) -> None:
         """Raise `Corrupt` if the log has a gap, because `newest` is then not the database's newest state."""
         if self.gap:
             raise Corrupt(
@@ -137,12 +137,12 @@ class Archive:
 
     # Reading
 
-    def snapshots(self) -> list[tuple[SnapshotName, Object]]:
+    def snapshots(self) -> list[tuple[SnapshotName, ObjectInfo]]:
         """List the database's snapshots, oldest first. Objects with invalid names are skipped."""
         found = self.store.list(names.snapshot_folder(self.database_id))
         return [(name, one) for one in found if (name := _parsed_snapshot(one.name))]
 
-    def segments(self, since: Bookmark | None = None) -> list[tuple[SegmentName, Object]]:
+    def segments(self, since: Bookmark | None = None) -> list[tuple[SegmentName, ObjectInfo]]:
         """List the log segments that end at or after the entry `since`.
 
         Objects with invalid names are skipped.

@@ -30,7 +30,7 @@ def checksum(data: bytes | memoryview) -> bytes:
     return blake2b(data, digest_size=CHECKSUM_BYTES).digest()
 
 
-def seal(magic: bytes, body: msgspec.Struct, version: int = VERSION) -> bytes:
+def encode_envelope(magic: bytes, body: msgspec.Struct, version: int = VERSION) -> bytes:
     """Encode `body` inside a checksummed envelope."""
     encoded = msgspec.msgpack.encode(body)
     fixed = _HEADER.pack(magic, version, len(encoded))

@@ -12,16 +12,16 @@ from raylite.actors.cold import marker, names
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.past import check_integrity
 from raylite.actors.cold.restore import ahead, restore
-from raylite.actors.cold.store import Object, Store
+from raylite.actors.cold.store import ObjectInfo, Store
 from raylite.actors.sqlite.engine import Extensions
 from raylite.actors.storage.files import RealFiles
 from raylite.policies.errors import Corrupt
 
-Watch = Callable[[int, int], None]
+OnProgress = Callable[[int, int], None]
 """A callback that receives the number of bytes copied so far, and the total."""
 
 
-def copy(source: Store, target: Store, watch: Watch) -> int:
+def copy_store(source: Store, target: Store, on_progress: OnProgress) -> int:
     """Copy the objects that `target` lacks from `source`, and return their size in bytes. Nothing is deleted.
 
     If the copy is interrupted, `target` can still restore all that it could before, and the next call
@@ -37,25 +37,25 @@ def copy(source: Store, target: Store, watch: Watch) -> int:
     missing = [[one for one in group if one.name not in there] for group in (others, manifests)]
     size, done = sum(one.size for group in missing for one in group), 0
     for group in missing:
-        for copied in ahead(partial(_copy, source, target), group):
+        for copied in ahead(partial(_copy_object, source, target), group):
             done += copied
-            watch(done, size)
+            on_progress(done, size)
     for one in (
         *source.list(marker.SUCCESSORS),
-        Object(marker.NAME, 0, 0.0),
+        ObjectInfo(marker.NAME, 0, 0.0),
     ):  # the first marker comes last, because a store without it has no owner
-        _copy(source, target, one)
+        _copy_object(source, target, one)
     return done
 
 
-def _copy(source: Store, target: Store, one: Object) -> int:
+def _copy_object(source: Store, target: Store, one: ObjectInfo) -> int:
     data = source.read(one.name)
     if data is not None:  # otherwise retention deleted it after the listing, so it is not needed
         target.put(one.name, data)
     return one.size
 
 
-class Proven(msgspec.Struct, frozen=True):
+class VerifiedBackup(msgspec.Struct, frozen=True):
     """The result of restoring a database from a store. `bookmark` and `time_us` describe its newest entry."""
 
     database_id: str
@@ -65,7 +65,7 @@ class Proven(msgspec.Struct, frozen=True):
     problems: tuple[str, ...] = ()
 
 
-def prove(store: Store, database_id: str, folder: Path, extensions: Extensions) -> Proven:
+def verify_backup(store: Store, database_id: str, folder: Path, extensions: Extensions) -> VerifiedBackup:
     """Restore a database's newest state into `folder` and run SQLite's integrity check.
 
     Raises the store's errors.
@@ -74,13 +74,13 @@ def prove(store: Store, database_id: str, folder: Path, extensions: Extensions) 
     try:
         held = archive.held()
         if held is None:
-            return Proven(database_id, problems=("no snapshot of this database was found",))
-        held.check_whole()
+            return VerifiedBackup(database_id, problems=("no snapshot of this database was found",))
+        held.check_no_gap()
         restore(archive, held.newest.bookmark, RealFiles(), path)
         problems = check_integrity(path, extensions)
         size = path.stat().st_size
     except Corrupt as error:
-        return Proven(database_id, problems=(error.summary,))
+        return VerifiedBackup(database_id, problems=(error.summary,))
     finally:
         path.unlink(missing_ok=True)
-    return Proven(database_id, str(held.newest.bookmark), held.newest.time_us, size, tuple(problems))
+    return VerifiedBackup(database_id, str(held.newest.bookmark), held.newest.time_us, size, tuple(problems))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from raylite.actors.cold.store import Object, Store
+from raylite.actors.cold.store import ObjectInfo, Store
 
 
 class StoreFencedError(Exception):
@@ -39,7 +39,7 @@ class FencedStore:
         """See `Store.read`."""
         return self._connected().read(name, first, size)
 
-    def list(self, prefix: str, after: str = "") -> list[Object]:
+    def list(self, prefix: str, after: str = "") -> list[ObjectInfo]:
         """See `Store.list`."""
         return self._connected().list(prefix, after)
 

@@ -22,7 +22,7 @@ from obstore.store import LocalStore
 
 from raylite.actors.cold import marker
 from raylite.actors.cold.object_store import OPENERS, ObjectStore, TimedStore, translate_error
-from raylite.actors.cold.store import Object, Store
+from raylite.actors.cold.store import ObjectInfo, Store
 from raylite.actors.platform import machine
 from raylite.actors.platform.machine import token_hex, wall
 from raylite.policies.errors import ParameterError, Unreachable
@@ -102,9 +102,9 @@ class FolderStore(TimedStore):
 
         return b"" if size == 0 else self._run(read_file)
 
-    def list(self, prefix: str, after: str = "") -> list[Object]:
+    def list(self, prefix: str, after: str = "") -> list[ObjectInfo]:
         """See `Store.list`."""
-        objects, found = self._objects(prefix.strip("/"), after), list[Object]()
+        objects, found = self._objects(prefix.strip("/"), after), list[ObjectInfo]()
         while True:
             found += (page := self._run(lambda: [*islice(objects, _PAGE_OBJECTS)]))
             if len(page) < _PAGE_OBJECTS:
@@ -120,7 +120,7 @@ class FolderStore(TimedStore):
             raise ValueError(f"{name!r} is not a valid object name")
         return self._path / name
 
-    def _objects(self, folder: str, after: str) -> Iterator[Object]:
+    def _objects(self, folder: str, after: str) -> Iterator[ObjectInfo]:
         """Yield the objects in a folder and below. An object that is deleted meanwhile may be left out."""
         try:
             log_chunks = os.scandir(self._file(folder))
@@ -134,7 +134,7 @@ class FolderStore(TimedStore):
                 elif name > after:
                     with contextlib.suppress(FileNotFoundError):
                         status = entry.stat()
-                        yield Object(name, status.st_size, status.st_mtime)
+                        yield ObjectInfo(name, status.st_size, status.st_mtime)
 
     def _run(self, call: Callable[[], T], seconds: float | None = None) -> T:
         def with_marker_checks() -> T:

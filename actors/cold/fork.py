@@ -15,7 +15,7 @@ import msgspec
 
 from raylite.actors.cold import names
 from raylite.actors.cold.archive import Archive, RestorePlan
-from raylite.actors.cold.codec import seal
+from raylite.actors.cold.codec import encode_envelope
 from raylite.actors.cold.manifest import LogTail, Manifest, State, read_manifest, write_manifest
 from raylite.actors.cold.store import fetch_object
 from raylite.policies.bookmark import Bookmark, extend, origin
@@ -51,7 +51,7 @@ def fork(archive: Archive, fork_id: str, goal: Bookmark, clock: Callable[[], flo
     end = clock() + COLD_RUN_SECONDS
     plan = archive.plan(goal)
     manifest = _fork_manifest(archive, plan, fork_id)
-    pin = seal(_PIN_MAGIC, Pin(fork_id, str(goal)))
+    pin = encode_envelope(_PIN_MAGIC, Pin(fork_id, str(goal)))
     for owner in sorted(manifest.owners):
         archive.store.put(names.pin_name(owner, fork_id), pin)
         # Without the pin, retention would delete objects that the fork needs.

@@ -11,7 +11,7 @@ from typing import Final
 
 import msgspec
 
-from raylite.actors.cold.codec import decode_object, seal
+from raylite.actors.cold.codec import decode_object, encode_envelope
 from raylite.actors.cold.names import (
     SNAPSHOT_CHUNK_DIGEST_BYTES,
     PositionKey,
@@ -127,7 +127,7 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True):
 
     def encode(self) -> bytes:
         """Return the bytes of the manifest's object."""
-        return seal(MAGIC, self)
+        return encode_envelope(MAGIC, self)
 
     def validate(self, where: str) -> None:
         """Raise `Corrupt` unless the manifest is consistent and matches the object name `where`."""

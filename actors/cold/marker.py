@@ -17,7 +17,7 @@ from typing import Final
 
 import msgspec
 
-from raylite.actors.cold.codec import decode_object, seal, version_of
+from raylite.actors.cold.codec import decode_object, encode_envelope, version_of
 from raylite.actors.cold.store import Store
 from raylite.policies.errors import ForeignDirectory, NotAllowed, StorageFull, Unreachable
 from raylite.policies.versions import DATA_FORMAT
@@ -100,7 +100,7 @@ def read(store: Store) -> Marker:
 
 
 def _encode(marker: Marker) -> bytes:
-    return seal(_MAGIC, marker, DATA_FORMAT)
+    return encode_envelope(_MAGIC, marker, DATA_FORMAT)
 
 
 def _read_current(store: Store) -> _CurrentMarker | None:

@@ -23,7 +23,7 @@ from obstore.exceptions import (
 from obstore.store import from_url
 
 from raylite.actors.cold import aws_profile
-from raylite.actors.cold.store import Object, Store
+from raylite.actors.cold.store import ObjectInfo, Store
 from raylite.actors.platform.executor import DaemonExecutor
 from raylite.actors.platform.machine import describe_cause, token_hex
 from raylite.policies.backoff import Backoff
@@ -169,15 +169,15 @@ class ObjectStore(TimedStore):
 
         return b"" if size == 0 else self._run(read_range)
 
-    def list(self, prefix: str, after: str = "") -> list[Object]:
+    def list(self, prefix: str, after: str = "") -> list[ObjectInfo]:
         """See `Store.list`. The whole listing is held in memory, about 300 bytes an object."""
 
-        found: list[Object] = []
+        found: list[ObjectInfo] = []
         pages = iter(
             obstore.list(self._backend, prefix or None, offset=after or None, chunk_size=_PAGE_OBJECTS)
         )
         while page := self._run(lambda: next(pages, None)):  # each page has its own deadline
-            found += [Object(one["path"], one["size"], one["last_modified"].timestamp()) for one in page]
+            found += [ObjectInfo(one["path"], one["size"], one["last_modified"].timestamp()) for one in page]
             if len(page) < _PAGE_OBJECTS:  # only the last page is shorter
                 break
         return sorted(found)

@@ -19,7 +19,7 @@ from raylite.actors.cold import names
 from raylite.actors.cold.archive import Archive, Held
 from raylite.actors.cold.segment_reader import SegmentReader
 from raylite.actors.cold.snapshot import Run
-from raylite.actors.cold.store import Object, Store, fetch_object
+from raylite.actors.cold.store import ObjectInfo, Store, fetch_object
 from raylite.actors.core.entry_writer import EntryWriter, NewChunk
 from raylite.actors.core.history import History
 from raylite.actors.core.log_index import LogBase
@@ -55,7 +55,7 @@ class Rescue:
         found = self._store.read(name, first, size)
         return self._store.read(self._staged_name(name), first, size) if found is None else found
 
-    def list(self, prefix: str, after: str = "") -> list[Object]:
+    def list(self, prefix: str, after: str = "") -> list[ObjectInfo]:
         """See `Store.list`."""
         found = {one.name: one for one in self._store.list(prefix, after)}
         if f"{prefix}/" == self._log:
@@ -126,7 +126,7 @@ def rebuilt_of(archive: Archive) -> Rebuilt:
     ]
     epoch = max(epochs, default=0) + RECOVERY_EPOCHS
     if held is not None:
-        held.check_whole()
+        held.check_no_gap()
         newest = held.newest
         return Rebuilt(str(newest.bookmark), newest.time_us, _epoch_table(archive, held), epoch)
     if listed:

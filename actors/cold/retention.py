@@ -23,7 +23,7 @@ from raylite.actors.cold.chain import ChainFinder
 from raylite.actors.cold.manifest import Manifest, read_manifest
 from raylite.actors.cold.names import PositionKey, SegmentName, SnapshotName
 from raylite.actors.cold.snapshot import read_snapshot_chunk
-from raylite.actors.cold.store import Object, Store
+from raylite.actors.cold.store import ObjectInfo, Store
 from raylite.policies.errors import Corrupt, ParameterError
 from raylite.policies.limits import COLD_CLOCK_SECONDS, COLD_GRACE_SECONDS, COLD_RETENTION_SECONDS
 
@@ -84,7 +84,7 @@ class Retention:
                 problem=f"the clock of cold storage {self._store.address} differs from this node's clock by "
                 f"{skew:+.0f} s. Expired history is not deleted until the clocks agree"
             )
-        trusted = settled(self._store, now)
+        trusted = trusted_time(self._store, now)
         if trusted is None:
             return RetentionResult()
         now = trusted
@@ -138,13 +138,13 @@ class Retention:
         snapshot_chunks = self._delete_unneeded(self._old_snapshot_chunks(now), needed)
         return RetentionResult(snapshots, segments, snapshot_chunks, kept_from)
 
-    def _delete_unneeded(self, objects: list[Object], needed: set[str]) -> int:
+    def _delete_unneeded(self, objects: list[ObjectInfo], needed: set[str]) -> int:
         unneeded = [one for one in objects if one.name not in needed]
         for one in unneeded:
             self._store.delete(one.name)
         return len(unneeded)
 
-    def _old_segments(self, base: Manifest | None, horizon: float) -> list[Object]:
+    def _old_segments(self, base: Manifest | None, horizon: float) -> list[ObjectInfo]:
         """Return the expired segments that precede all snapshots, including a recent snapshot of an old entry."""
         if base is None:
             return []
@@ -152,12 +152,12 @@ class Retention:
         listed = self._archive.segments()
         return [one for name, one in listed if _precedes(name, floor) and one.modified <= horizon]
 
-    def _old_snapshot_chunks(self, now: float) -> list[Object]:
+    def _old_snapshot_chunks(self, now: float) -> list[ObjectInfo]:
         listed = self._store.list(names.snapshot_chunk_folder(self._archive.database_id))
         return [one for one in listed if one.modified <= now - COLD_GRACE_SECONDS]
 
 
-def settled(store: Store, now: float) -> float | None:
+def trusted_time(store: Store, now: float) -> float | None:
     """Record the store's time once a day, and return the newest record that is at least a day old, or None.
 
     Retention measures ages from that time. If it used the clock directly, a clock that jumped forward would
@@ -230,12 +230,12 @@ def listed_objects(store: Store, database_id: str) -> set[str]:
     return found
 
 
-def pins(store: Store, database_id: str) -> list[Object]:
+def pins(store: Store, database_id: str) -> list[ObjectInfo]:
     """List the pins that forks have written into a database's archive."""
     return store.list(names.pin_folder(database_id))
 
 
-def remove(store: Store, database_id: str, now: float) -> bool:
+def delete_archive(store: Store, database_id: str, now: float) -> bool:
     """Delete a deleted database's archive, and return whether nothing is left. `now` is the store's time.
 
     Objects remain while forks need them or are being created, and a later call continues. The caller must be
@@ -261,7 +261,7 @@ def remove(store: Store, database_id: str, now: float) -> bool:
     return not store.list(names.folder(database_id))
 
 
-def strays(store: Store, known: Collection[str], now: float) -> set[str]:
+def orphaned_forks(store: Store, known: Collection[str], now: float) -> set[str]:
     """Return the ids of forks of the `known` databases that are not in `known` and are too old to be still starting.
 
     An old pin is deleted if its fork has no objects.

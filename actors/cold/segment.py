@@ -14,7 +14,14 @@ from typing import Final
 
 import msgspec
 
-from raylite.actors.cold.codec import CHECKSUM_BYTES, checksum, compress, decode_envelope, decompress, seal
+from raylite.actors.cold.codec import (
+    CHECKSUM_BYTES,
+    checksum,
+    compress,
+    decode_envelope,
+    decompress,
+    encode_envelope,
+)
 from raylite.actors.cold.names import SegmentName, is_valid_database_id
 from raylite.actors.core.chunk import check_version, decode_header, describe
 from raylite.policies.bookmark import DIGEST_BYTES, HISTORY_BYTES, Bookmark, origin
@@ -125,7 +132,7 @@ def encode_segment(database_id: str, after: Bookmark, chunks: Sequence[bytes]) -
         offset += len(frames[-1])
     index = SegmentIndex(database_id, after, tuple(log_chunks), tuple(blocks))
     index.validate("a new segment")
-    data = b"".join((seal(MAGIC, index), *frames))
+    data = b"".join((encode_envelope(MAGIC, index), *frames))
     return EncodedSegment(index.name, data + checksum(data), index)
 
 

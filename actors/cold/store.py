@@ -14,7 +14,7 @@ from raylite.policies.errors import Corrupt
 from raylite.policies.limits import COLD_OBJECT_BYTES
 
 
-class Object(msgspec.Struct, frozen=True, order=True, gc=False):
+class ObjectInfo(msgspec.Struct, frozen=True, order=True, gc=False):
     """One object in a listing.
 
     `size` is in bytes, and `modified` in seconds since 1970 by the store's clock.
@@ -55,7 +55,7 @@ class Store(Protocol):
         """
         ...
 
-    def list(self, prefix: str, after: str = "") -> list[Object]:
+    def list(self, prefix: str, after: str = "") -> list[ObjectInfo]:
         """List the objects under the folder `prefix` whose names sort after `after`, in order of name."""
         ...
 

@@ -35,7 +35,7 @@ def find(archive: Archive, time_us: int, now_us: int) -> RestorePoint:
     newest = held.newest
     is_now = time_us >= now_us - CLOCK_SECONDS * 1e6  # the caller meant the present, a moment ago
     if time_us >= newest.time_us or (newest.time_us > now_us and is_now):
-        held.check_whole()
+        held.check_no_gap()
         return newest
     found = _search_by_time(archive, time_us)
     if newest.time_us > now_us and found == _search_by_time(archive, now_us):

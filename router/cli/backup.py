@@ -13,7 +13,7 @@ import msgspec
 from raylite.actors.cluster import handles
 from raylite.actors.cluster.listing import for_each_primary
 from raylite.actors.cold import marker, names
-from raylite.actors.cold.copying import Proven, copy, prove
+from raylite.actors.cold.copying import VerifiedBackup, copy_store, verify_backup
 from raylite.actors.cold.folder import open_store
 from raylite.actors.cold.store import Store
 from raylite.actors.features.extensions import READER_EXTENSIONS
@@ -66,7 +66,7 @@ def back_up(place: str, data_dir: Path | None) -> list[BackedUp]:
         entries = background.run(list_databases(handles.call))
         registry_id = marker.read(source).registry_id
         late = background.run(upload(handles.call, entries, registry_id))
-        copy(source, target, lambda done, size: tell(Step("copying objects", done, size)))
+        copy_store(source, target, lambda done, size: tell(Step("copying objects", done, size)))
         found: list[BackedUp] = []
         with tempfile.TemporaryDirectory(prefix="backup-", dir=data_directory(data_dir)) as folder:
             for name, one in [
@@ -75,7 +75,11 @@ def back_up(place: str, data_dir: Path | None) -> list[BackedUp]:
             ]:
                 tell(Step(f"verifying {name}", len(found), len(entries) + 1))
                 is_new = one not in late and not any(at.list(names.folder(one)) for at in (source, target))
-                proven = Proven(one) if is_new else prove(target, one, Path(folder), READER_EXTENSIONS)
+                proven = (
+                    VerifiedBackup(one)
+                    if is_new
+                    else verify_backup(target, one, Path(folder), READER_EXTENSIONS)
+                )
                 found.append(_backed_up(name, proven, late.get(one, "")))
     return found
 
@@ -115,7 +119,7 @@ async def upload(call: Call, entries: Sequence[DatabaseEntry], registry_id: str)
     return {one: f"the latest writes may be missing from the backup: {why}" for one, why in failures.items()}
 
 
-def _backed_up(name: str, one: Proven, late: str) -> BackedUp:
+def _backed_up(name: str, one: VerifiedBackup, late: str) -> BackedUp:
     problem = "; ".join([*one.problems, *([late] if late else [])])
     time = as_text(one.time_us) if one.time_us else ""
     return BackedUp(name, one.bookmark, time, round(one.bytes / 1e6, 1), problem)
@@ -140,5 +144,5 @@ def restore(
         source = _other(place, own)
         marker.read(source)
         with moving("Restoring the backup") as tell:
-            copy(source, open_store(own), lambda done, size: tell(Step("copying objects", done, size)))
+            copy_store(source, open_store(own), lambda done, size: tell(Step("copying objects", done, size)))
     return cluster.recover(data_dir, regions, cold, "", wan=wan, retention=retention)

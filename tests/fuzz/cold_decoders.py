@@ -74,7 +74,7 @@ def _forged_segment(data: bytes) -> bytes:
 
 
 def _contents(data: bytes) -> bytes:
-    return codec.seal(SEGMENT_MAGIC, decode_index(data, "a segment")[0])
+    return codec.encode_envelope(SEGMENT_MAGIC, decode_index(data, "a segment")[0])
 
 
 def _manifest(data: bytes) -> bytes:
@@ -181,7 +181,7 @@ DECODERS = (
     Decoder("a cold segment", (_SEGMENT.data,), _segment, covered=True, forge=_forged_segment),
     Decoder(
         "the contents of a cold segment",
-        (codec.seal(SEGMENT_MAGIC, _SEGMENT.index),),
+        (codec.encode_envelope(SEGMENT_MAGIC, _SEGMENT.index),),
         _contents,
         covered=True,
         forge=lambda data: _envelope(SEGMENT_MAGIC, data[_BODY:]),

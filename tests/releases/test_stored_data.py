@@ -74,7 +74,7 @@ def test_data_directory_opens_whole(release, fixture, tmp_path):
 def test_backup_restores_every_database(release, tmp_path):
     expected = unpack(release, "backup", tmp_path)
     store = open_store(str(tmp_path / "copy"))
-    copying.copy(open_store(str(tmp_path / "cold")), store, lambda *_: None)
+    copying.copy_store(open_store(str(tmp_path / "cold")), store, lambda *_: None)
 
     def restored(database_id):
         archive, path = Archive(store, database_id), tmp_path / database_id

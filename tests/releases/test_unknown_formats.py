@@ -40,7 +40,7 @@ def later_directory(directory):
 
 def later_store(directory):
     store = open_store(str(directory / "cold"))
-    store.put(f"{marker.SUCCESSORS}/00000001", codec.seal(b"RLCY", marker.read(store), LATER))
+    store.put(f"{marker.SUCCESSORS}/00000001", codec.encode_envelope(b"RLCY", marker.read(store), LATER))
 
 
 @pytest.fixture(params=[later_directory, later_store])
@@ -77,8 +77,8 @@ def test_later_store_is_neither_opened_nor_claimed_nor_backed_up(tmp_path):
     for attempt in (
         lambda: open_archive(later.address, "system", "database"),
         lambda: marker.claim(later, marker.Marker("system")),
-        lambda: copying.copy(later, current, print),
-        lambda: copying.copy(current, later, print),
+        lambda: copying.copy_store(later, current, print),
+        lambda: copying.copy_store(current, later, print),
     ):
         with pytest.raises(UnsupportedVersion, match=BOTH_VERSIONS):
             attempt()

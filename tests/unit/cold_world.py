@@ -18,7 +18,7 @@ from raylite.actors.cold.manifest import Manifest, State
 from raylite.actors.cold.names import SegmentName, time_name
 from raylite.actors.cold.restore import restore
 from raylite.actors.cold.snapshot import Run
-from raylite.actors.cold.store import Object, Store
+from raylite.actors.cold.store import ObjectInfo, Store
 from raylite.actors.core.chunk import decode_pages
 from raylite.actors.core.entry_writer import EntryWriter, NewChunk, WalChunk
 from raylite.actors.sqlite.connection import connect
@@ -78,11 +78,11 @@ class MemoryStore:
             self.read_bytes += len(data)
         return data
 
-    def list(self, prefix: str, after: str = "") -> list[Object]:
+    def list(self, prefix: str, after: str = "") -> list[ObjectInfo]:
         self._begin("list", prefix)
         inside = prefix + "/" if prefix else ""
         return sorted(
-            Object(name, len(data), modified)
+            ObjectInfo(name, len(data), modified)
             for name, (data, modified) in self.objects.items()
             if name.startswith(inside) and name > after
         )

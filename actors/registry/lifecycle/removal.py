@@ -9,7 +9,7 @@ from raylite.actors.cold import marker
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.folder import open_store
 from raylite.actors.cold.fork import fork
-from raylite.actors.cold.retention import remove, settled, strays
+from raylite.actors.cold.retention import delete_archive, orphaned_forks, trusted_time
 from raylite.actors.cold.store import Store
 from raylite.actors.core import messages as m
 from raylite.actors.platform.machine import boottime
@@ -141,7 +141,7 @@ class ColdRemoval:
                     "Deleted databases stay in cold storage until the wrong clock is corrected"
                 )
             else:
-                settled_at = await asyncio.to_thread(settled, store, now)
+                settled_at = await asyncio.to_thread(trusted_time, store, now)
                 if settled_at is not None and self._is_foreign is not None and await self._is_foreign():
                     problems.append(
                         "deleted databases are not removed from cold storage, because cold storage holds a "
@@ -180,7 +180,7 @@ class ColdRemoval:
                     "The retention period has passed, or the database was never uploaded. "
                     "`raylite create` makes an empty database with the same name.",
                 )
-            held.check_whole()
+            held.check_no_gap()
             goal = held.newest.bookmark
             return Fork(former.name, str(goal), fork(archive, fork_id, goal, boottime).state.time_us)
 
@@ -193,7 +193,7 @@ class ColdRemoval:
             deleted_by = now - self._settings.retention_seconds + COLD_CLOCK_SECONDS
             if any(one.modified > deleted_by for _, one in segments):
                 return ""  # a clone's original still uploads to it, or the store was copied since
-            if await asyncio.to_thread(remove, store, database_id, now):
+            if await asyncio.to_thread(delete_archive, store, database_id, now):
                 await self._catalogue.remove_tombstone(database_id)
         except Error as error:
             return f"could not remove deleted database {database_id} from cold storage: {error.summary}"
@@ -201,7 +201,7 @@ class ColdRemoval:
 
     async def _record_abandoned_forks(self, store: Store, now: float) -> None:
         known = [*await self._catalogue.ids(), *await self._catalogue.tombstone_ids()]
-        for one in sorted(await asyncio.to_thread(strays, store, frozenset(known), now)):
+        for one in sorted(await asyncio.to_thread(orphaned_forks, store, frozenset(known), now)):
             await self._catalogue.add_abandoned_fork(one, self._clock_us())
             self._removal.due = True
 

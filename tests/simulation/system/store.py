@@ -7,7 +7,7 @@ from collections.abc import Callable
 from greenlet import getcurrent
 from tests.simulation.system.loop import Loop
 
-from raylite.actors.cold.store import Object
+from raylite.actors.cold.store import ObjectInfo
 from raylite.policies.errors import Error
 
 ADDRESS = "simulated://bucket"
@@ -39,11 +39,11 @@ class Bucket:
             return None
         return found[0][first:] if size is None else found[0][first : first + size]
 
-    def list(self, prefix: str, after: str = "") -> list[Object]:
+    def list(self, prefix: str, after: str = "") -> list[ObjectInfo]:
         self._wait()
         inside = f"{prefix}/" if prefix else ""
         return sorted(
-            Object(name, len(data), modified)
+            ObjectInfo(name, len(data), modified)
             for name, (data, modified) in self.objects.items()
             if name.startswith(inside) and name > after
         )

@@ -342,12 +342,12 @@ def test_a_damaged_last_segment_does_not_count_as_held(archive: Archive, log: Lo
     assert held.newest.bookmark == log.position(10)
     assert any(str(last) in one for one in held.problems)
     with pytest.raises(Corrupt, match="missing or corrupt"):
-        held.check_whole()
+        held.check_no_gap()
     upload(archive, log, [COUNT], 10)
     held = archive.held()
     assert held is not None
     assert held.newest.bookmark == log.end
-    held.check_whole()
+    held.check_no_gap()
 
 
 def test_a_gap_in_the_log_is_a_problem_and_does_not_count(archive: Archive, log: Log) -> None:

@@ -10,7 +10,7 @@ from tests.unit.cold_world import DATABASE, Crash, Log, MemoryStore, begun, rest
 
 from raylite.actors.cold import marker
 from raylite.actors.cold.archive import Archive
-from raylite.actors.cold.copying import copy, prove
+from raylite.actors.cold.copying import copy_store, verify_backup
 from raylite.actors.cold.marker import Marker
 from raylite.actors.features.extensions import READER_EXTENSIONS
 from raylite.policies.errors import ForeignDirectory, Unreachable
@@ -42,7 +42,7 @@ def test_cut_after_any_write_a_backup_gives_back_what_it_gave_and_the_next_call_
     log: Log, tmp_path: Path
 ) -> None:
     source, before = original(log), MemoryStore()
-    copy(source, before, silent)
+    copy_store(source, before, silent)
     held = Archive(before, DATABASE).held()
     assert held is not None
     upload(begun(source), log, [9, 12], 6)
@@ -50,19 +50,19 @@ def test_cut_after_any_write_a_backup_gives_back_what_it_gave_and_the_next_call_
     newest = Archive(source, DATABASE).held()
     assert newest is not None
     whole = before.copy()
-    assert copy(source, whole, silent) > 0
+    assert copy_store(source, whole, silent) > 0
     writes = whole.writes
     assert writes > 5
-    assert copy(source, whole, silent) == 0, "nothing is copied twice"
+    assert copy_store(source, whole, silent) == 0, "nothing is copied twice"
     for cut in range(1, writes):
         target = before.copy()
         target.crash_at = cut
         with pytest.raises(Crash):
-            copy(source, target, silent)
+            copy_store(source, target, silent)
         target.crash_at = None
         assert restored(Archive(target, DATABASE), held.newest.bookmark, tmp_path / "cut")
-        copy(source, target, silent)
-        found = prove(target, DATABASE, tmp_path, READER_EXTENSIONS)
+        copy_store(source, target, silent)
+        found = verify_backup(target, DATABASE, tmp_path, READER_EXTENSIONS)
         assert (found.bookmark, found.problems) == (str(newest.newest.bookmark), ())
 
 
@@ -71,27 +71,29 @@ def test_a_backup_that_misses_a_part_is_not_proven(log: Log, tmp_path: Path) -> 
     upload(begun(source), log, [9, 12], 6)
     first_behind = sorted(name for name in source.objects if "/log/" in name)[-2]
     source.delete(first_behind)
-    assert "missing or corrupt" in " ".join(prove(source, DATABASE, tmp_path, READER_EXTENSIONS).problems)
+    assert "missing or corrupt" in " ".join(
+        verify_backup(source, DATABASE, tmp_path, READER_EXTENSIONS).problems
+    )
 
 
 def test_a_first_backup_that_was_cut_is_none(log: Log) -> None:
     source, target = original(log), MemoryStore()
     target.crash_at = 3
     with pytest.raises(Crash):
-        copy(source, target, silent)
+        copy_store(source, target, silent)
     with pytest.raises(Unreachable, match="marker file that identifies raylite's cold storage was not found"):
         marker.read(target)
 
 
 def test_what_cold_storage_has_lost_stays_in_a_backup(log: Log, tmp_path: Path) -> None:
     source, target = original(log), MemoryStore()
-    copy(source, target, silent)
+    copy_store(source, target, silent)
     whole = dict(target.objects)
     for name in [name for name in source.objects if name.startswith("databases/")]:
         source.delete(name)
-    copy(source, target, silent)
+    copy_store(source, target, silent)
     assert target.objects == whole
-    assert not prove(target, DATABASE, tmp_path, READER_EXTENSIONS).problems
+    assert not verify_backup(target, DATABASE, tmp_path, READER_EXTENSIONS).problems
 
 
 def test_a_system_copies_over_no_other_one_not_even_its_successor(log: Log) -> None:
@@ -101,10 +103,10 @@ def test_a_system_copies_over_no_other_one_not_even_its_successor(log: Log) -> N
     for one, other in ((source, successor), (successor, source)):
         before = dict(other.objects)
         with pytest.raises(ForeignDirectory):
-            copy(one, other, silent)
+            copy_store(one, other, silent)
         assert other.objects == before
     target = MemoryStore()
-    copy(successor, target, silent)
+    copy_store(successor, target, silent)
     assert marker.read(target).system_id == "second"
 
 
@@ -113,8 +115,8 @@ def test_a_damaged_backup_and_an_empty_one_are_noticed(log: Log, tmp_path: Path)
     for name, (data, _) in list(store.objects.items()):
         if "/chunks/" in name or "/log/" in name:
             store.change(name, bytes(len(data)))
-    (problem,) = prove(store, DATABASE, tmp_path, READER_EXTENSIONS).problems
+    (problem,) = verify_backup(store, DATABASE, tmp_path, READER_EXTENSIONS).problems
     assert "corrupt data in cold storage" in problem
-    assert prove(store, "another", tmp_path, READER_EXTENSIONS).problems == (
+    assert verify_backup(store, "another", tmp_path, READER_EXTENSIONS).problems == (
         "no snapshot of this database was found",
     )

@@ -31,7 +31,7 @@ from raylite.actors.cold.fork import fork
 from raylite.actors.cold.manifest import State
 from raylite.actors.cold.marker import Marker
 from raylite.actors.cold.names import folder, pin_name
-from raylite.actors.cold.retention import Retention, remove, strays
+from raylite.actors.cold.retention import Retention, delete_archive, orphaned_forks
 from raylite.actors.core import messages as m
 from raylite.actors.registry.lifecycle.removal import ColdRemoval, FollowerRemoval
 from raylite.actors.storage.wal_format import PAGE_SIZE
@@ -111,7 +111,7 @@ def of(store: MemoryStore, database_id: str) -> set[str]:
 
 
 def remove_now(store: MemoryStore, database_id: str) -> bool:
-    return remove(store, database_id, store.time)
+    return delete_archive(store, database_id, store.time)
 
 
 def sweep(store: MemoryStore, database_id: str = DATABASE) -> None:
@@ -218,7 +218,7 @@ def test_cut_after_any_write_nothing_that_others_need_is_gone_and_the_next_attem
                 sweep(store, one)
         assert [remove_now(store, one) for one in gone] == done
         family.check(store, tmp_path, set(gone))
-        strays(store, {*family.ends}, store.time)  # which removes pins that a cut has left
+        orphaned_forks(store, {*family.ends}, store.time)  # which removes pins that a cut has left
         assert {one for one in store.objects if "/forks/" in one} == {
             one for one in whole.objects if "/forks/" in one
         }
@@ -277,16 +277,16 @@ def fork_now(store: MemoryStore, goal: Bookmark, made: list[bool]) -> None:
 
 def test_a_fork_that_nobody_knows_is_a_stray_once_nobody_can_be_about_to_make_it(store: MemoryStore) -> None:
     known = {DATABASE, CHILD, OTHER}
-    assert strays(store, known, store.time) == {GRANDCHILD}
-    assert strays(store, {*known, GRANDCHILD}, store.time) == set()
-    assert strays(store, known, store.time - 2 * DAY) == set()
+    assert orphaned_forks(store, known, store.time) == {GRANDCHILD}
+    assert orphaned_forks(store, {*known, GRANDCHILD}, store.time) == set()
+    assert orphaned_forks(store, known, store.time - 2 * DAY) == set()
 
 
 def test_a_pin_of_a_fork_of_which_there_is_nothing_else_goes(store: MemoryStore) -> None:
     store.put(pin_name(OTHER, "aaaa"), b"pin")
-    assert strays(store, {OTHER}, store.time) == set()
+    assert orphaned_forks(store, {OTHER}, store.time) == set()
     assert pin_name(OTHER, "aaaa") in store.objects, "it may be about to be made"
-    assert strays(store, {OTHER, "aaaa"}, store.time + COLD_GRACE_SECONDS) == set()
+    assert orphaned_forks(store, {OTHER, "aaaa"}, store.time + COLD_GRACE_SECONDS) == set()
     assert pin_name(OTHER, "aaaa") not in store.objects
 
 

@@ -184,8 +184,8 @@ def test_contents_that_lie_are_found_out_although_their_checksums_fit(
     entry = msgspec.structs.replace(contents.log_chunks[index], **change)
     entries = (*contents.log_chunks[:index], entry, *contents.log_chunks[index + 1 :])
     lie = msgspec.structs.replace(contents, log_chunks=entries)
-    frames = segment.data[len(codec.seal(MAGIC, contents)) : -codec.CHECKSUM_BYTES]
-    forged = codec.seal(MAGIC, lie) + frames
+    frames = segment.data[len(codec.encode_envelope(MAGIC, contents)) : -codec.CHECKSUM_BYTES]
+    forged = codec.encode_envelope(MAGIC, lie) + frames
     try:
         _, found = decode_segment(forged + codec.checksum(forged), "here")
     except Corrupt:
@@ -210,7 +210,7 @@ def test_a_frame_that_claims_a_huge_size_takes_no_memory() -> None:
 
 def test_an_envelope_of_a_later_version_is_refused(small: tuple[EncodedSegment, list[bytes]]) -> None:
     with pytest.raises(UnsupportedVersion, match="version 2"):
-        codec.decode_envelope(MAGIC, codec.seal(MAGIC, small[0].index, 2), SegmentIndex, "here")
+        codec.decode_envelope(MAGIC, codec.encode_envelope(MAGIC, small[0].index, 2), SegmentIndex, "here")
     flipped = bytearray(small[0].data)
     flipped[4] += 1
     with pytest.raises(Corrupt, match="checksum"):
