@@ -14,13 +14,13 @@ import msgspec
 
 from raylite.actors.features.calls.protocol import (
     QUICK_SECONDS,
-    Channel,
     Finished,
     Invoke,
     Printed,
     Step,
     ToProcess,
 )
+from raylite.actors.platform.child import Channel
 from raylite.actors.platform.machine import boottime
 from raylite.policies import limits
 from raylite.policies.config import Config

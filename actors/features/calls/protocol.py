@@ -13,7 +13,6 @@ from typing import Final
 
 import msgspec
 
-from raylite.actors.platform.child import Channel as Channel  # noqa: PLC0414
 from raylite.actors.platform.child import Codec
 from raylite.policies import limits
 from raylite.policies.query import Answer, Failure, Mode, Statement
