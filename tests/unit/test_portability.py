@@ -85,7 +85,7 @@ def test_emulation_reaches_a_child_that_skips_site():
     child = """
 import os, sys
 sys.path = sys.argv[1:]
-from raylite.actors import machine
+from raylite.actors.platform import machine
 print(machine._kernel.__name__, hasattr(os, "fdatasync"), len(machine.here.boot()), machine.here.descriptors() > 256)
 try:
     exec("open('/proc/self/stat')", {"__name__": "raylite.example"})

@@ -11,7 +11,7 @@ from raylite.policies.status import ActorStatus
 PROGRAM = """
 import logging, sys
 from pathlib import Path
-from raylite.actors import log
+from raylite.actors.platform import log
 from raylite.policies import limits
 
 limits.LOG_BYTES = int(sys.argv[3])

@@ -13,7 +13,7 @@ from raylite.actors.platform import progress
 
 CHILD = """
 import asyncio, sys, threading, time
-from raylite.actors import progress
+from raylite.actors.platform import progress
 
 def tick():
     while True:
