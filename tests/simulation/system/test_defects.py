@@ -246,7 +246,7 @@ def _counts_on_the_loop(patch: Patch) -> None:
 
 
 def _records_rolled_back_changes(patch: Patch) -> None:
-    patch.setattr(Recorder, "discard", _nothing)
+    patch.setattr(Recorder, "after_rollback", _nothing)
 
 
 def _nothing(*_: Any) -> Any:
