@@ -15,7 +15,7 @@ from raylite.actors.service.service import Service, Surroundings
 from raylite.policies.hosting import GuestConfig, guest_name
 from raylite.policies.system import PrimaryConfig
 
-Copy = Primary | Replica
+GuestService = Primary | Replica
 
 
 class GuestState(enum.IntEnum):
@@ -44,13 +44,13 @@ class Guest:
     def __init__(self, config: GuestConfig, version: int, failures: int = 0) -> None:
         self.name, self.config, self.version, self.failures = guest_name(config), config, version, failures
         self.state = GuestState.WAITING
-        self.service: Copy | None = None
+        self.service: GuestService | None = None
         self.started_at = 0.0
         self.left_waiting, self.stopped = asyncio.Event(), asyncio.Event()
 
     def start(
         self, host: Service, hosting: Hosting, ended: Callable[[Guest, BaseException | None], None]
-    ) -> Copy:
+    ) -> GuestService:
         """Start the service. `ended` is called when the service crashes, or leaves because it was fenced."""
         around = GuestSurroundings(host.around, lambda error: ended(self, error))
         if isinstance(self.config, PrimaryConfig):

@@ -12,7 +12,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from raylite.actors.host.guest import Copy, Guest, GuestState
+from raylite.actors.host.guest import Guest, GuestService, GuestState
 from raylite.actors.hosting import Hosting
 from raylite.actors.platform import log, machine
 from raylite.actors.platform.machine import boottime
@@ -65,13 +65,13 @@ class Guests:
     def __len__(self) -> int:
         return len(self._assigned)
 
-    def running(self) -> Iterator[Copy]:
+    def running(self) -> Iterator[GuestService]:
         """Yield the services that are running."""
         for guest in [*self._assigned.values()]:
             if guest.state is GuestState.RUNNING and guest.service is not None:
                 yield guest.service
 
-    def find(self, name: str) -> Copy | None:
+    def find(self, name: str) -> GuestService | None:
         """Return a running service. A guest that has not started yet goes ahead of those that no client needs."""
         guest = self._assigned.get(name)
         if guest is not None and guest.state is GuestState.WAITING:
@@ -80,7 +80,7 @@ class Guests:
             self._start_waiting()
         return guest.service if guest is not None and guest.state is GuestState.RUNNING else None
 
-    async def wait_for(self, name: str) -> Copy | None:
+    async def wait_for(self, name: str) -> GuestService | None:
         """As `find`, but wait a while for the guest's turn to start."""
         guest = self._assigned.get(name)
         if self.find(name) is None and guest is not None:
@@ -184,7 +184,7 @@ class Guests:
         self._opening.add(guest)
         self._host.hold(self._await_open(guest, guest.start(self._host, self._hosting, self._ended)))
 
-    async def _await_open(self, guest: Guest, service: Copy) -> None:
+    async def _await_open(self, guest: Guest, service: GuestService) -> None:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(OPENING_SECONDS):
                 await service.up()
@@ -198,7 +198,7 @@ class Guests:
         if guest.state is not GuestState.RUNNING:
             return
         if error is not None:
-            log.failure(guest.name, error)
+            log.write_failure(guest.name, error)
         self._stop(guest)
         if boottime() - guest.started_at > STABLE_SECONDS:
             guest.failures = 0

@@ -7,7 +7,7 @@ from collections.abc import Container, Iterable
 from operator import itemgetter
 from typing import Final
 
-from raylite.actors.host.guest import Copy
+from raylite.actors.host.guest import GuestService
 from raylite.actors.platform.machine import boottime, token_hex
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.hosting import GuestBookmarks
@@ -31,7 +31,7 @@ class LoadSampler:
         self._queries: dict[str, int] = {}
         self._busy: Ranking = ()
 
-    def sample(self, services: Iterable[Copy], kept: Container[str]) -> tuple[Ranking, Ranking]:
+    def sample(self, services: Iterable[GuestService], kept: Container[str]) -> tuple[Ranking, Ranking]:
         """Return `HostReport.idle`, without the guests in `kept`, and `HostReport.busy`."""
         running = [*services]
         idle = (
@@ -62,7 +62,7 @@ class BookmarkReporter:
         self._source, self._version = token_hex(8), 0
         self._reported: dict[str, Bookmark | None] = {}
 
-    def changes_since(self, source: str, version: int, services: Iterable[Copy]) -> GuestBookmarks:
+    def changes_since(self, source: str, version: int, services: Iterable[GuestService]) -> GuestBookmarks:
         """Return what changed after the previous response. A caller that missed that response gets every guest."""
         before = self._reported if (source, version) == (self._source, self._version) else {}
         now = self._reported = {one.name: one.position for one in services}

@@ -8,7 +8,7 @@ from typing import Final
 
 import msgspec
 
-from raylite.actors.host.guest import Copy
+from raylite.actors.host.guest import GuestService
 from raylite.actors.platform import log
 from raylite.policies import limits
 from raylite.policies.patterns import matches
@@ -27,9 +27,9 @@ class GuestMonitor:
     """Checks the guests that are active, starting or unhealthy, so that idle guests cost almost nothing."""
 
     def __init__(self) -> None:
-        self._last: dict[Copy, ActorStatus] = {}
-        self._new: set[Copy] = set()
-        self._recent_queries: dict[Copy, int] = {}
+        self._last: dict[GuestService, ActorStatus] = {}
+        self._new: set[GuestService] = set()
+        self._recent_queries: dict[GuestService, int] = {}
         self._lag_ms = 0.0
 
     def _established(self) -> list[ActorStatus]:
@@ -54,11 +54,11 @@ class GuestMonitor:
         )
 
     async def busiest(
-        self, services: Iterable[Copy], pattern: str, names: Collection[str]
+        self, services: Iterable[GuestService], pattern: str, names: Collection[str]
     ) -> list[ActorStatus]:
         """Return the status of the busiest guests whose databases match, and of the guests of the named databases."""
 
-        def rank(one: Copy) -> tuple[int, float]:
+        def rank(one: GuestService) -> tuple[int, float]:
             last = self._last.get(one)
             since_check = one.served.work.queries - (last.work.queries if last else 0)
             return self._recent_queries.get(one, 0) + since_check, -one.idleness.seconds
@@ -84,7 +84,7 @@ class GuestMonitor:
         more = [f"{hidden:,} more problems of databases in this host are in the node's log"]
         return (*lines[:_NAMED_PROBLEMS], *(more if hidden > 0 else ()))
 
-    async def check(self, services: Iterable[Copy]) -> None:
+    async def check(self, services: Iterable[GuestService]) -> None:
         """Check the status of the guests that are due, and log what has changed."""
         running = dict.fromkeys(one for one in services if not one.is_fenced)
         self._last = {one: status for one, status in self._last.items() if one in running}
@@ -112,7 +112,7 @@ class GuestMonitor:
                     log.note(event)
 
 
-async def _status_of(guest: Copy) -> ActorStatus:
+async def _status_of(guest: GuestService) -> ActorStatus:
     """Return a guest's status with a copy of its counters, which would otherwise keep changing."""
     status = await guest.status()
     return msgspec.structs.replace(status, work=msgspec.structs.replace(status.work))

@@ -38,7 +38,7 @@ _listeners: Final[list[QueueListener]] = []
 """The listener whose thread writes this process's log. The list is empty until logging starts."""
 
 
-class Act(msgspec.Struct, frozen=True):
+class AuditRecord(msgspec.Struct, frozen=True):
     """An administrative action, for the audit log.
 
     Attributes:
@@ -71,9 +71,9 @@ class Event(msgspec.Struct, frozen=True, omit_defaults=True):
     bookmark: str = ""
 
 
-def audit(act: Act) -> None:
+def audit(record: AuditRecord) -> None:
     """Log an administrative action."""
-    _AUDIT.info(msgspec.json.encode(act).decode())
+    _AUDIT.info(msgspec.json.encode(record).decode())
 
 
 def note(event: Event) -> None:
@@ -82,7 +82,7 @@ def note(event: Event) -> None:
     _EVENTS.log(level, msgspec.json.encode(event).decode())
 
 
-def failure(actor: str, error: BaseException) -> None:
+def write_failure(actor: str, error: BaseException) -> None:
     """Log the fault that ends a guest. A fault that is not one of raylite's errors is logged with its traceback."""
     event = Event(
         "end", f"{type(error).__name__}: {error}", actor.partition(":")[0], database=database_of(actor)

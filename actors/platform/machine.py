@@ -80,7 +80,7 @@ class Machine:
         """Lock a file exclusively until it is closed or the process ends. Raise `BlockingIOError` if it is locked."""
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
-    def share_file(self, descriptor: int) -> None:
+    def lock_file_shared(self, descriptor: int) -> None:
         """Take a shared lock on a file. Raise `BlockingIOError` if it is locked exclusively."""
         fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
 
@@ -122,14 +122,14 @@ class Machine:
             lock.release()
             lock.acquire()
 
-    def listen_beside(self, host: str, port: int) -> socket.socket | None:
+    def listen_locally(self, host: str, port: int) -> socket.socket | None:
         """Return a socket on which processes of this machine can reach this TCP address with half the work of TCP.
 
         Return None if the operating system has no such sockets, or if the name is taken.
         """
         return _kernel.listen_locally(_local_socket_name(host, port))
 
-    def dial_beside(self, host: str, port: int) -> socket.socket | None:
+    def connect_locally(self, host: str, port: int) -> socket.socket | None:
         """Connect without TCP to the listener at this address, if it is a process of this machine and this user.
 
         Return None if the caller must connect over TCP.

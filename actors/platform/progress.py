@@ -21,7 +21,7 @@ _THREAD_NAME: Final = "loop"
 class Progress(NamedTuple):
     """Whether an event loop has stood still for `PROGRESS_SECONDS`, and the CPU time that it has used in all."""
 
-    is_still: bool
+    is_stalled: bool
     cpu_seconds: float = 0.0
 
 

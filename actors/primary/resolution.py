@@ -147,7 +147,7 @@ class Resolution:
         return target
 
     def _audit(self, text: str) -> str:
-        log.audit(log.Act("", f"resolve: {text}", self._core.name, log.DONE))
+        log.audit(log.AuditRecord("", f"resolve: {text}", self._core.name, log.DONE))
         return text
 
 

@@ -178,7 +178,7 @@ class InProcessReplica:
             return None
         marks, engine = reader
         try:
-            machine.here.share_file(marks)
+            machine.here.lock_file_shared(marks)
             visible = self._read_position(_VISIBLE_OFFSET)
             if visible is None:
                 return None

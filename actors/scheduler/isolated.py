@@ -14,7 +14,7 @@ from typing import Final
 
 from raylite.actors.platform.cancellation import cancelled_queries
 from raylite.actors.platform.child import Channel, ChildProcess
-from raylite.actors.scheduler.isolated_protocol import FROM_CHILD, File, Request, Setup
+from raylite.actors.scheduler.isolated_protocol import FROM_CHILD, ChildSetup, DatabaseFile, IsolatedRequest
 from raylite.actors.sqlite.deadline import timeout_error
 from raylite.actors.sqlite.execution import Execution
 from raylite.policies.config import Config
@@ -41,7 +41,7 @@ class IsolatedReader:
 
     def __init__(self, config: Config, *, keeps_file_open: bool) -> None:
         self._config, self._keeps_file_open = config, keeps_file_open
-        self._open_file: File | None = None
+        self._open_file: DatabaseFile | None = None
         self._lock = threading.Lock()
         self._child: ChildProcess | None = None
         self._interrupted = self._closed = False
@@ -52,7 +52,9 @@ class IsolatedReader:
         child = self._child
         return None if child is None else child.pid
 
-    def execute(self, query: Query, seconds: float, counters: tuple[int, int, int], file: File) -> Execution:
+    def execute(
+        self, query: Query, seconds: float, counters: tuple[int, int, int], file: DatabaseFile
+    ) -> Execution:
         """Run a query, and block until it ends. `seconds` includes the time to start the child.
 
         Errors are returned in the result, as by `Engine.execute`. The error is `Unreachable` if the child cannot start
@@ -61,7 +63,7 @@ class IsolatedReader:
         Another connection must keep `file` open in WAL mode.
         """
         seconds = min(max(0.0, seconds), self._config.max_query_seconds)
-        request = Request(query, time.monotonic() + seconds, counters, file)
+        request = IsolatedRequest(query, time.monotonic() + seconds, counters, file)
         with self._lock:
             self._interrupted = False
             if self._keeps_file_open:
@@ -76,7 +78,7 @@ class IsolatedReader:
         """End the running query, if there is one, with `Interrupted`. Any thread may call this."""
         self._interrupted = True
 
-    def close_file(self, file: File) -> None:
+    def close_file(self, file: DatabaseFile) -> None:
         """End the child if it may have this file open. The reader must not be running a query."""
         if self._open_file == file:
             with self._lock:
@@ -88,7 +90,7 @@ class IsolatedReader:
         with self._lock:
             self._kill()
 
-    def _execute(self, request: Request, seconds: float) -> Execution:
+    def _execute(self, request: IsolatedRequest, seconds: float) -> Execution:
         self._check_stopped(request.query)
         if self._child is not None and not self._child.is_alive():
             self._kill()
@@ -109,13 +111,13 @@ class IsolatedReader:
                 raise Unreachable(_CHILD, f"the process ended unexpectedly with {how}")
 
     def _start(self) -> ChildProcess:
-        setup = Setup(self._config, self._keeps_file_open, IDLE_SECONDS)
+        setup = ChildSetup(self._config, self._keeps_file_open, IDLE_SECONDS)
         try:
             return ChildProcess(_CHILD_MODULE, setup, runs_user_code=False)
         except OSError as error:
             raise Unreachable(_CHILD, f"the process could not be started: {error}") from error
 
-    def _exchange(self, child: ChildProcess, request: Request, seconds: float) -> Execution:
+    def _exchange(self, child: ChildProcess, request: IsolatedRequest, seconds: float) -> Execution:
         """Send a request and receive its response. Raise `OSError` or `EOFError` if the child has exited."""
         kill_at = request.deadline + _GRACE_SECONDS
 

@@ -15,7 +15,7 @@ from typing import NoReturn
 import msgspec
 
 from raylite.actors.platform.child import Channel, Parent, clear_alarm, exit_child, set_alarm
-from raylite.actors.scheduler.isolated_protocol import TO_CHILD, File, Request, Setup
+from raylite.actors.scheduler.isolated_protocol import TO_CHILD, ChildSetup, DatabaseFile, IsolatedRequest
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import Execution
 from raylite.policies.errors import Error
@@ -23,7 +23,7 @@ from raylite.policies.errors import Error
 
 def main(setup_json: str, parent: Parent) -> NoReturn:
     """Serve queries until the child is idle or the parent is gone, then exit with status 0."""
-    setup = msgspec.json.decode(setup_json, type=Setup)
+    setup = msgspec.json.decode(setup_json, type=ChildSetup)
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C reaches the whole process group
     channel, server = Channel(parent, TO_CHILD), _Server(setup)
     with suppress(ConnectionError, EOFError):
@@ -33,11 +33,11 @@ def main(setup_json: str, parent: Parent) -> NoReturn:
 
 
 class _Server:
-    def __init__(self, setup: Setup) -> None:
+    def __init__(self, setup: ChildSetup) -> None:
         self._setup = setup
         self._engine: Engine | None = None
 
-    def execute(self, request: Request) -> Execution:
+    def execute(self, request: IsolatedRequest) -> Execution:
         try:
             engine = self._engine = self._engine or self._connect(request.file)
         except Error as error:
@@ -52,7 +52,7 @@ class _Server:
             engine.close()
         return execution
 
-    def _connect(self, file: File) -> Engine:
+    def _connect(self, file: DatabaseFile) -> Engine:
         connect = Engine.beside if file.on_primary else Engine.reader
         extensions = [pkgutil.resolve_name(name) for name in file.extensions]
         return connect(os.fsdecode(file.path), self._setup.config, extensions)

@@ -14,7 +14,7 @@ from raylite.policies.config import Config
 from raylite.policies.query import Query
 
 
-class Setup(msgspec.Struct, frozen=True):
+class ChildSetup(msgspec.Struct, frozen=True):
     """What the child needs to know."""
 
     config: Config
@@ -22,7 +22,7 @@ class Setup(msgspec.Struct, frozen=True):
     idle_seconds: float
 
 
-class File(msgspec.Struct, frozen=True, array_like=True):
+class DatabaseFile(msgspec.Struct, frozen=True, array_like=True):
     """A database file, whether it is a primary's or a replica's, and the `extension_names` to open it with."""
 
     path: bytes
@@ -35,7 +35,7 @@ def extension_names(extensions: Extensions) -> tuple[str, ...]:
     return tuple(f"{one.__module__}:{one.__qualname__}" for one in extensions)
 
 
-class Request(msgspec.Struct, frozen=True, array_like=True):
+class IsolatedRequest(msgspec.Struct, frozen=True, array_like=True):
     """One query. The response is an `Execution`.
 
     `deadline` is on the `time.monotonic` clock, which all processes of a machine share.
@@ -44,7 +44,7 @@ class Request(msgspec.Struct, frozen=True, array_like=True):
     query: Query
     deadline: float
     counters: tuple[int, int, int]
-    file: File
+    file: DatabaseFile
 
 
 def _decode_error(_kind: type, value: Any) -> errors.Error:
@@ -53,5 +53,5 @@ def _decode_error(_kind: type, value: Any) -> errors.Error:
 
 
 _ENCODER: Final = msgspec.msgpack.Encoder(enc_hook=errors.encode)
-TO_CHILD: Final = Codec(_ENCODER, msgspec.msgpack.Decoder(Request))
+TO_CHILD: Final = Codec(_ENCODER, msgspec.msgpack.Decoder(IsolatedRequest))
 FROM_CHILD: Final = Codec(_ENCODER, msgspec.msgpack.Decoder(Execution, dec_hook=_decode_error))

@@ -13,7 +13,7 @@ from typing import Protocol
 from raylite.actors.platform.machine import boottime
 from raylite.actors.scheduler.cursors import Cursor
 from raylite.actors.scheduler.isolated import IsolatedReader
-from raylite.actors.scheduler.isolated_protocol import File, extension_names
+from raylite.actors.scheduler.isolated_protocol import DatabaseFile, extension_names
 from raylite.actors.scheduler.job import Job, wait_until
 from raylite.actors.scheduler.memory import MemoryBudget
 from raylite.actors.scheduler.request import SEE_QUERIES, Request, RequestQueue, Transition
@@ -137,7 +137,7 @@ class ReadPool:
         self._general = [_Connection(open_engine, resources.memory) for _ in range(limits.READ_CONNECTIONS)]
         self._express = [_Connection(open_engine, resources.memory)]
         self._file, self._running_isolated = (
-            File(os.fsencode(path), on_primary, extension_names(extensions)),
+            DatabaseFile(os.fsencode(path), on_primary, extension_names(extensions)),
             0,
         )
         self._new = RequestQueue[Request](self._expired)

@@ -47,7 +47,7 @@ class BlockingConnection:
         self._frames = FrameParser(limits.HELLO_BYTES)
         self._deadline = boottime() + seconds
         try:
-            unix_socket = machine.here.dial_beside(endpoint.host, endpoint.port) if tls is None else None
+            unix_socket = machine.here.connect_locally(endpoint.host, endpoint.port) if tls is None else None
             self._socket = unix_socket or socket.create_connection((endpoint.host, endpoint.port), seconds)
             self._socket.settimeout(seconds)
         except OSError as error:

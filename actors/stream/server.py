@@ -153,7 +153,7 @@ class Server:
             options |= {"ssl": tls.server, "ssl_handshake_timeout": limits.HELLO_SECONDS}
         self._listener = listener = await loop.create_server(accepted, *address, **options)
         bound: int = listener.sockets[0].getsockname()[1]
-        unix_socket = machine.here.listen_beside(host, bound) if tls is None else None
+        unix_socket = machine.here.listen_locally(host, bound) if tls is None else None
         if unix_socket is not None:
             self._unix_listener = await loop.create_unix_server(accepted, sock=unix_socket)
         self._endpoint, self._port_error = Endpoint(host, bound, identity.actor, identity.region), None
@@ -377,7 +377,7 @@ async def _dial(
     try:
         async with asyncio.timeout(seconds):
             caller = partial(_DialledSocket, handshake, endpoint, opened, ready)
-            unix_socket = machine.here.dial_beside(endpoint.host, endpoint.port) if tls is None else None
+            unix_socket = machine.here.connect_locally(endpoint.host, endpoint.port) if tls is None else None
             if unix_socket is not None:
                 transport, _ = await loop.create_unix_connection(caller, sock=unix_socket)
             else:

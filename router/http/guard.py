@@ -176,7 +176,7 @@ def audited(who: str, audit_action: str, database: str) -> Generator[None]:
 
 
 def _write_audit_record(who: str, audit_action: str, database: str, outcome: str) -> None:
-    log.audit(log.Act(who, audit_action, database, without_surrogates(outcome[:_OUTCOME_CHARACTERS])))
+    log.audit(log.AuditRecord(who, audit_action, database, without_surrogates(outcome[:_OUTCOME_CHARACTERS])))
 
 
 def _audited_database(request: Request) -> str:

@@ -30,8 +30,8 @@ class FakeActor:
     async def observe(self, pid: int) -> Progress:
         if self._name in self._cluster.silent_followers:
             raise Unreachable(self._name, "it does not respond")
-        is_still = not (self._cluster.is_progressing or self._cluster.state)
-        return Progress(is_still, self._cluster.cpu_share * asyncio.get_running_loop().time())
+        is_stalled = not (self._cluster.is_progressing or self._cluster.state)
+        return Progress(is_stalled, self._cluster.cpu_share * asyncio.get_running_loop().time())
 
     async def pid(self) -> int:
         return 1

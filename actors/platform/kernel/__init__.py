@@ -37,10 +37,10 @@ class Kernel(Protocol):
         """See `Machine.wait_until_ready`."""
 
     def listen_locally(self, name: str) -> socket.socket | None:
-        """See `Machine.listen_beside`."""
+        """See `Machine.listen_locally`."""
 
     def connect_locally(self, name: str) -> socket.socket | None:
-        """See `Machine.dial_beside`."""
+        """See `Machine.connect_locally`."""
 
     def set_tcp_timeout(self, connected: socket.socket, seconds: int) -> None:
         """See `Machine.set_tcp_timeout`."""

@@ -39,7 +39,7 @@ class TokenStore:
             ) from None
         if not inserted:
             raise NotAllowed(f"creating more than {limits.TOKENS:,} tokens", "Revoke unused tokens first.")
-        log.audit(log.Act("", "create token", token.name, log.DONE))
+        log.audit(log.AuditRecord("", "create token", token.name, log.DONE))
 
     async def all(self) -> list[Token]:
         """Return all tokens, sorted by name."""
@@ -52,7 +52,7 @@ class TokenStore:
             raise NotAllowed(
                 f"revoking the unknown token {name!r}", "`raylite token list` shows the existing tokens."
             )
-        log.audit(log.Act("", "revoke token", name, log.DONE))
+        log.audit(log.AuditRecord("", "revoke token", name, log.DONE))
 
 
 def _decode_token(row: tuple[Value, ...]) -> Token:

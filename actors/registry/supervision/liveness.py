@@ -114,7 +114,9 @@ class FailureDetector:
             if progress is not None:
                 silent_at_cpu = min(math.inf if responded.is_set() else silent_at_cpu, progress.cpu_seconds)
                 responded.clear()
-                is_hung |= progress.is_still or progress.cpu_seconds - silent_at_cpu >= SPIN_SECONDS * backoff
+                is_hung |= (
+                    progress.is_stalled or progress.cpu_seconds - silent_at_cpu >= SPIN_SECONDS * backoff
+                )
             if (is_hung or is_node_lost) and await self._cluster.whereabouts(actor) == process:
                 return ActorFailure(Cause.NODE_LOST if is_node_lost else Cause.HUNG, process)
 
@@ -132,7 +134,7 @@ class FailureDetector:
             follower = self._cluster.actor(Follower, name, seconds=_PROBE_SECONDS)
             if process.starting:
                 await follower.up()
-                return Progress(is_still=False)
+                return Progress(is_stalled=False)
             return await follower.observe(process.pid)
 
         async def witness(name: str) -> bool:

@@ -82,10 +82,10 @@ class Simulated(Machine):
         if process is not None:
             process.at_death.append(close_if_owned)
 
-    def listen_beside(self, host: str, port: int) -> None:
+    def listen_locally(self, host: str, port: int) -> None:
         """All processes meet on the simulated network."""
 
-    def dial_beside(self, host: str, port: int) -> None:
+    def connect_locally(self, host: str, port: int) -> None:
         """All processes meet on the simulated network."""
 
     def set_tcp_timeout(self, connected: Any, seconds: int) -> None:

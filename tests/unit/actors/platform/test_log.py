@@ -18,7 +18,7 @@ limits.LOG_BYTES = int(sys.argv[3])
 log.keep(Path(sys.argv[1]), sys.argv[2])
 log.note(log.Event("state", "serving", "primary", "weur", "shop", 3, "a bookmark"))
 log.note(log.Event("problem", "the disk is full"))
-log.audit(log.Act("app", "delete", "shop", log.DONE))
+log.audit(log.AuditRecord("app", "delete", "shop", log.DONE))
 try:
     1 / 0
 except ZeroDivisionError:

@@ -184,13 +184,13 @@ def test_a_process_keeps_few_connections_of_threads_that_have_ended(
 
     monkeypatch.setattr(limits, "NEAR_CONNECTIONS", 2)
     before = opened()
-    together, share = threading.Barrier(6), machine.here.share_file
+    together, share = threading.Barrier(6), machine.here.lock_file_shared
 
     def share_together(descriptor: int) -> None:
         together.wait()
         share(descriptor)
 
-    monkeypatch.setattr(machine.here, "share_file", share_together)
+    monkeypatch.setattr(machine.here, "lock_file_shared", share_together)
     threads = [threading.Thread(target=count, args=(reader,)) for _ in range(6)]
     for one in threads:
         one.start()
@@ -218,7 +218,7 @@ def test_the_next_process_of_a_copy_waits_for_readers_and_dismisses_them(
 ) -> None:
     assert count(reader)
     marks = (copy.file.database.with_name(MARKS)).open("rb")
-    machine.here.share_file(marks.fileno())
+    machine.here.lock_file_shared(marks.fileno())
     copy.close()
     begun: list[Generation] = []
     successor = threading.Thread(
@@ -316,7 +316,7 @@ def test_a_reader_that_never_ends_costs_the_next_process_its_copy_and_nothing_el
 ) -> None:
     monkeypatch.setattr(limits, "LEASE_SECONDS", 0.05)
     with copy.file.database.with_name(MARKS).open("rb") as marks:
-        machine.here.share_file(marks.fileno())
+        machine.here.lock_file_shared(marks.fileno())
         copy.close()
         directory = Directory.claim(tmp_path / "replica", 0)
         assert Generation.begin(directory, DATABASE).is_new

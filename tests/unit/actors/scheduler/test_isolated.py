@@ -16,7 +16,7 @@ import pytest
 from raylite.actors.platform.cancellation import cancel
 from raylite.actors.scheduler import isolated
 from raylite.actors.scheduler.isolated import IsolatedReader
-from raylite.actors.scheduler.isolated_protocol import File
+from raylite.actors.scheduler.isolated_protocol import DatabaseFile
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.storage.wal_format import EMPTY
@@ -34,7 +34,7 @@ class Reader(IsolatedReader):
 
     def __init__(self, path, config, *, on_primary):
         super().__init__(config, keeps_file_open=True)
-        self.file = File(os.fsencode(path), on_primary)
+        self.file = DatabaseFile(os.fsencode(path), on_primary)
 
     def read(self, query, seconds):
         return self.execute(query, seconds, COUNTERS, self.file)
@@ -145,7 +145,7 @@ def test_child_sees_new_commits(reader: Reader, writer: Engine) -> None:
 
 def test_close_file_ends_only_a_child_that_has_the_file_open(reader: Reader) -> None:
     pid = serving_pid(reader)
-    reader.close_file(File(b"another", True))
+    reader.close_file(DatabaseFile(b"another", True))
     assert serving_pid(reader) == pid
     reader.close_file(reader.file)
     assert is_reaped(pid)
@@ -268,11 +268,11 @@ def test_child_has_no_ray_and_no_inherited_descriptors(reader: Reader, tmp_path:
 PARENT = """
 import sys
 from raylite.actors.scheduler.isolated import IsolatedReader
-from raylite.actors.scheduler.isolated_protocol import File
+from raylite.actors.scheduler.isolated_protocol import DatabaseFile
 from raylite.policies.config import DEFAULT_CONFIG
 from raylite.policies.query import Mode, Query, Statement
 
-reader, file = IsolatedReader(DEFAULT_CONFIG, keeps_file_open=True), File(sys.argv[1].encode(), True)
+reader, file = IsolatedReader(DEFAULT_CONFIG, keeps_file_open=True), DatabaseFile(sys.argv[1].encode(), True)
 for sql, seconds in ("SELECT 1", 30.0), (sys.argv[2], float(sys.argv[3])):
     reader.execute(Query("test", Mode.RUN, (Statement(sql),), "", seconds), seconds, (0, 0, 0), file)
     print(reader.pid, flush=True)

@@ -428,10 +428,10 @@ def test_processes_of_one_machine_meet_beside_its_network(run: Run, monkeypatch:
             async with pair(agree) as (connection, _):
                 families.append(connection._transport.get_extra_info("socket").family)  # pyright: ignore[reportPrivateUsage]
                 assert await connection.call(append(1)) is not None
-        taken = machine.here.listen_beside("127.0.0.1", 1)
+        taken = machine.here.listen_locally("127.0.0.1", 1)
         assert taken is not None
-        assert machine.here.listen_beside("127.0.0.1", 1) is None
-        assert machine.here.dial_beside("127.0.0.1", 1) is None, "nobody listens there yet"
+        assert machine.here.listen_locally("127.0.0.1", 1) is None
+        assert machine.here.connect_locally("127.0.0.1", 1) is None, "nobody listens there yet"
         taken.close()
         assert families == [socket.AF_UNIX, socket.AF_INET]
 
@@ -446,7 +446,7 @@ def test_the_system_ends_connections_to_machines_that_vanished(
     def nobody(*_: object) -> None:
         """Nobody listens beside the port."""
 
-    monkeypatch.setattr(Machine, "dial_beside", nobody)
+    monkeypatch.setattr(Machine, "connect_locally", nobody)
 
     async def body() -> None:
         async with pair(agree) as (connection, server):
