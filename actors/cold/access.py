@@ -20,7 +20,7 @@ _MAX_JOBS: Final = 4096
 """Limit on a database's waiting jobs of one kind. Only time travel has more than a few."""
 
 
-class Access:
+class ArchiveAccess:
     """Opens a database's archive until `fence` is called."""
 
     def __init__(self, settings: Settings, database_id: str) -> None:
@@ -37,16 +37,16 @@ class Access:
         """Reject new jobs, and make running jobs fail at their next request to the store."""
         self.is_fenced = True
 
-    def check(self) -> None:
+    def check_not_fenced(self) -> None:
         """Raise `Unreachable` if the access has been fenced."""
         if self.is_fenced:
             raise _stopped()
 
 
-class Worker:
+class ArchiveWorker:
     """Runs one kind of blocking archive job for one database. It implements `UploadEnvironment`."""
 
-    def __init__(self, access: Access, lane: Executor) -> None:
+    def __init__(self, access: ArchiveAccess, lane: Executor) -> None:
         self._access, self._lane = access, lane
         self._jobs = 0
 
@@ -58,11 +58,11 @@ class Worker:
         """See `UploadEnvironment.jitter`."""
         return machine.here.random()
 
-    def nonce(self) -> str:
+    def new_upload_id(self) -> str:
         """See `UploadEnvironment.new_upload_id`."""
         return machine.token_hex(8)
 
-    async def work(self, job: Callable[[], T]) -> T:
+    async def run_in_thread(self, job: Callable[[], T]) -> T:
         """Run `job` in a thread. Raise `Unreachable` if the access is fenced before the job's last request.
 
         A store can hang, so a cancelled caller does not wait for the thread. The job must therefore borrow no
@@ -70,13 +70,13 @@ class Worker:
         """
 
         def checked() -> T:
-            self._access.check()
+            self._access.check_not_fenced()
             try:
                 return job()
             except StoreFencedError:
                 raise _stopped() from None
 
-        self._access.check()
+        self._access.check_not_fenced()
         if self._jobs >= _MAX_JOBS:
             raise Overloaded(f"{_MAX_JOBS:,} requests to cold storage are already waiting", _MAX_JOBS)
         self._jobs += 1
@@ -86,7 +86,7 @@ class Worker:
             self._jobs -= 1
 
 
-def as_problem(error: Error) -> str:
+def describe_problem(error: Error) -> str:
     """Describe an error for `raylite status`. The advice is kept only where an operator can act on it."""
     if isinstance(error, StorageFull):
         return f"{error.summary}. Free space on that disk"

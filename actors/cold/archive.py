@@ -32,7 +32,7 @@ class RestorePoint(msgspec.Struct, frozen=True):
     time_us: int
 
 
-class Held(msgspec.Struct, frozen=True):
+class ArchiveState(msgspec.Struct, frozen=True):
     """The result of inspecting an archive, which can restore every entry from `manifest` up to `newest`.
 
     Attributes:
@@ -65,13 +65,13 @@ class Held(msgspec.Struct, frozen=True):
     @property
     def last_us(self) -> int:
         """The timestamp of the last archived log chunk, in microseconds since 1970."""
-        return self.chain.steps[-1].segment.last_us if self.chain.steps else self.newest.time_us
+        return self.chain.ranges[-1].segment.last_us if self.chain.ranges else self.newest.time_us
 
-    def wants_snapshot(
+    def needs_snapshot(
         self, least_bytes: int = COLD_LOG_LEAST_BYTES, most_segments: int = COLD_LOG_SEGMENTS
     ) -> bool:
         """Return whether a snapshot is due: the log since the last one outgrew it, or has too many segments."""
-        segments = len(self.chain.steps) + sum(len(one.segments) for one in self.manifest.tails)
+        segments = len(self.chain.ranges) + sum(len(one.segments) for one in self.manifest.tails)
         return segments > most_segments or self.log_bytes > max(
             self.manifest.snapshot_chunk_bytes, least_bytes
         )
@@ -151,7 +151,7 @@ class Archive:
         after = f"{folder}/{names.entry_prefix(since)}" if since else ""
         return [(name, one) for one in self.store.list(folder, after) if (name := _parsed_segment(one.name))]
 
-    def held(self) -> Held | None:
+    def held(self) -> ArchiveState | None:
         """Find out how far the archive can restore the database. Return None if it has no snapshot yet.
 
         The last segment is verified in full, because its uploader may have died before reading it back.
@@ -195,26 +195,26 @@ class Archive:
         )
 
     def last_complete_chunk(
-        self, steps: Sequence[SegmentRange], until_us: int | None = None
+        self, ranges: Sequence[SegmentRange], until_us: int | None = None
     ) -> IndexedChunk | None:
         """Return the last log chunk in `ranges` that completes an entry no later than `until_us`, or None."""
-        for step in reversed(steps):
-            index = self.reader.read_index(step.segment)
-            first, end = index.count_up_to(step.after), index.count_up_to(step.last)
+        for segment_range in reversed(ranges):
+            index = self.reader.read_index(segment_range.segment)
+            first, end = index.count_up_to(segment_range.after), index.count_up_to(segment_range.last)
             for indexed in reversed(index.log_chunks[first:end]):
                 if indexed.last and (until_us is None or indexed.time_us <= until_us):
                     return indexed
         return None
 
-    def _inspect_once(self, corrupt: dict[str, str]) -> Held | None:
+    def _inspect_once(self, corrupt: dict[str, str]) -> ArchiveState | None:
         found = self._furthest_state(corrupt)
-        if found and found.chain.steps:
-            self.reader.verify(found.chain.steps[-1].segment)
+        if found and found.chain.ranges:
+            self.reader.verify(found.chain.ranges[-1].segment)
         return found
 
-    def _furthest_state(self, corrupt: dict[str, str]) -> Held | None:
+    def _furthest_state(self, corrupt: dict[str, str]) -> ArchiveState | None:
         """Return the archive's state from the snapshot whose log extends furthest, normally the newest snapshot."""
-        best: Held | None = None
+        best: ArchiveState | None = None
         problems = dict(corrupt)
         end_key = (0, 0, False)
         for manifest in self._manifests(corrupt, problems):
@@ -247,14 +247,14 @@ class Archive:
         folder = f"{names.folder(self.database_id)}/"
         return "; ".join(without_prefix(problem).removeprefix(folder) for problem in problems.values())
 
-    def _state_of(self, manifest: Manifest, chain: SegmentChain, sizes: dict[str, int]) -> Held:
-        last = self.last_complete_chunk(chain.steps)
+    def _state_of(self, manifest: Manifest, chain: SegmentChain, sizes: dict[str, int]) -> ArchiveState:
+        last = self.last_complete_chunk(chain.ranges)
         state = manifest.state
         newest = (
             RestorePoint(last.position, last.time_us) if last else RestorePoint(state.bookmark, state.time_us)
         )
-        size = sum(sizes[str(step.segment)] for step in chain.steps)
-        return Held(newest, manifest, chain, size + manifest.tail_bytes)
+        size = sum(sizes[str(segment_range.segment)] for segment_range in chain.ranges)
+        return ArchiveState(newest, manifest, chain, size + manifest.tail_bytes)
 
     def _manifests(
         self, excluded: Collection[str], problems: dict[str, str], until: Bookmark | None = None
@@ -277,9 +277,9 @@ class Archive:
         """Return a chain from the complete entry `start` to `goal` that avoids `excluded` segments, or None."""
         listed = [name for name, _ in self.segments(start) if str(name) not in excluded]
         chain = ChainFinder(listed, self.reader.read_index).chain_to(start, goal)
-        if chain is None or not chain.steps:
+        if chain is None or not chain.ranges:
             return chain if start == goal else None
-        last = self.last_complete_chunk(chain.steps[-1:])
+        last = self.last_complete_chunk(chain.ranges[-1:])
         return chain if last and last.position == goal else None
 
 

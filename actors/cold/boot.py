@@ -30,7 +30,7 @@ def open_archive(address: str, system_id: str, database_id: str) -> Archive:
     return Archive(store, database_id)
 
 
-def advance_to(archive: Archive, generation: Generation, goal: Bookmark) -> Generation:
+def catch_up_to(archive: Archive, generation: Generation, goal: Bookmark) -> Generation:
     """Like `catch_up`, but stop at exactly `goal`.
 
     Raise `Unreachable` if the archive does not have that entry.
@@ -41,7 +41,7 @@ def advance_to(archive: Archive, generation: Generation, goal: Bookmark) -> Gene
         raise Unreachable(f"cold storage {archive.store.address}", error.summary) from error
 
 
-def advance(archive: Archive, generation: Generation, until: Bookmark | None = None) -> Generation:
+def catch_up(archive: Archive, generation: Generation, until: Bookmark | None = None) -> Generation:
     """Return a generation at or near the newest archived entry, or `generation` if it is up to date. Blocks.
 
     The log is applied to the existing file if it continues from there. Otherwise the whole file is restored.
@@ -51,10 +51,10 @@ def advance(archive: Archive, generation: Generation, until: Bookmark | None = N
     """
     while True:
         began = boottime()
-        held = archive.held()
-        if held is None or held.newest.bookmark.sequence <= generation.certain.sequence:
+        archive_state = archive.held()
+        if archive_state is None or archive_state.newest.bookmark.sequence <= generation.certain.sequence:
             return generation
-        goal = held.newest.bookmark
+        goal = archive_state.newest.bookmark
         if until is not None and (goal.epoch, goal.sequence) > (until.epoch, until.sequence):
             raise Unreachable(
                 f"cold storage {archive.store.address}",
@@ -80,8 +80,8 @@ def _apply_or_restore(archive: Archive, generation: Generation, goal: Bookmark) 
 def _apply_log(archive: Archive, generation: Generation, goal: Bookmark, chain: SegmentChain) -> Generation:
     reader = SegmentReader(archive.store)
     with Replay(generation, goal) as replay:
-        for step in chain.steps:
-            for encoded in reader.log_chunks(step.segment, step.after, step.last):
+        for segment_range in chain.ranges:
+            for encoded in reader.log_chunks(segment_range.segment, segment_range.after, segment_range.last):
                 replay.write(encoded)
     return generation
 

@@ -41,13 +41,13 @@ class SegmentChain(msgspec.Struct, frozen=True):
     """Consecutive ranges of log segments, beginning at `start`. `end_key` orders chains by where they end."""
 
     start: Bookmark
-    steps: tuple[SegmentRange, ...]
+    ranges: tuple[SegmentRange, ...]
     end_key: PositionKey
 
     @property
     def end(self) -> Bookmark:
         """The log position at which the chain ends."""
-        return self.steps[-1].last if self.steps else self.start
+        return self.ranges[-1].last if self.ranges else self.start
 
 
 class ChainFinder:
@@ -86,15 +86,15 @@ class ChainFinder:
         best, end_key = start, (start.epoch, start.sequence, True)
         stack = [start]
         while stack:
-            for step, end in self._ranges_from(stack.pop(), goal):
-                if step.last.digest in range_to:
+            for segment_range, end in self._ranges_from(stack.pop(), goal):
+                if segment_range.last.digest in range_to:
                     continue
-                range_to[step.last.digest] = step
-                if goal is not None and step.last.digest == goal.digest:
-                    return _trace_back(start, step.last, range_to, end), True
-                stack.append(step.last)
+                range_to[segment_range.last.digest] = segment_range
+                if goal is not None and segment_range.last.digest == goal.digest:
+                    return _trace_back(start, segment_range.last, range_to, end), True
+                stack.append(segment_range.last)
                 if end >= end_key:
-                    best, end_key = step.last, end
+                    best, end_key = segment_range.last, end
         return _trace_back(start, best, range_to, end_key), False
 
     def _ranges_from(
@@ -156,9 +156,9 @@ class ChainFinder:
 def _trace_back(
     start: Bookmark, end: Bookmark, range_to: dict[bytes, SegmentRange | None], end_key: PositionKey
 ) -> SegmentChain:
-    steps: list[SegmentRange] = []
-    step = range_to[end.digest]
-    while step is not None:
-        steps.append(step)
-        step = range_to[step.after.digest]
-    return SegmentChain(start, tuple(reversed(steps)), end_key)
+    ranges: list[SegmentRange] = []
+    segment_range = range_to[end.digest]
+    while segment_range is not None:
+        ranges.append(segment_range)
+        segment_range = range_to[segment_range.after.digest]
+    return SegmentChain(start, tuple(reversed(ranges)), end_key)

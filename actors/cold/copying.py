@@ -11,7 +11,7 @@ import msgspec
 from raylite.actors.cold import marker, names
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.past import check_integrity
-from raylite.actors.cold.restore import ahead, restore
+from raylite.actors.cold.restore import map_ahead, restore
 from raylite.actors.cold.store import ObjectInfo, Store
 from raylite.actors.sqlite.engine import Extensions
 from raylite.actors.storage.files import RealFiles
@@ -37,7 +37,7 @@ def copy_store(source: Store, target: Store, on_progress: OnProgress) -> int:
     missing = [[one for one in group if one.name not in there] for group in (others, manifests)]
     size, done = sum(one.size for group in missing for one in group), 0
     for group in missing:
-        for copied in ahead(partial(_copy_object, source, target), group):
+        for copied in map_ahead(partial(_copy_object, source, target), group):
             done += copied
             on_progress(done, size)
     for one in (
@@ -72,15 +72,17 @@ def verify_backup(store: Store, database_id: str, folder: Path, extensions: Exte
     """
     archive, path = Archive(store, database_id), folder / database_id
     try:
-        held = archive.held()
-        if held is None:
+        archive_state = archive.held()
+        if archive_state is None:
             return VerifiedBackup(database_id, problems=("no snapshot of this database was found",))
-        held.check_no_gap()
-        restore(archive, held.newest.bookmark, RealFiles(), path)
+        archive_state.check_no_gap()
+        restore(archive, archive_state.newest.bookmark, RealFiles(), path)
         problems = check_integrity(path, extensions)
         size = path.stat().st_size
     except Corrupt as error:
         return VerifiedBackup(database_id, problems=(error.summary,))
     finally:
         path.unlink(missing_ok=True)
-    return VerifiedBackup(database_id, str(held.newest.bookmark), held.newest.time_us, size, tuple(problems))
+    return VerifiedBackup(
+        database_id, str(archive_state.newest.bookmark), archive_state.newest.time_us, size, tuple(problems)
+    )

@@ -66,28 +66,30 @@ def fork(archive: Archive, fork_id: str, goal: Bookmark, clock: Callable[[], flo
 
 
 def _fork_manifest(archive: Archive, plan: RestorePlan, fork_id: str) -> Manifest:
-    parent, steps = plan.manifest, plan.chain.steps
-    last = archive.last_complete_chunk(steps)
+    parent, ranges = plan.manifest, plan.chain.ranges
+    last = archive.last_complete_chunk(ranges)
     time_us = last.time_us if last else parent.state.time_us
     tails, part = [*parent.tails], list[str]()
-    sizes = {str(name): one.size for name, one in archive.segments(plan.chain.start)} if steps else {}
+    sizes = {str(name): one.size for name, one in archive.segments(plan.chain.start)} if ranges else {}
     after = plan.chain.start
-    for step in steps:
-        part.append(str(step.segment))
+    for segment_range in ranges:
+        part.append(str(segment_range.segment))
         # A tail uses every segment but its last in full. A recovery can abandon the end of a segment, so a
         # new tail starts after such a segment.
-        if step is steps[-1] or step.last != step.segment.last:
-            tails.append(LogTail(after, step.last, tuple(part), sum(sizes.get(name, 0) for name in part)))
-            after, part = step.last, []
+        if segment_range is ranges[-1] or segment_range.last != segment_range.segment.last:
+            tails.append(
+                LogTail(after, segment_range.last, tuple(part), sum(sizes.get(name, 0) for name in part))
+            )
+            after, part = segment_range.last, []
     state = State(fork_id, fork_base(fork_id, plan.goal), time_us, _database_pages(archive, plan))
     return Manifest(state, parent.chunks, tuple(tails), str(plan.goal))
 
 
 def _database_pages(archive: Archive, plan: RestorePlan) -> int:
     """Return the database's size in pages at the plan's goal, which the newest entry with pages records."""
-    for step in reversed(plan.chain.steps):
-        index = archive.reader.read_index(step.segment)
-        first, end = index.count_up_to(step.after), index.count_up_to(step.last)
+    for segment_range in reversed(plan.chain.ranges):
+        index = archive.reader.read_index(segment_range.segment)
+        first, end = index.count_up_to(segment_range.after), index.count_up_to(segment_range.last)
         for indexed in reversed(index.log_chunks[first:end]):
             if indexed.last and indexed.database_pages:
                 return indexed.database_pages

@@ -25,12 +25,12 @@ from raylite.policies.limits import COLD_CACHE_BYTES, COLD_LEFTOVER_SECONDS
 from raylite.policies.status import Verified
 
 _SUFFIX: Final = ".database"
-_MAKING: Final = ".making"
+_PARTIAL_SUFFIX: Final = ".making"
 _IN_USE_SECONDS: Final = 60.0
 """A caller opens a cached file within this time after requesting it."""
 
 
-class Past:
+class PastStateCache:
     """A directory of restored database files, which processes can share. `clock` returns seconds since 1970.
 
     A cached file is a complete database that never changes, so open it read-only and as immutable. Any later
@@ -51,7 +51,7 @@ class Past:
         if goal.history != origin(archive.database_id).history:
             raise BookmarkError(str(goal), "belongs to another database", "Use a bookmark of this database.")
         path = self._directory / f"{archive.database_id}.{goal}{_SUFFIX}"
-        if not self._use(path):
+        if not self._touch(path):
             try:
                 self._build(archive, goal, path)
             except StorageFull:
@@ -61,7 +61,7 @@ class Past:
             self._evict(path, self._limit)
         return path
 
-    def _use(self, path: Path) -> bool:
+    def _touch(self, path: Path) -> bool:
         try:
             os.utime(path, (self._clock(), self._clock()))
         except FileNotFoundError:
@@ -69,13 +69,13 @@ class Past:
         return True
 
     def _build(self, archive: Archive, goal: Bookmark, path: Path) -> None:
-        making = path.with_name(f"{path.stem}.{token_hex(4)}{_MAKING}")
+        partial_path = path.with_name(f"{path.stem}.{token_hex(4)}{_PARTIAL_SUFFIX}")
         with contextlib.ExitStack() as undo:
-            undo.callback(self._discard, making)
-            restore(archive, goal, self._files, making)
-            self._files.rename(making, path)
+            undo.callback(self._discard, partial_path)
+            restore(archive, goal, self._files, partial_path)
+            self._files.rename(partial_path, path)
             undo.pop_all()
-        self._use(path)
+        self._touch(path)
 
     def _discard(self, path: Path) -> None:
         with contextlib.suppress(OSError):
@@ -93,16 +93,18 @@ class Past:
                 status = path.stat()
                 if path.suffix == _SUFFIX:
                     found.append((status.st_mtime, path, status.st_size))
-                elif path.suffix == _MAKING and status.st_mtime < self._clock() - COLD_LEFTOVER_SECONDS:
+                elif (
+                    path.suffix == _PARTIAL_SUFFIX and status.st_mtime < self._clock() - COLD_LEFTOVER_SECONDS
+                ):
                     path.unlink()
-        size, is_less = sum(one for _, _, one in found), False
+        size, has_evicted = sum(one for _, _, one in found), False
         for used, path, one in sorted(found):
             if size <= limit or used > self._clock() - idle_seconds:
                 break
             if path != kept:
                 self._discard(path)
-                size, is_less = size - one, True
-        return is_less
+                size, has_evicted = size - one, True
+        return has_evicted
 
 
 def check_integrity(path: Path, extensions: Extensions) -> list[str]:
@@ -115,12 +117,12 @@ def check_integrity(path: Path, extensions: Extensions) -> list[str]:
         return engine.integrity_check()
 
 
-_CHUNK_BYTES: Final = 256 * PAGE_SIZE
-_COPYING_CHANGES: Final = ((18, 20), (24, 28), (40, 44), (92, 100))
+_READ_BYTES: Final = 256 * PAGE_SIZE
+_VOLATILE_HEADER_RANGES: Final = ((18, 20), (24, 28), (40, 44), (92, 100))
 """Bytes of page 1 that SQLite changes when it copies a database: journal mode, counters, its own version."""
 
 
-def copied(snapshot: Snapshot, folder: Path) -> Path:
+def copy_live_database(snapshot: Snapshot, folder: Path) -> Path:
     """Copy a read snapshot of the live database into `folder`, close the snapshot, and return the path.
 
     Blocks.
@@ -145,24 +147,24 @@ def verify(archive: Archive, goal: Bookmark, live: Path, extensions: Extensions)
         restore(archive, goal, RealFiles(), restored)
     except Corrupt as error:
         return Verified(str(goal), 0, "", (error.summary,))
-    found = _compared(goal, live, restored, extensions)
+    found = _compare_files(goal, live, restored, extensions)
     if found.problems:
-        damage = check_integrity(live, extensions)
-        if damage:
+        corruption = check_integrity(live, extensions)
+        if corruption:
             return Corrupt(
                 "the primary's database file",
                 f"at bookmark {goal}",
-                f"SQLite's integrity check failed: {damage[0]}",
+                f"SQLite's integrity check failed: {corruption[0]}",
             )
     return found
 
 
-def _compared(goal: Bookmark, live: Path, restored: Path, extensions: Extensions) -> Verified:
+def _compare_files(goal: Bookmark, live: Path, restored: Path, extensions: Extensions) -> Verified:
     digest = blake2b(digest_size=16)
     different: list[int] = []
-    for number, (mine, other) in enumerate(zip(_pages(live), _pages(restored), strict=False), 1):
-        digest.update(other)
-        if mine != other:
+    for number, (live_page, restored_page) in enumerate(zip(_pages(live), _pages(restored), strict=False), 1):
+        digest.update(restored_page)
+        if live_page != restored_page:
             different.append(number)
     sizes = live.stat().st_size, restored.stat().st_size
     problems = [f"page {one} differs from the copy restored from cold storage" for one in different[:5]]
@@ -179,14 +181,14 @@ def _compared(goal: Bookmark, live: Path, restored: Path, extensions: Extensions
 def _pages(path: Path) -> Iterator[bytes]:
     with path.open("rb") as file:
         first = True
-        while chunk := file.read(_CHUNK_BYTES):
+        while data := file.read(_READ_BYTES):
             if first:
-                chunk, first = _masked(chunk), False
-            yield from (chunk[at : at + PAGE_SIZE] for at in range(0, len(chunk), PAGE_SIZE))
+                data, first = _mask_header(data), False
+            yield from (data[at : at + PAGE_SIZE] for at in range(0, len(data), PAGE_SIZE))
 
 
-def _masked(chunk: bytes) -> bytes:
-    head = bytearray(chunk)
-    for begin, end in _COPYING_CHANGES:
+def _mask_header(data: bytes) -> bytes:
+    head = bytearray(data)
+    for begin, end in _VOLATILE_HEADER_RANGES:
         head[begin:end] = bytes(end - begin)
     return bytes(head)

@@ -51,7 +51,7 @@ def maintenance() -> Lane:
 
 
 @contextlib.asynccontextmanager
-async def drill_turn() -> AsyncGenerator[None]:
+async def restore_check_turn() -> AsyncGenerator[None]:
     """Wait until this process may run another restore check.
 
     A parked thread holds the turn, for any event loop.

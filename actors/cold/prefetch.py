@@ -6,8 +6,8 @@ import asyncio
 from pathlib import Path
 
 from raylite.actors.cold import pools
-from raylite.actors.cold.access import Access, Worker
-from raylite.actors.cold.boot import advance
+from raylite.actors.cold.access import ArchiveAccess, ArchiveWorker
+from raylite.actors.cold.boot import catch_up
 from raylite.actors.storage.directory import Directory
 from raylite.actors.storage.generation import Generation
 from raylite.policies.system import Settings
@@ -24,17 +24,17 @@ async def prefetch(settings: Settings, database_id: str, path: Path) -> None:
     """
     if not settings.cold:
         return
-    access = Access(settings, database_id)
+    access = ArchiveAccess(settings, database_id)
 
     def download() -> None:
         directory = Directory.claim(path, 0)
         try:
-            advance(access.archive(), Generation.begin(directory, database_id))
+            catch_up(access.archive(), Generation.begin(directory, database_id))
         finally:
             directory.release()
 
     try:
-        await Worker(access, pools.restores()).work(download)
+        await ArchiveWorker(access, pools.restores()).run_in_thread(download)
     except asyncio.CancelledError:
         access.fence()
         raise

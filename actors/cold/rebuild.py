@@ -16,7 +16,7 @@ from __future__ import annotations
 import msgspec
 
 from raylite.actors.cold import names
-from raylite.actors.cold.archive import Archive, Held
+from raylite.actors.cold.archive import Archive, ArchiveState
 from raylite.actors.cold.segment_reader import SegmentReader
 from raylite.actors.cold.snapshot import Run
 from raylite.actors.cold.store import ObjectInfo, Store, fetch_object
@@ -30,7 +30,7 @@ from raylite.policies.quorum import Members
 from raylite.policies.rebuilt import Rebuilt
 
 
-class Rescue:
+class RescueStore:
     """A `Store` that stages a database's new log segments where no other reader sees them, until `publish`."""
 
     def __init__(self, store: Store, database_id: str) -> None:
@@ -73,13 +73,13 @@ class Rescue:
         """See `Store.now`."""
         return self._store.now()
 
-    def drop(self) -> None:
+    def discard(self) -> None:
         """Delete all staged segments, newest first, so that an interruption leaves no gap."""
         for one in reversed(self._store.list(self._staging.rstrip("/"))):
             self._store.delete(one.name)
 
     @property
-    def reach(self) -> tuple[int, int]:
+    def last_staged(self) -> tuple[int, int]:
         """The epoch and sequence number of the last staged entry."""
         found = [
             one.name.replace(self._staging, self._log) for one in self._store.list(self._staging.rstrip("/"))
@@ -87,7 +87,7 @@ class Rescue:
         ends = [names.SegmentName.parse(one).last for one in found]
         return max([(one.epoch, one.sequence) for one in ends], default=(0, 0))
 
-    def keep(self) -> None:
+    def publish(self) -> None:
         """Move the staged segments into the log, where all readers see them.
 
         After an interruption, call it again.
@@ -119,16 +119,16 @@ def rebuilt_of(archive: Archive) -> Rebuilt:
 
     Raises `Corrupt` if the archive has a gap or no usable snapshot for its objects, and the store's errors.
     """
-    held = archive.held()
+    archive_state = archive.held()
     listed = archive.segments()
     epochs = [name.last.epoch for name, _ in listed] + [
         name.bookmark.epoch for name, _ in archive.snapshots()
     ]
     epoch = max(epochs, default=0) + RECOVERY_EPOCHS
-    if held is not None:
-        held.check_no_gap()
-        newest = held.newest
-        return Rebuilt(str(newest.bookmark), newest.time_us, _epoch_table(archive, held), epoch)
+    if archive_state is not None:
+        archive_state.check_no_gap()
+        newest = archive_state.newest
+        return Rebuilt(str(newest.bookmark), newest.time_us, _epoch_table(archive, archive_state), epoch)
     if listed:
         raise Corrupt(
             "cold storage",
@@ -160,8 +160,12 @@ def rebuilt_base(rebuilt: Rebuilt, members: Members) -> LogBase:
 def history_of(archive: Archive) -> History | None:
     """Return the history that the archive holds, or None if the archive is empty or corrupt."""
     try:
-        held = archive.held()
-        return History(held.newest.bookmark, _epoch_table(archive, held)) if held else None
+        archive_state = archive.held()
+        return (
+            History(archive_state.newest.bookmark, _epoch_table(archive, archive_state))
+            if archive_state
+            else None
+        )
     except Corrupt:
         return None
 
@@ -171,15 +175,17 @@ def _recovery_entry(rebuilt: Rebuilt) -> NewChunk:
     return EntryWriter(rebuilt.epoch, after, time_us, lambda: time_us).empty(version=rebuilt.piece_version)
 
 
-def _epoch_table(archive: Archive, held: Held) -> tuple[tuple[int, int], ...]:
+def _epoch_table(archive: Archive, archive_state: ArchiveState) -> tuple[tuple[int, int], ...]:
     """Return the epoch table up to the newest archived entry."""
-    found = list(held.manifest.state.epochs)
-    end = held.newest.bookmark.sequence
-    for step in held.chain.steps:
-        if found and found[-1][0] >= step.last.epoch:
+    found = list(archive_state.manifest.state.epochs)
+    end = archive_state.newest.bookmark.sequence
+    for segment_range in archive_state.chain.ranges:
+        if found and found[-1][0] >= segment_range.last.epoch:
             continue  # skip reading a segment without a new epoch, because there may be thousands
-        index = archive.reader.read_index(step.segment)
-        for entry in index.log_chunks[index.count_up_to(step.after) : index.count_up_to(step.last)]:
+        index = archive.reader.read_index(segment_range.segment)
+        for entry in index.log_chunks[
+            index.count_up_to(segment_range.after) : index.count_up_to(segment_range.last)
+        ]:
             if entry.position.sequence <= end and (not found or found[-1][0] < entry.position.epoch):
                 found.append((entry.position.epoch, entry.position.sequence))
     return tuple(found)

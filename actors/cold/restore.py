@@ -110,7 +110,7 @@ class _FileRestorer:
                 f"snapshot has {self._pages} pages, expected {state.database_pages}",
             )
         self._position = state.bookmark
-        for where, chunks in self._read_log(self._plan.chain.steps):
+        for where, chunks in self._read_log(self._plan.chain.ranges):
             for encoded in chunks:
                 self._record_metadata(
                     self._apply_log_chunk(encoded, where), outcomes_of(decode_header(encoded)[0])
@@ -123,26 +123,28 @@ class _FileRestorer:
 
     def _write_snapshot_chunks(self) -> None:
         store = self._archive.store
-        for pages in ahead(lambda one: read_snapshot_chunk(store, one), self._plan.manifest.chunks):
+        for pages in map_ahead(lambda one: read_snapshot_chunk(store, one), self._plan.manifest.chunks):
             self._files.pwrite(self._descriptor, pages, self._pages * PAGE_SIZE)
             self._pages += len(pages) // PAGE_SIZE
 
     def _apply_tail(self, tail: LogTail) -> None:
         self._position = tail.after
-        for where, chunks in self._read_log(_steps(tail)):
+        for where, chunks in self._read_log(_tail_ranges(tail)):
             for encoded in chunks:
                 self._apply_log_chunk(encoded, where)
         if self._position.digest != tail.last.digest:
             raise Corrupt("cold storage", tail.segments[-1], f"log segment does not end at {tail.last}")
 
-    def _read_log(self, steps: Iterable[SegmentRange]) -> Iterator[tuple[str, list[bytes]]]:
+    def _read_log(self, ranges: Iterable[SegmentRange]) -> Iterator[tuple[str, list[bytes]]]:
         store = self._archive.store
 
-        def read(step: SegmentRange) -> tuple[str, list[bytes]]:
-            chunks = SegmentReader(store).log_chunks(step.segment, step.after, step.last)
-            return str(step.segment), list(chunks)
+        def read(segment_range: SegmentRange) -> tuple[str, list[bytes]]:
+            chunks = SegmentReader(store).log_chunks(
+                segment_range.segment, segment_range.after, segment_range.last
+            )
+            return str(segment_range.segment), list(chunks)
 
-        return ahead(read, steps)
+        return map_ahead(read, ranges)
 
     def _apply_log_chunk(self, encoded: bytes, where: str) -> Chunk:
         chunk = describe(self._position, encoded)
@@ -190,7 +192,7 @@ class _FileRestorer:
             )
 
 
-def _steps(tail: LogTail) -> Iterator[SegmentRange]:
+def _tail_ranges(tail: LogTail) -> Iterator[SegmentRange]:
     position = tail.after
     for text in tail.segments:
         name = SegmentName.parse(text)
@@ -203,7 +205,7 @@ S = TypeVar("S")
 T = TypeVar("T")
 
 
-def ahead(job: Callable[[S], T], items: Iterable[S], width: int = COLD_READS_AHEAD) -> Iterator[T]:
+def map_ahead(job: Callable[[S], T], items: Iterable[S], width: int = COLD_READS_AHEAD) -> Iterator[T]:
     """Yield `job(item)` for each item in order, with up to `width` jobs running or finished in advance.
 
     A job that finds the store unreachable is retried for a while, because its failure would waste all earlier

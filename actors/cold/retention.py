@@ -18,7 +18,7 @@ from collections.abc import Callable, Collection
 import msgspec
 
 from raylite.actors.cold import names
-from raylite.actors.cold.archive import Archive, Held
+from raylite.actors.cold.archive import Archive, ArchiveState
 from raylite.actors.cold.chain import ChainFinder
 from raylite.actors.cold.manifest import Manifest, read_manifest
 from raylite.actors.cold.names import PositionKey, SegmentName, SnapshotName
@@ -45,7 +45,7 @@ class RetentionResult(msgspec.Struct, frozen=True):
     snapshot_chunks: int = 0
     kept_from: str = ""
     problem: str = ""
-    damaged: tuple[str, ...] = ()
+    corrupt: tuple[str, ...] = ()
 
 
 class Retention:
@@ -71,7 +71,7 @@ class Retention:
         self._store = archive.store
         self.checked = checked
 
-    def sweep(self) -> RetentionResult:
+    def delete_expired(self) -> RetentionResult:
         """Delete the expired objects. See `trusted_time` for how their age is measured.
 
         After an interruption, all retained history can be restored, and the next pass continues. Raises the
@@ -89,25 +89,25 @@ class Retention:
             return RetentionResult()
         now = trusted
         try:
-            held = self._archive.held()
-            base = self._base_snapshot(held, now - self._seconds) if held else None
+            archive_state = self._archive.held()
+            base = self._base_snapshot(archive_state, now - self._seconds) if archive_state else None
             if base is not None and base.state.name != self.checked and self._has_older_objects(base):
                 check_snapshot(self._archive, base)
                 self.checked = base.state.name
         except Corrupt as error:
-            return RetentionResult(problem=error.summary, damaged=(error.where,))
-        if held is not None and held.problems:
-            return RetentionResult(problem="; ".join(held.problems))
+            return RetentionResult(problem=error.summary, corrupt=(error.where,))
+        if archive_state is not None and archive_state.problems:
+            return RetentionResult(problem="; ".join(archive_state.problems))
         return self._remove(base, now)
 
-    def _base_snapshot(self, held: Held | None, horizon: float) -> Manifest | None:
+    def _base_snapshot(self, archive_state: ArchiveState | None, horizon: float) -> Manifest | None:
         """Return the newest snapshot that was written by `horizon` and from which the log leads to its end."""
         for name, one in reversed(self._archive.snapshots()):
-            if held is None or one.modified > horizon:
+            if archive_state is None or one.modified > horizon:
                 continue
             listed = [segment for segment, _ in self._archive.segments(name.bookmark)]
             segments = ChainFinder(listed, self._archive.reader.read_index)
-            if segments.chain_to(name.bookmark, held.newest.bookmark) is not None:
+            if segments.chain_to(name.bookmark, archive_state.newest.bookmark) is not None:
                 return read_manifest(self._store, name)
         return None
 
@@ -130,7 +130,7 @@ class Retention:
             needed = needed_objects(self._store, self._archive.database_id, now)
         except Corrupt as error:
             return RetentionResult(
-                snapshots, kept_from=kept_from, problem=error.summary, damaged=(error.where,)
+                snapshots, kept_from=kept_from, problem=error.summary, corrupt=(error.where,)
             )
         if needed is None:
             return RetentionResult(snapshots, kept_from=kept_from)

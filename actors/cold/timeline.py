@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 
 import msgspec
 
-from raylite.actors.cold.archive import Archive, Held, RestorePoint
+from raylite.actors.cold.archive import Archive, ArchiveState, RestorePoint
 from raylite.actors.cold.chain import ChainFinder, SegmentChain
 from raylite.actors.cold.names import SnapshotName
 from raylite.policies.bookmark import Bookmark
@@ -24,18 +24,18 @@ class RestorableRange(msgspec.Struct, frozen=True):
     newest: RestorePoint
 
 
-def find(archive: Archive, time_us: int, now_us: int) -> RestorePoint:
+def entry_at_time(archive: Archive, time_us: int, now_us: int) -> RestorePoint:
     """Return the newest archived entry at or before `time_us`. For the present, return the newest of all.
 
     Times are microseconds since 1970. Entries that are not yet uploaded are ignored. Raises `ParameterError`
     if all retained entries are later, or if a wrong clock gave future timestamps to entries that may have
     existed by then. Raises `Corrupt` if the archive is empty, or has a gap before that time.
     """
-    held = _inspect(archive)
-    newest = held.newest
+    archive_state = _inspect(archive)
+    newest = archive_state.newest
     is_now = time_us >= now_us - CLOCK_SECONDS * 1e6  # the caller meant the present, a moment ago
     if time_us >= newest.time_us or (newest.time_us > now_us and is_now):
-        held.check_no_gap()
+        archive_state.check_no_gap()
         return newest
     found = _search_by_time(archive, time_us)
     if newest.time_us > now_us and found == _search_by_time(archive, now_us):
@@ -48,12 +48,12 @@ def find(archive: Archive, time_us: int, now_us: int) -> RestorePoint:
 
 
 def _search_by_time(archive: Archive, time_us: int) -> RestorePoint:
-    held = _inspect(archive)
+    archive_state = _inspect(archive)
     for name, _ in reversed(archive.snapshots()):
-        chain = _chain_to(archive, name, held.newest.bookmark) if name.time_us <= time_us else None
+        chain = _chain_to(archive, name, archive_state.newest.bookmark) if name.time_us <= time_us else None
         if chain and (found := _search_chain(archive, name, chain, time_us)):
             return found
-    oldest = span(archive).oldest
+    oldest = restorable_range(archive).oldest
     raise ParameterError(
         f"the requested time {_format_time(time_us)} is before the earliest restore point "
         f"({_format_time(oldest.time_us)})",
@@ -61,24 +61,24 @@ def _search_by_time(archive: Archive, time_us: int) -> RestorePoint:
     )
 
 
-def span(archive: Archive) -> RestorableRange:
+def restorable_range(archive: Archive) -> RestorableRange:
     """Return the range of entries that the archive can restore. Raise `Corrupt` if the archive is empty."""
-    held = _inspect(archive)
+    archive_state = _inspect(archive)
     for name, _ in archive.snapshots():
-        chain = _chain_to(archive, name, held.newest.bookmark)
+        chain = _chain_to(archive, name, archive_state.newest.bookmark)
         if chain is not None:
-            return RestorableRange(_oldest_entry(archive, name, chain), held.newest)
-    state = held.manifest.state
-    return RestorableRange(RestorePoint(state.bookmark, state.time_us), held.newest)
+            return RestorableRange(_oldest_entry(archive, name, chain), archive_state.newest)
+    state = archive_state.manifest.state
+    return RestorableRange(RestorePoint(state.bookmark, state.time_us), archive_state.newest)
 
 
-def _inspect(archive: Archive) -> Held:
-    held = archive.held()
-    if held is None:
+def _inspect(archive: Archive) -> ArchiveState:
+    archive_state = archive.held()
+    if archive_state is None:
         raise Corrupt(
             "cold storage", f"database id {archive.database_id}", "no snapshot of this database was found"
         )
-    return held
+    return archive_state
 
 
 def _chain_to(archive: Archive, name: SnapshotName, end: Bookmark) -> SegmentChain | None:
@@ -95,8 +95,8 @@ def _search_chain(
     decrease where a clock was set back, but never within a segment, and a segment's last timestamp reveals
     the decrease. See `until_clock_set_back`.
     """
-    ended = [n for n, step in enumerate(chain.steps, 1) if step.segment.last_us <= time_us]
-    found = archive.last_complete_chunk(chain.steps[: ended[-1] + 1 if ended else 1], time_us)
+    ended = [n for n, segment_range in enumerate(chain.ranges, 1) if segment_range.segment.last_us <= time_us]
+    found = archive.last_complete_chunk(chain.ranges[: ended[-1] + 1 if ended else 1], time_us)
     if found:
         return RestorePoint(found.position, found.time_us)
     return RestorePoint(name.bookmark, name.time_us) if name.bookmark.sequence else None
@@ -105,8 +105,8 @@ def _search_chain(
 def _oldest_entry(archive: Archive, name: SnapshotName, chain: SegmentChain) -> RestorePoint:
     """Return the snapshot's entry, or the database's first entry if the snapshot is of the empty database."""
     if not name.bookmark.sequence:
-        for step in chain.steps:
-            for indexed in archive.reader.read_index(step.segment).log_chunks:
+        for segment_range in chain.ranges:
+            for indexed in archive.reader.read_index(segment_range.segment).log_chunks:
                 if indexed.last:
                     return RestorePoint(indexed.position, indexed.time_us)
     return RestorePoint(name.bookmark, name.time_us)

@@ -35,7 +35,7 @@ class UploadState(msgspec.Struct, frozen=True):
         problem: Why the last attempt failed, or "".
     """
 
-    held: str
+    archived: str
     waiting_bytes: int
     waiting_seconds: float
     problem: str
@@ -60,7 +60,7 @@ class UploadSchedule:
     """
 
     def __init__(self, waiting_limit: int = COLD_WAITING_BYTES) -> None:
-        self.held: Bookmark | None = None
+        self.archived: Bookmark | None = None
         self.waiting_bytes = 0
         self._log_end: Bookmark | None = None
         self._waiting_limit = waiting_limit
@@ -96,7 +96,7 @@ class UploadSchedule:
             return None
         if self._urgent_position or self.waiting_bytes >= COLD_SEGMENT_BYTES:
             return self._retry_at
-        if self.held is None:
+        if self.archived is None:
             return max(self._retry_at, self._start_at)
         if self._waiting_since is None:
             return None
@@ -117,7 +117,7 @@ class UploadSchedule:
         # after a failure, a smaller segment may upload in time
         return UploadSegment(self._log_end, COLD_SEGMENT_BYTES >> min(self._failures, 2))
 
-    def inspected(self, held: Bookmark, end: Bookmark, waiting_bytes: int, now: float) -> None:
+    def inspected(self, archived: Bookmark, end: Bookmark, waiting_bytes: int, now: float) -> None:
         """Record that the log is archived up to the complete entry `archived`, and up to `end` within the next entry.
 
         `waiting_bytes` is the size of the committed log after that, or 0 if it is unknown. While bytes are
@@ -125,7 +125,7 @@ class UploadSchedule:
         upload.
         """
         self._is_attempting, self._retry_at = False, 0.0
-        self.held, self._log_end = held, end
+        self.archived, self._log_end = archived, end
         self.waiting_bytes = max(self.waiting_bytes, waiting_bytes)
         if not self.waiting_bytes:
             self._succeed()
@@ -139,7 +139,7 @@ class UploadSchedule:
         that was committed when the attempt began.
         """
         self._succeed()
-        self._log_end, self.held = end, complete or self.held
+        self._log_end, self.archived = end, complete or self.archived
         if drained:
             self.waiting_bytes, self._waiting_since = self._new_bytes, self._new_since
         else:
@@ -176,12 +176,15 @@ class UploadSchedule:
     def state(self, now: float) -> UploadState:
         """Return the status of the uploads."""
         waited = 0.0 if self._waiting_since is None else now - self._waiting_since
-        return UploadState(str(self.held or ""), self.waiting_bytes, waited, self._problem)
+        return UploadState(str(self.archived or ""), self.waiting_bytes, waited, self._problem)
 
     def covers(self, position: Bookmark) -> bool:
         """Return whether the log is archived up to the committed entry `position`."""
-        held = self.held
-        return held is not None and (held.epoch, held.sequence) >= (position.epoch, position.sequence)
+        archived = self.archived
+        return archived is not None and (archived.epoch, archived.sequence) >= (
+            position.epoch,
+            position.sequence,
+        )
 
     def _succeed(self) -> None:
         self._is_attempting = False

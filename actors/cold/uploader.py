@@ -11,8 +11,8 @@ from typing import Protocol, TypeVar
 
 import msgspec
 
-from raylite.actors.cold.access import as_problem
-from raylite.actors.cold.archive import Archive, Held
+from raylite.actors.cold.access import describe_problem
+from raylite.actors.cold.archive import Archive, ArchiveState
 from raylite.actors.cold.segment import SegmentIndex
 from raylite.actors.cold.snapshot import Run
 from raylite.actors.cold.upload_schedule import InspectArchive, UploadSchedule, UploadSegment, UploadState
@@ -61,11 +61,11 @@ class UploadEnvironment(Protocol):
         """Return a random number from 0 to 1."""
         ...
 
-    def nonce(self) -> str:
+    def new_upload_id(self) -> str:
         """Return 16 random hexadecimal digits that identify the upload of a snapshot."""
         ...
 
-    async def work(self, job: Callable[[], T]) -> T:
+    async def run_in_thread(self, job: Callable[[], T]) -> T:
         """Run a blocking job off the event loop, and return its result or raise its error."""
         ...
 
@@ -73,11 +73,11 @@ class UploadEnvironment(Protocol):
 class ArchiveWatcher(Protocol):
     """Learns from an uploader when the archive may need maintenance."""
 
-    def inspected(self, held: Held | None) -> None:
+    def inspected(self, archive_state: ArchiveState | None) -> None:
         """Receive the result of a full inspection of the archive."""
         ...
 
-    def extended(self) -> None:
+    def segment_added(self) -> None:
         """Note that a segment was added without such an inspection."""
         ...
 
@@ -98,7 +98,7 @@ class Uploader:
         environment: UploadEnvironment,
         on_archived: Callable[[Bookmark], None],
     ) -> None:
-        self.core, self.gap = UploadSchedule(), asyncio.Event()
+        self.schedule, self.gap = UploadSchedule(), asyncio.Event()
         self._archive, self._source, self._environment, self._on_archived = (
             archive,
             source,
@@ -117,14 +117,14 @@ class Uploader:
 
         This is cheap enough for every commit.
         """
-        before = self.core.next_at()
-        self.core.committed(size, self._environment.now())
-        if self.core.next_at() != before:
+        before = self.schedule.next_at()
+        self.schedule.committed(size, self._environment.now())
+        if self.schedule.next_at() != before:
             self._wake.set()
 
     def state(self) -> UploadState:
         """Return the status of the uploads, including any conflict with the archive's history."""
-        state = self.core.state(self._environment.now())
+        state = self.schedule.state(self._environment.now())
         if self.foreign is None:
             return state
         problem = (
@@ -136,11 +136,11 @@ class Uploader:
         )
         return msgspec.structs.replace(state, problem=problem)
 
-    async def may_change(self, held: Held | None) -> bool:
+    async def may_change(self, archive_state: ArchiveState | None) -> bool:
         """Return whether the archive ends in this log's history. Ask before adding to it or deleting from it."""
-        ends = [held.newest.bookmark] if held else []
-        if held is None or held.gap:
-            segments = await self._environment.work(self._archive.segments)
+        ends = [archive_state.newest.bookmark] if archive_state else []
+        if archive_state is None or archive_state.gap:
+            segments = await self._environment.run_in_thread(self._archive.segments)
             ends += [name.last for name, _ in segments if name.ends_entry]
         newest = max(ends, default=None)
         self.foreign = None if newest is None or await self._source.has(newest) else newest
@@ -149,7 +149,7 @@ class Uploader:
     def resume(self) -> None:
         """Continue at once, after a snapshot of this log has become the archive's newest state."""
         self.foreign = None
-        self.core.restart()
+        self.schedule.restart()
         self._wake.set()
 
     async def run(self) -> None:
@@ -160,7 +160,7 @@ class Uploader:
         while True:
             self._wake.clear()
             await self.step()
-            at = self.core.next_at()
+            at = self.schedule.next_at()
             seconds = None if at is None else max(0.0, at - self._environment.now())
             await _wait_for_event(self._wake, seconds)
 
@@ -171,7 +171,7 @@ class Uploader:
         history.
         """
         end = self._environment.now() + seconds
-        while not self.core.covers(position):
+        while not self.schedule.covers(position):
             left = end - self._environment.now()
             if left <= 0 or self.foreign is not None:
                 what = f"cold storage {self._archive.store.address}"
@@ -179,14 +179,14 @@ class Uploader:
                 problem = "the latest writes have not been uploaded yet" + (f" ({cause})" if cause else "")
                 advice = "" if self.foreign is None else "A retry fails until the conflict is resolved."
                 raise Unreachable(what, problem, advice)
-            self.core.expedite(position)
+            self.schedule.expedite(position)
             self._wake.set()
             self._attempt_ended.clear()
             await _wait_for_event(self._attempt_ended, left)
 
     async def step(self) -> None:
         """Make at most one attempt, if one is due."""
-        action = self.core.begin(self._environment.now())
+        action = self.schedule.begin(self._environment.now())
         if action is None:
             return
         problem = "an upload to cold storage was interrupted"
@@ -194,7 +194,7 @@ class Uploader:
             problem = await self._attempt(action)
         finally:
             if problem:
-                self.core.failed(problem, self._environment.now(), self._environment.jitter())
+                self.schedule.failed(problem, self._environment.now(), self._environment.jitter())
             self._archive.reader.clear_cache()  # an idle database must not keep segments in memory
             self._attempt_ended.set()
 
@@ -205,22 +205,23 @@ class Uploader:
         try:
             if isinstance(action, UploadSegment) and not self._source.waiting_bytes(action.after):
                 # a flush uploaded these bytes before they were counted
-                self.core.uploaded(action.after, None, 0, drained=True)
+                self.schedule.uploaded(action.after, None, 0, drained=True)
                 return ""
             if isinstance(action, InspectArchive) or (
-                not is_fresh and await self._environment.work(partial(self._has_other_uploader, action.after))
+                not is_fresh
+                and await self._environment.run_in_thread(partial(self._has_other_uploader, action.after))
             ):
-                held = await self._environment.work(self._archive.held)
-                if not await self.may_change(held):
+                archive_state = await self._environment.run_in_thread(self._archive.held)
+                if not await self.may_change(archive_state):
                     return self.state().problem
                 if isinstance(action, InspectArchive):
-                    await self._record_inspection(held)
+                    await self._record_inspection(archive_state)
                     return ""
             await self._upload_segment(action)
             if self.watcher is not None and not is_fresh:
-                self.watcher.extended()
+                self.watcher.segment_added()
         except Error as error:
-            return f"{_FAILING}{as_problem(error) if self.core.held is None else error.summary}"
+            return f"{_FAILING}{describe_problem(error) if self.schedule.archived is None else error.summary}"
         return ""
 
     def _has_other_uploader(self, end: Bookmark) -> bool:
@@ -228,26 +229,26 @@ class Uploader:
         end_key = (end.epoch, end.sequence, True)
         return any(name.end_key >= end_key and name.last != end for name, _ in self._archive.segments(end))
 
-    async def _record_inspection(self, found: Held | None) -> None:
-        held, end = await self._environment.work(partial(self._find_log_end, found))
-        self.core.inspected(held, end, self._source.waiting_bytes(held), self._environment.now())
+    async def _record_inspection(self, found: ArchiveState | None) -> None:
+        archived, end = await self._environment.run_in_thread(partial(self._find_log_end, found))
+        self.schedule.inspected(archived, end, self._source.waiting_bytes(archived), self._environment.now())
         self._inspected_at = self._environment.now()
-        self._on_archived(held)
+        self._on_archived(archived)
         if self.watcher is not None:
             self.watcher.inspected(found)
 
-    def _find_log_end(self, held: Held | None) -> tuple[Bookmark, Bookmark]:
+    def _find_log_end(self, archive_state: ArchiveState | None) -> tuple[Bookmark, Bookmark]:
         """Return the last complete archived entry and the archived log's end, which may be inside a large entry.
 
         An empty archive is bootstrapped first.
         """
-        if held is not None:
-            self._last_us = held.last_us
-            if held.chain.steps:  # the segment's uploader may have died before it was durable
-                self._archive.store.sync(str(held.chain.steps[-1].segment))
-            return held.newest.bookmark, held.chain.end
+        if archive_state is not None:
+            self._last_us = archive_state.last_us
+            if archive_state.chain.ranges:  # the segment's uploader may have died before it was durable
+                self._archive.store.sync(str(archive_state.chain.ranges[-1].segment))
+            return archive_state.newest.bookmark, archive_state.chain.end
         # A fork has a snapshot before it has a log, so a database with an empty archive is not a fork.
-        snapshot_upload = Run(self._environment.nonce(), self._environment.now)
+        snapshot_upload = Run(self._environment.new_upload_id(), self._environment.now)
         start = self._archive.found(snapshot_upload).state.bookmark
         return start, start
 
@@ -256,10 +257,10 @@ class Uploader:
             try:
                 found, drained = await self._read_log_chunks(action)
             except Corrupt:
-                if self.core.held in (None, action.after):
+                if self.schedule.archived in (None, action.after):
                     raise
                 # The partly uploaded entry is not in the log, so continue from the last complete entry.
-                action = msgspec.structs.replace(action, after=self.core.held)
+                action = msgspec.structs.replace(action, after=self.schedule.archived)
                 found, drained = await self._read_log_chunks(action)
         except Corrupt:
             self._missing_count += 1
@@ -268,19 +269,19 @@ class Uploader:
             raise
         self._missing_count = 0
         if not found:
-            self.core.uploaded(action.after, None, 0, drained=drained)
+            self.schedule.uploaded(action.after, None, 0, drained=drained)
             return
-        chunks, index = await self._environment.work(partial(self._upload, action.after, found))
+        chunks, index = await self._environment.run_in_thread(partial(self._upload, action.after, found))
         drained = drained and len(chunks) == len(found)
         self._last_us = index.log_chunks[-1].time_us
         complete = next((one.position for one in reversed(index.log_chunks) if one.last), None)
         size = sum(map(len, chunks))
-        self.core.uploaded(index.log_chunks[-1].position, complete, size, drained=drained)
+        self.schedule.uploaded(index.log_chunks[-1].position, complete, size, drained=drained)
         if complete is not None:
             self._on_archived(complete)
 
     def _upload(self, after: Bookmark, found: list[bytes]) -> tuple[list[bytes], SegmentIndex]:
-        chunks = until_set_back(found, self._last_us)
+        chunks = until_clock_set_back(found, self._last_us)
         return chunks, self._archive.append(after, chunks)
 
     async def _read_log_chunks(self, action: UploadSegment) -> tuple[list[bytes], bool]:
@@ -301,13 +302,13 @@ class Uploader:
                 return chunks, True
             chunks += more
             size += sum(map(len, more))
-            position = await self._environment.work(partial(_last_position, position, more))
+            position = await self._environment.run_in_thread(partial(_last_position, position, more))
             if position == end or position.sequence > end.sequence:
                 return chunks, True
         return chunks, False
 
 
-def until_set_back(chunks: list[bytes], last_us: int) -> list[bytes]:
+def until_clock_set_back(chunks: list[bytes], last_us: int) -> list[bytes]:
     """Return the leading log chunks whose timestamps do not decrease, because timestamps in a segment never do.
 
     If the first chunk is older than `last_us`, the last archived timestamp, return only that chunk's entry.

@@ -30,7 +30,7 @@ from raylite.actors.storage.directory import (
 from raylite.actors.storage.files import Files
 from raylite.actors.storage.mounts import network_file_system, network_warning
 from raylite.actors.stream.codec import Payload
-from raylite.actors.stream.connection import Connection, Later
+from raylite.actors.stream.connection import Connection, DeferredReply
 from raylite.actors.stream.hello import Endpoint
 from raylite.policies import limits
 from raylite.policies.errors import (
@@ -140,7 +140,9 @@ class Follower(Service):
             raise
         self._cold_storage_problem, self._next_check_at = "", boottime() + limits.COLD_TRIM_SECONDS
 
-    async def _reply_after_removing_files(self, database: str, reply: Payload | Later[Payload]) -> Payload:
+    async def _reply_after_removing_files(
+        self, database: str, reply: Payload | DeferredReply[Payload]
+    ) -> Payload:
         """Delete a dropped database's files on this node, then reply. Reply `NoSuchLog` while they are in use."""
         answer = await _await_reply(reply)
         if isinstance(answer, m.Dropped):
@@ -308,5 +310,5 @@ def _journal_problem(error: Error) -> str:
     return f"the journal cannot be opened: {error.summary}. {advice}"
 
 
-async def _await_reply(answer: Payload | Later[Payload]) -> Payload:
+async def _await_reply(answer: Payload | DeferredReply[Payload]) -> Payload:
     return await answer if isinstance(answer, asyncio.Future) else answer

@@ -35,7 +35,7 @@ from raylite.actors.platform import threads
 from raylite.actors.platform.machine import boottime, token_hex, wall_us
 from raylite.actors.service.service import Hold
 from raylite.actors.stream.codec import Payload
-from raylite.actors.stream.connection import Cork, Later
+from raylite.actors.stream.connection import Cork, DeferredReply
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.config import DEFAULT_CONFIG
@@ -110,7 +110,7 @@ class LogStore:
         self._checkpoint.assemble(journal.oldest_segment)  # later, encoding all entries would delay requests
         self.conflicts: dict[str, Bookmark] = {}
         self._waiting: set[str] = set()
-        self._replies: list[tuple[Later[Payload], Payload]] = []
+        self._replies: list[tuple[DeferredReply[Payload], Payload]] = []
         self._loop = asyncio.get_running_loop()
         self._committing = self._wrote = False
         self._seen_segment, self._may_free_segments = journal.newest_segment, True
@@ -178,12 +178,12 @@ class LogStore:
         log = self._logs.get(database)
         return log is not None and log.leaderless_seconds(now) >= seconds
 
-    def receive(self, payload: m.ToFollower) -> Payload | Later[Payload]:
+    def receive(self, payload: m.ToFollower) -> Payload | DeferredReply[Payload]:
         """Handle a replication message. The reply is sent after the next fsync. Raises `StorageFailed`."""
         if self._failure is not None:
             raise self._failure
         log = self._logs.get(payload.database)
-        reply: Later[Payload] = Later(loop=self._loop)
+        reply: DeferredReply[Payload] = DeferredReply(loop=self._loop)
         if log is None and (payload.database in self._deleted or not isinstance(payload, m.Join)):
             self._answer(reply, self._without_log(payload))  # the deletion may not be fsynced yet
             return reply
@@ -309,7 +309,7 @@ class LogStore:
                 self._changed(log)
         for effect in effects:  # a failed write has raised above, so it sends no reply
             if isinstance(effect, core.SendReply):
-                self._answer(cast("Later[Payload]", effect.to), effect.message)
+                self._answer(cast("DeferredReply[Payload]", effect.to), effect.message)
             elif isinstance(effect, core.ReadIndexed):
                 self._hold(self._read_indexed(log, effect))
             elif isinstance(effect, core.ReadUnindexed):
@@ -337,7 +337,7 @@ class LogStore:
         self._failure = error
         self._on_failure(error)
 
-    def _answer(self, reply: Later[Payload], message: Payload) -> None:
+    def _answer(self, reply: DeferredReply[Payload], message: Payload) -> None:
         """Queue a reply for the fsync at the end of this iteration of the event loop."""
         self._replies.append((reply, message))
         if not self._committing:
@@ -369,7 +369,7 @@ class LogStore:
         async with self._scan_lock:
             part = log.stored.unindexed_range_after(effect.after)
             if part is None:
-                self._answer(cast("Later[Payload]", effect.to), log.position_not_found(effect.after))
+                self._answer(cast("DeferredReply[Payload]", effect.to), log.position_not_found(effect.after))
                 return
             await self._read(
                 log,
@@ -397,7 +397,7 @@ class LogStore:
             if chunks is None
             else m.Chunks(log.database, effect.after, chunks, effect.tail, effect.committed)
         )
-        self._answer(cast("Later[Payload]", effect.to), answer)
+        self._answer(cast("DeferredReply[Payload]", effect.to), answer)
 
 
 def _max_bytes_written(payload: m.ToFollower, log: core.FollowerLog | None) -> int:

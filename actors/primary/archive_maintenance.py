@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Final
 
 from raylite.actors.cold import pools
-from raylite.actors.cold.access import Access, Worker, as_problem
-from raylite.actors.cold.archive import Archive, Held
+from raylite.actors.cold.access import ArchiveAccess, ArchiveWorker, describe_problem
+from raylite.actors.cold.archive import Archive, ArchiveState
 from raylite.actors.cold.names import SnapshotName, is_manifest
 from raylite.actors.cold.restore import restore
 from raylite.actors.cold.retention import Retention
@@ -41,11 +41,13 @@ class ArchiveMaintenance:
         problem: What is wrong with the archive, or "".
     """
 
-    def __init__(self, access: Access, uploader: Uploader, directory: Path, retention_seconds: float) -> None:
+    def __init__(
+        self, access: ArchiveAccess, uploader: Uploader, directory: Path, retention_seconds: float
+    ) -> None:
         self.problem = ""
         self._access, self._uploader, self._directory = access, uploader, directory
         self._retention_seconds = retention_seconds
-        self._worker = Worker(access, pools.maintenance())
+        self._worker = ArchiveWorker(access, pools.maintenance())
         self._changed = asyncio.Event()
         self._retention_at = boottime() + limits.COLD_SWEEP_SECONDS * (0.5 + 0.5 * machine.here.random())
         self._check_at, self._checked_at = math.inf, -math.inf
@@ -58,20 +60,20 @@ class ArchiveMaintenance:
         self._verified: SnapshotName | None = None
         self._schedule_overdue_retention()
 
-    def inspected(self, held: Held | None) -> None:
+    def inspected(self, held: ArchiveState | None) -> None:
         """Schedule work from the uploader's inspection of the archive, which saves a check at each start."""
-        if held is not None and (held.problems or held.wants_snapshot()):
+        if held is not None and (held.problems or held.needs_snapshot()):
             self._schedule_check(max(boottime(), self._checked_at + limits.COLD_KEEP_SECONDS))
         if (
             self._last_retention is None
         ):  # a new directory: assume no retention pass since the newest snapshot
-            first_us = held.chain.steps[0].segment.last_us if held and held.chain.steps else None
+            first_us = held.chain.ranges[0].segment.last_us if held and held.chain.ranges else None
             self._last_retention = wall() if first_us is None else min(wall(), first_us / 1e6)
             self._is_retention_saved = False
             self._schedule_overdue_retention()
             self._changed.set()
 
-    def extended(self) -> None:
+    def segment_added(self) -> None:
         """Schedule a check of the archive, because it has grown since it was last inspected."""
         self._schedule_check(boottime() + limits.COLD_KEEP_SECONDS)
 
@@ -93,7 +95,7 @@ class ArchiveMaintenance:
             try:
                 is_own = await self._maintain(runs_retention=runs_retention)
             except Error as error:
-                self.problem = as_problem(error)
+                self.problem = describe_problem(error)
                 await asyncio.sleep(backoff.delay(failures, machine.here.random()))
                 failures += 1
                 self._schedule_check(boottime())
@@ -105,7 +107,7 @@ class ArchiveMaintenance:
                 )
                 on_retention()
             if self._missing_history or not is_own:
-                self.extended()
+                self.segment_added()
             if (
                 self._missing_history and self._missing_history == lost_before
             ):  # at first the uploader may be about to repair it
@@ -138,46 +140,48 @@ class ArchiveMaintenance:
     async def _maintain(self, *, runs_retention: bool) -> bool:
         """Check the archive and do what is due. Return False if it ends in another history."""
         archive = self._access.archive(marker_age_seconds=0.0)  # never delete from another system's store
-        held = await self._worker.work(archive.held)
+        held = await self._worker.run_in_thread(archive.held)
         if not await self._uploader.may_change(held):
             self.problem = ""  # the uploader reports it
             return False
-        problem = await self._worker.work(partial(self._snapshot_if_due, archive, held))
+        problem = await self._worker.run_in_thread(partial(self._snapshot_if_due, archive, held))
         if runs_retention:
             retention = Retention(archive, wall, self._retention_seconds, self._verified)
-            swept = await self._worker.work(retention.sweep)
+            swept = await self._worker.run_in_thread(retention.delete_expired)
             self._last_retention, self._is_retention_saved, self._verified = wall(), False, retention.checked
             # A manifest cannot be written again.
-            self._corrupt_objects = tuple(name for name in swept.damaged if not is_manifest(name))
+            self._corrupt_objects = tuple(name for name in swept.corrupt if not is_manifest(name))
             problem = problem or swept.problem
         self.problem = problem
         return True
 
-    def _snapshot_if_due(self, archive: Archive, held: Held | None) -> str:
+    def _snapshot_if_due(self, archive: Archive, held: ArchiveState | None) -> str:
         """Make a snapshot from the archive itself, so that the writer is not involved. Return any problem."""
         if held is None:
-            had = self._uploader.core.held is not None
+            had = self._uploader.schedule.archived is not None
             self._missing_history = "the database's snapshots are missing from cold storage" if had else ""
             return self._missing_history
         if held.gap:
             self._missing_history = held.gap
-        elif self._corrupt_objects or held.wants_snapshot():
+        elif self._corrupt_objects or held.needs_snapshot():
             if self._unreadable is not None and boottime() < self._restore_at:
                 self._missing_history = (
                     self._unreadable.summary if isinstance(self._unreadable, Corrupt) else ""
                 )
-                return as_problem(self._unreadable)
+                return describe_problem(self._unreadable)
             self._snapshot(archive, held)
         return "; ".join(held.problems)
 
-    def _snapshot(self, archive: Archive, held: Held) -> None:
+    def _snapshot(self, archive: Archive, held: ArchiveState) -> None:
         folder = scratch_folder(self._directory)
         try:
             with translate_disk_full(folder):
                 folder.mkdir()
             state = restore(archive, held.newest.bookmark, RealFiles(), folder / "database")
             with FilePages(folder / "database", state) as pages:
-                archive.snapshot(pages, Run(self._worker.nonce(), self._worker.now), self._corrupt_objects)
+                archive.snapshot(
+                    pages, Run(self._worker.new_upload_id(), self._worker.now), self._corrupt_objects
+                )
             self._corrupt_objects, self._unreadable = (), None
         except (Corrupt, StorageFull) as error:  # the attempt was expensive, so do not repeat it soon
             self._unreadable, self._restore_at = error, boottime() + limits.COLD_SWEEP_SECONDS

@@ -17,10 +17,10 @@ from typing import Final
 import msgspec
 
 from raylite.actors.cold import pools, timeline
-from raylite.actors.cold.access import Access, Worker
+from raylite.actors.cold.access import ArchiveAccess, ArchiveWorker
 from raylite.actors.cold.fork import fork
 from raylite.actors.cold.manifest import State
-from raylite.actors.cold.past import Past, copied, verify
+from raylite.actors.cold.past import PastStateCache, copy_live_database, verify
 from raylite.actors.cold.snapshot import FilePages, Run, write_snapshot
 from raylite.actors.cold.upload_schedule import UploadState
 from raylite.actors.cold.uploader import Uploader
@@ -77,12 +77,15 @@ class Archiving:
         defer: bool = False,
     ) -> None:
         self._source, self._directory, self._clock_us = source, directory, clock_us
-        self._access = access = Access(settings, database_id)
+        self._access = access = ArchiveAccess(settings, database_id)
         self._past_cache, self._config = past, settings.config
-        self._repairs = Worker(access, pools.reads())
-        self._reads, self._queries = Worker(access, pools.reads()), Worker(access, pools.queries())
+        self._repairs = ArchiveWorker(access, pools.reads())
+        self._reads, self._queries = (
+            ArchiveWorker(access, pools.reads()),
+            ArchiveWorker(access, pools.queries()),
+        )
         self._uploader = Uploader(
-            access.archive(), source, Worker(access, pools.uploads()), self._on_uploaded
+            access.archive(), source, ArchiveWorker(access, pools.uploads()), self._on_uploaded
         )
         self._maintenance = ArchiveMaintenance(access, self._uploader, directory, settings.retention_seconds)
         self._uploader.watcher = self._maintenance
@@ -92,7 +95,7 @@ class Archiving:
         self._is_compaction_due = False
         self._count_committed()
         if defer:
-            self._uploader.core.defer(boottime() + limits.COLD_SEGMENT_SECONDS)
+            self._uploader.schedule.defer(boottime() + limits.COLD_SEGMENT_SECONDS)
 
     # Uploads
 
@@ -106,7 +109,7 @@ class Archiving:
     @property
     def refusal(self) -> Overloaded | None:
         """The error for writes while the upload backlog is too large, else None."""
-        return self._uploader.core.refusal
+        return self._uploader.schedule.refusal
 
     def state(self) -> UploadState:
         """Return the state of uploads. Its problem may also come from snapshots or retention."""
@@ -115,7 +118,7 @@ class Archiving:
 
     async def flush(self, position: Bookmark) -> None:
         """Return once everything up to the committed entry `position` is uploaded, or raise `Unreachable`."""
-        self._access.check()
+        self._access.check_not_fenced()
         self._count_committed()
         await self._uploader.flush(position, limits.COLD_FLUSH_SECONDS)
 
@@ -153,7 +156,7 @@ class Archiving:
 
     def _compact_later(self) -> None:
         """Compact after a delay, so that an actor that starts from the archive still finds the later entries."""
-        held = self._uploader.core.held
+        held = self._uploader.schedule.archived
         if held is not None and not self._is_compaction_due:
             self._is_compaction_due = True
             self._schedule_compaction(held, limits.COLD_TRIM_SECONDS)
@@ -169,9 +172,9 @@ class Archiving:
     def _compact(self, held: Bookmark, waited_seconds: float) -> None:
         """Ask the followers to compact. They can miss the request, so it is repeated at growing intervals."""
         self._is_compaction_due = False
-        if self._uploader.core.covers(held):  # otherwise the archive has turned out to be corrupt
+        if self._uploader.schedule.covers(held):  # otherwise the archive has turned out to be corrupt
             self._source.compact(held)
-        if self._uploader.core.held != held:
+        if self._uploader.schedule.archived != held:
             self._compact_later()
         elif waited_seconds * _COMPACTION_BACKOFF < limits.COLD_SWEEP_SECONDS:
             self._schedule_compaction(held, waited_seconds * _COMPACTION_BACKOFF)
@@ -180,7 +183,7 @@ class Archiving:
 
     async def foreign_entry(self) -> Bookmark | None:
         """Return the archive's newest entry if it belongs to another history, as after cloning a disk."""
-        await self._uploader.may_change(await self._repairs.work(self._access.archive().held))
+        await self._uploader.may_change(await self._repairs.run_in_thread(self._access.archive().held))
         return self._uploader.foreign
 
     async def restart_from(self, take_snapshot: Callable[[], Awaitable[Taken]]) -> None:
@@ -192,7 +195,7 @@ class Archiving:
             taken = await take_snapshot()
             await threads.run(_clone, taken.snapshot, folder / "live")
             write = partial(self._write_snapshot, folder / "live", taken.bookmark, self._source.epochs())
-            await self._repairs.work(write)
+            await self._repairs.run_in_thread(write)
         self._uploader.resume()
 
     async def _bridge_gaps(self, take_snapshot: Callable[[], Awaitable[Taken]]) -> None:
@@ -215,7 +218,7 @@ class Archiving:
         state = State(self._access.database_id, position, self._clock_us(), pages, epochs=epochs)
         with FilePages(path, state) as source:
             store = self._access.archive(marker_age_seconds=0.0).store
-            write_snapshot(store, source, None, Run(self._repairs.nonce(), self._repairs.now))
+            write_snapshot(store, source, None, Run(self._repairs.new_upload_id(), self._repairs.now))
 
     # Reading. Each `goal` is a committed entry, which is uploaded first.
 
@@ -225,15 +228,15 @@ class Archiving:
         Raises `ParameterError` if no such entry is kept, and `Unreachable` if the store fails.
         """
         await self.flush(self._source.newest())
-        found = await self._reads.work(
-            partial(timeline.find, self._access.archive(), time_us, self._clock_us())
+        found = await self._reads.run_in_thread(
+            partial(timeline.entry_at_time, self._access.archive(), time_us, self._clock_us())
         )
         return str(found.bookmark)
 
     async def span(self) -> TimeSpan:
         """Return the range of history that can be read."""
         await self.flush(self._source.newest())
-        found = await self._reads.work(partial(timeline.span, self._access.archive()))
+        found = await self._reads.run_in_thread(partial(timeline.restorable_range, self._access.archive()))
         oldest, newest = found.oldest, found.newest
         return TimeSpan(str(oldest.bookmark), oldest.time_us, str(newest.bookmark), newest.time_us)
 
@@ -244,7 +247,7 @@ class Archiving:
         """
         deadline = boottime() + query.seconds
         path = await self.file(goal)
-        execution = await self._queries.work(
+        execution = await self._queries.run_in_thread(
             lambda: read_past(path, query, deadline - boottime(), self._config, READER_EXTENSIONS, cursor)
         )
         if execution.forward:
@@ -262,12 +265,16 @@ class Archiving:
         """
         await self.flush(goal)
         archive = self._access.archive()
-        return await self._reads.work(lambda: Past(self._past_cache, RealFiles(), wall).file(archive, goal))
+        return await self._reads.run_in_thread(
+            lambda: PastStateCache(self._past_cache, RealFiles(), wall).file(archive, goal)
+        )
 
     async def fork(self, fork_id: str, goal: Bookmark) -> int:
         """Start the archive of a fork at `goal`, and return that entry's time in microseconds. Safe to repeat."""
         await self.flush(goal)
-        manifest = await self._reads.work(partial(fork, self._access.archive(), fork_id, goal, boottime))
+        manifest = await self._reads.run_in_thread(
+            partial(fork, self._access.archive(), fork_id, goal, boottime)
+        )
         return manifest.state.time_us
 
     async def verify(self, snapshot: Snapshot, goal: Bookmark) -> Verified | Corrupt:
@@ -275,16 +282,16 @@ class Archiving:
 
         The snapshot is copied and closed first, because cold storage can be slow.
         """
-        self._access.check()
+        self._access.check_not_fenced()
         async with _scratch(self._directory) as folder:
-            live = await threads.run(copied, snapshot, folder)
+            live = await threads.run(copy_live_database, snapshot, folder)
             await self.flush(goal)
             try:
-                return await self._queries.work(
+                return await self._queries.run_in_thread(
                     partial(verify, self._access.archive(), goal, live, READER_EXTENSIONS)
                 )
             except OSError:
-                self._access.check()  # the next primary has removed the folder
+                self._access.check_not_fenced()  # the next primary has removed the folder
                 raise
 
 

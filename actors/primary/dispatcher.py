@@ -22,7 +22,7 @@ from raylite.actors.scheduler.workers import Workers
 from raylite.actors.service.idle_timer import IdleTimer
 from raylite.actors.service.service import Service
 from raylite.actors.sqlite.execution import Execution
-from raylite.actors.stream.connection import Connection, Later
+from raylite.actors.stream.connection import Connection, DeferredReply
 from raylite.actors.writer.checkpointer import Checkpointer
 from raylite.actors.writer.file import JobResult, PrimaryFile
 from raylite.actors.writer.handoff import ChunkHandoff
@@ -77,7 +77,7 @@ class Dispatcher:
         self._handoff, self._idleness, self._archiving = handoff, idleness, archiving
         self._report_corruption, self._max_seconds = report_corruption, config.max_query_seconds
         self._loop, self._cursors = asyncio.get_running_loop(), cursors
-        self._queries: dict[Request, Later[Answer | Failure]] = {}
+        self._queries: dict[Request, DeferredReply[Answer | Failure]] = {}
         self._jobs: dict[Request, asyncio.Future[tuple[JobResult, Bookmark]]] = {}
         self._is_stuck = False
         self._admission = workers.resources.admission
@@ -102,7 +102,7 @@ class Dispatcher:
 
     def submit(
         self, query: Query, waited: float = 0.0, caller: Connection | None = None
-    ) -> Later[Answer | Failure]:
+    ) -> DeferredReply[Answer | Failure]:
         """Start a query and return its future response. Raises if the primary cannot admit a query now.
 
         Args:
@@ -111,13 +111,13 @@ class Dispatcher:
             caller: The client's connection. A transaction that the query begins ends when the connection closes.
         """
         arrived, seconds = boottime() - waited, min(query.seconds, self._max_seconds)
-        response: Later[Answer | Failure]
+        response: DeferredReply[Answer | Failure]
         if (query.only_reads or query.expect_read) and type(query) is Query:
             if query.transaction:  # it would stay open on a pooled connection
                 raise NotAllowed("a transaction on a read-only connection", "Send the reads as a batch.")
             self._admit(query.bookmark, goes_on=query.step > 0, checks_key=query.mode is Mode.SETTLE)
             read = Request(query, arrived, seconds)
-            response = self._queries[read] = Later(loop=self._loop)
+            response = self._queries[read] = DeferredReply(loop=self._loop)
             if (inline := self.reads.read_inline(query, seconds - waited)) is None:
                 read.cursor = self._cursors.prepare(query)
                 self.reads.submit(read)
@@ -128,7 +128,7 @@ class Dispatcher:
         write = self._job_factories[type(query)](query, arrived, seconds)
         query = write.query
         self._admit(query.bookmark, goes_on=query.step > 0, checks_key=query.mode is Mode.SETTLE)
-        response = self._queries[write] = Later(loop=self._loop)
+        response = self._queries[write] = DeferredReply(loop=self._loop)
         try:
             if query.transaction:
                 self.transactions.attach(write, caller)

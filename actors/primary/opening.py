@@ -9,7 +9,7 @@ from contextlib import AbstractContextManager
 
 from raylite.actors.platform.machine import boottime
 from raylite.actors.primary.dispatcher import Dispatcher
-from raylite.actors.stream.connection import Connection, Later
+from raylite.actors.stream.connection import Connection, DeferredReply
 from raylite.actors.writer.file import JobResult
 from raylite.actors.writer.jobs import FileJob
 from raylite.policies import limits
@@ -70,7 +70,9 @@ class Opening:
         self._drained_until = boottime() + limits.SETTLED_SECONDS
         return True
 
-    def submit(self, query: Query, waited: float, caller: Connection | None) -> Later[Answer | Failure]:
+    def submit(
+        self, query: Query, waited: float, caller: Connection | None
+    ) -> DeferredReply[Answer | Failure]:
         """Submit a query to the dispatcher. Raises as `_require_dispatcher` and `Dispatcher.submit` do."""
         return self._require_dispatcher(query.database).submit(query, waited, caller)
 

@@ -11,7 +11,7 @@ from functools import partial
 
 import msgspec
 
-from raylite.actors.cold.access import as_problem
+from raylite.actors.cold.access import describe_problem
 from raylite.actors.core import messages as m
 from raylite.actors.core.entry_writer import EntryWriter, NewChunk
 from raylite.actors.core.history import History
@@ -54,7 +54,7 @@ from raylite.actors.storage.directory import Directory
 from raylite.actors.storage.generation import Generation
 from raylite.actors.storage.spool import Spool
 from raylite.actors.stream.codec import Payload
-from raylite.actors.stream.connection import Connection, Later
+from raylite.actors.stream.connection import Connection, DeferredReply
 from raylite.actors.writer.file import PrimaryFile
 from raylite.actors.writer.handoff import ChunkHandoff
 from raylite.actors.writer.queries import QueryJob
@@ -178,7 +178,7 @@ class Primary(Service):
 
     def _submit_on_demand(
         self, dispatcher: Dispatcher, query: Query, caller: Connection | None
-    ) -> Later[Answer | Failure]:
+    ) -> DeferredReply[Answer | Failure]:
         """Submit a guest's query. The lease for a read is renewed while the read runs."""
         assert self.replicator is not None, "the dispatcher is created after the replicator"
         if query.only_reads or query.expect_read:
@@ -226,7 +226,7 @@ class Primary(Service):
             self._restore_check.age_seconds if self._restore_check else None,
             [
                 *self.port_problems(),
-                as_problem(full) if full else "",
+                describe_problem(full) if full else "",
                 self._problem,
                 self._replacer.problem if self._replacer else "",
                 self._restore_check.problem if self._restore_check else "",

@@ -8,8 +8,8 @@ from contextlib import suppress
 from functools import partial
 
 from raylite.actors.cold import pools
-from raylite.actors.cold.access import Access
-from raylite.actors.cold.boot import advance, advance_to
+from raylite.actors.cold.access import ArchiveAccess
+from raylite.actors.cold.boot import catch_up, catch_up_to
 from raylite.actors.core import messages as m
 from raylite.actors.platform import threads
 from raylite.actors.storage.directory import Directory
@@ -34,12 +34,12 @@ class ArchiveReplay:
         """
         if not self._settings.cold:
             return generation
-        access = Access(self._settings, self._database_id)
+        access = ArchiveAccess(self._settings, self._database_id)
         archive = access.archive()
         job = (
-            partial(advance_to, archive, generation, goal)
+            partial(catch_up_to, archive, generation, goal)
             if goal
-            else partial(advance, archive, generation, self._until)
+            else partial(catch_up, archive, generation, self._until)
         )
         future = asyncio.get_running_loop().run_in_executor(pools.restores(), job)
         try:
@@ -53,23 +53,23 @@ class ArchiveReplay:
 
 
 async def recover_file(
-    read: Read, advance: ArchiveReplay, directory: Directory, database_id: str, position: Bookmark
+    read: Read, catch_up: ArchiveReplay, directory: Directory, database_id: str, position: Bookmark
 ) -> Generation:
     """Return a generation whose file holds exactly the log up to the committed entry `position`.
 
     The existing file is used if the log contains its recorded digest and its state is certain. Otherwise the file is
-    rebuilt from the start of the log or from cold storage. Raises what `read` and `advance` raise.
+    rebuilt from the start of the log or from cold storage. Raises what `read` and `catch_up` raise.
     """
     generation = await threads.run(Generation.begin, directory, database_id)
     try:
-        return await _recover_to(read, advance, generation, position)
+        return await _recover_to(read, catch_up, generation, position)
     except Corrupt as error:
         fresh = await threads.run(Generation.create_empty, directory, database_id, str(error))
-        return await _recover_to(read, advance, fresh, position)
+        return await _recover_to(read, catch_up, fresh, position)
 
 
 async def _recover_to(
-    read: Read, advance: ArchiveReplay, generation: Generation, position: Bookmark
+    read: Read, catch_up: ArchiveReplay, generation: Generation, position: Bookmark
 ) -> Generation:
     first: m.Chunks | None = None
     if generation.certain.digest != position.digest:
@@ -77,7 +77,7 @@ async def _recover_to(
         if isinstance(response, m.Chunks):
             first = response
         elif response.base.sequence > generation.certain.sequence:
-            generation = await _from_cold(read, advance, generation, response.base)
+            generation = await _from_cold(read, catch_up, generation, response.base)
     generation = await _replay(read, generation, position, first)
     if generation.goal is not None:
         raise Corrupt(
@@ -89,7 +89,7 @@ async def _recover_to(
 
 
 async def _from_cold(
-    read: Read, advance: ArchiveReplay, generation: Generation, base: Bookmark
+    read: Read, catch_up: ArchiveReplay, generation: Generation, base: Bookmark
 ) -> Generation:
     """Advance the file to the newest entry in cold storage.
 
@@ -98,10 +98,10 @@ async def _from_cold(
     """
     behind = generation.certain
     with suppress(Unreachable):
-        generation = await advance(generation, None)
+        generation = await catch_up(generation, None)
         if isinstance(await read(generation.certain), m.Chunks):
             return generation
-    generation = await advance(generation, base)
+    generation = await catch_up(generation, base)
     if generation.certain == behind:
         raise Unreachable(
             "cannot rebuild the database file",

@@ -10,7 +10,7 @@ from pathlib import Path
 import msgspec
 
 from raylite.actors.cold import pools
-from raylite.actors.cold.access import as_problem
+from raylite.actors.cold.access import describe_problem
 from raylite.actors.cold.schedule import start_delay
 from raylite.actors.platform import machine, threads
 from raylite.actors.storage.files import as_storage_full
@@ -70,11 +70,11 @@ class RestoreCheck:
         while True:
             await asyncio.sleep(self._pause())
             try:
-                async with pools.drill_turn():
+                async with pools.restore_check_turn():
                     found = await self._verify()
                 await self.record_result(found)
             except Error as error:
-                self._failed = f"cold storage could not be verified: {as_problem(error)}"
+                self._failed = f"cold storage could not be verified: {describe_problem(error)}"
                 self._failures += 1
 
     async def record_result(self, found: Verified) -> None:

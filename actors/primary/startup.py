@@ -7,7 +7,7 @@ import contextlib
 from collections.abc import Awaitable, Callable
 from functools import partial
 
-from raylite.actors.cold.access import as_problem
+from raylite.actors.cold.access import describe_problem
 from raylite.actors.core.on_demand import GUEST_BOUNDS
 from raylite.actors.core.primary import PrimaryCore
 from raylite.actors.core.sending import DEFAULT_BOUNDS
@@ -70,5 +70,5 @@ async def open_file(
         except Error as error:  # cold storage denies access, belongs to another system or is corrupt
             if isinstance(error, Corrupt) and generation is not None:
                 generation.forget()  # the replay succeeded, so the local file is corrupt
-            failed(Unreachable(actor, f"the database cannot be opened: {as_problem(error)}"))
+            failed(Unreachable(actor, f"the database cannot be opened: {describe_problem(error)}"))
         await asyncio.sleep(limits.FULL_RETRY_SECONDS)

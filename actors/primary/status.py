@@ -44,7 +44,7 @@ def primary_status(
         answering=leader.voters.responsive_count(boottime()) if leader else 0,
         needed=majority(len(core.members.current)) if core else 0,
         problems=tuple(one for one in problems if one),
-        cold=uploads.held if uploads else "",
+        cold=uploads.archived if uploads else "",
         verified_seconds=verified_seconds,
         idle_seconds=idle_seconds,
         members=tuple(one.follower for one in leader.members.current) if leader and knows_members else (),

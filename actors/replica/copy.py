@@ -14,7 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from raylite.actors.cold.boot import advance, advance_to, open_archive
+from raylite.actors.cold.boot import catch_up, catch_up_to, open_archive
 from raylite.actors.core import replica as core
 from raylite.actors.core.replica import Publish
 from raylite.actors.features.extensions import READER_EXTENSIONS
@@ -147,7 +147,7 @@ class ReplicaDatabase:
         if settings.cold:
             try:
                 archive = open_archive(settings.cold, settings.system_id, self._database_id)
-                generation = advance(archive, generation)
+                generation = catch_up(archive, generation)
             except StorageFull:
                 raise
             except Error:
@@ -159,7 +159,7 @@ class ReplicaDatabase:
         settings, reason = self._settings, "cold storage holds a different history of this database"
         generation = Generation.create_empty(directory, self._database_id, reason)
         try:
-            return advance_to(
+            return catch_up_to(
                 open_archive(settings.cold, settings.system_id, self._database_id), generation, base
             )
         except StorageFull:

@@ -12,7 +12,7 @@ from pathlib import Path
 import msgspec
 
 from raylite.actors.cold.boot import open_archive
-from raylite.actors.cold.past import Past
+from raylite.actors.cold.past import PastStateCache
 from raylite.actors.core import messages as m
 from raylite.actors.core import replica as core
 from raylite.actors.core.history import History
@@ -366,7 +366,7 @@ class ReplicaTimeTravel:
 
     def __init__(self, settings: Settings, database_id: str, directory: Path) -> None:
         self._settings, self._database_id = settings, database_id
-        self._past = Past(directory, RealFiles(), wall)
+        self._past = PastStateCache(directory, RealFiles(), wall)
         self._building, self._builds = asyncio.Lock(), dict[str, asyncio.Task[Path]]()
 
     async def read(

@@ -215,7 +215,7 @@ class SendBuffer:
             self._start_timer()
 
 
-class Later(asyncio.Future[_T]):
+class DeferredReply(asyncio.Future[_T]):
     """A future that a handler returns in place of a reply. The connection sends the reply as soon as it is resolved.
 
     Other callers can await it like any future. The connection sets `send`, which avoids a turn of the event
@@ -525,7 +525,7 @@ class Connection(asyncio.Protocol):
             reply = self._handler(self, message)
         except Error as error:
             reply = to_failure(error)
-        if isinstance(reply, Later) and not reply.done():
+        if isinstance(reply, DeferredReply) and not reply.done():
             reply.send = partial(self._reply, number)
             return
         if reply is None or isinstance(reply, msgspec.Struct):

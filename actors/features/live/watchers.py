@@ -21,7 +21,7 @@ from raylite.actors.platform.cancellation import cancel
 from raylite.actors.platform.machine import boottime
 from raylite.actors.service.idle_timer import IdleTimer
 from raylite.actors.service.service import Service
-from raylite.actors.stream.connection import Later
+from raylite.actors.stream.connection import DeferredReply
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Error, Invalid, LimitExceeded, NotAllowed, Overloaded, Unreachable
@@ -60,7 +60,7 @@ class _Waiter:
     after: str
     bookmark: str
     digest: bytes
-    response: Later[Answer | Failure]
+    response: DeferredReply[Answer | Failure]
 
     def is_due(self, position: str) -> bool:
         """Return whether a run that sees `position` is newer than the last result, and reaches the bookmark."""
@@ -139,7 +139,7 @@ class Watchers:
                 history.check(bookmark)
         if query.statements and not watch.after:
             return self._run_first(query, watch, str(position))
-        waiter = _Waiter(watch.after, query.bookmark, watch.digest, Later(loop=self._loop))
+        waiter = _Waiter(watch.after, query.bookmark, watch.digest, DeferredReply(loop=self._loop))
         is_due = waiter.is_due(str(position))
         if (
             is_due and not query.statements

@@ -15,9 +15,9 @@ import msgspec
 from raylite.actors.cold.archive import Archive, without_prefix
 from raylite.actors.cold.boot import open_archive
 from raylite.actors.cold.names import folder
-from raylite.actors.cold.rebuild import Rescue, begin_again, rebuilt_of
+from raylite.actors.cold.rebuild import RescueStore, begin_again, rebuilt_of
 from raylite.actors.cold.snapshot import Run
-from raylite.actors.cold.uploader import until_set_back
+from raylite.actors.cold.uploader import until_clock_set_back
 from raylite.actors.core import messages as m
 from raylite.actors.platform.machine import boottime, token_hex
 from raylite.actors.registry.catalogue.catalogue import Catalogue
@@ -178,9 +178,9 @@ class DatabaseRebuilder:
         """Drop the entries that a failed attempt rescued if this log is longer. The database has advanced since."""
 
         def drop() -> None:
-            rescue = Rescue(self._open_archive(database_id).store, database_id)
-            if rescue.reach < (log.tail.epoch, log.tail.sequence):
-                rescue.drop()
+            rescue = RescueStore(self._open_archive(database_id).store, database_id)
+            if rescue.last_staged < (log.tail.epoch, log.tail.sequence):
+                rescue.discard()
 
         await asyncio.to_thread(drop)
 
@@ -194,7 +194,7 @@ class DatabaseRebuilder:
             found = await self._ask(follower, m.Read(database_id, incarnation, after, limits.READ_BYTES))
             if not isinstance(found, m.Chunks) or not found.chunks:
                 return
-            chunks = until_set_back(found.chunks, last_us)
+            chunks = until_clock_set_back(found.chunks, last_us)
             segment = await asyncio.to_thread(archive.upload, after, chunks)
             after, last_us = segment.last, segment.last_us
 
@@ -234,12 +234,12 @@ class DatabaseRebuilder:
 
     def _write_log_base(self, database_id: str, rebuilt: Rebuilt) -> None:
         archive = self._open_archive(database_id)
-        Rescue(archive.store, database_id).keep()
+        RescueStore(archive.store, database_id).publish()
         begin_again(archive, rebuilt, Run(token_hex(8), boottime))
 
     def _archive_with_rescue(self, database_id: str) -> Archive:
         """Return a database's archive, including the rescued entries."""
-        return Archive(Rescue(self._open_archive(database_id).store, database_id), database_id)
+        return Archive(RescueStore(self._open_archive(database_id).store, database_id), database_id)
 
     def _open_archive(self, database_id: str) -> Archive:
         return open_archive(self._settings.cold, self._settings.system_id, database_id)

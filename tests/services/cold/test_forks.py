@@ -142,7 +142,7 @@ def test_a_fork_of_now_needs_nothing_from_cold_storage_to_begin_with(
         wrote = [await system.query("primary:shop", "INSERT INTO t VALUES (?)", n) for n in range(5)]
         fork = await primary.past.fork(COPY, "")
         assert fork.bookmark == wrote[-1].bookmark
-        monkeypatch.setattr(replay, "advance", away)
+        monkeypatch.setattr(replay, "catch_up", away)
         copy = await start(system, fork)
         assert await rows(system, "primary:copy", COPY) == [0, 1, 2, 3, 4]
         await system.query("primary:copy", "DELETE FROM t WHERE n < 4", database_id=COPY)

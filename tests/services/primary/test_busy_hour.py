@@ -14,7 +14,7 @@ from tests.services.cold.test_archiving import ColdSystem, archiving_of
 from tests.services.cold.test_compaction import restarted
 from tests.services.driver import Driver
 
-from raylite.actors.cold.archive import Held
+from raylite.actors.cold.archive import ArchiveState
 from raylite.actors.primary.primary import Primary
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
@@ -125,7 +125,7 @@ def many_snapshots(monkeypatch: pytest.MonkeyPatch) -> None:
     """The hour takes seconds: cold storage is kept in order as often, and followers forget what it has."""
     monkeypatch.setattr(limits, "COLD_KEEP_SECONDS", 0.2)
     monkeypatch.setattr(limits, "COLD_TRIM_SECONDS", 0.5)
-    monkeypatch.setattr(Held.wants_snapshot, "__defaults__", (1 << 20, 20))
+    monkeypatch.setattr(ArchiveState.needs_snapshot, "__defaults__", (1 << 20, 20))
 
 
 @pytest.mark.parametrize("seed", SEEDS)

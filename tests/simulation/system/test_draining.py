@@ -139,7 +139,7 @@ def test_notice_uploads_at_once_and_followers_are_replaced_after_the_node_has_en
         primary = system.service("primary:guest")
         written = str(primary.position)
         system.drains[NODE] = True
-        await until(lambda: primary.archiving.state().held == written, 2 * limits.DRAIN_CHECK_SECONDS)
+        await until(lambda: primary.archiving.state().archived == written, 2 * limits.DRAIN_CHECK_SECONDS)
         system.power_off(NODE)
         await until(lambda: not system.drains, 20.0)
         assert FOLLOWER not in await members(driver, "guest")
@@ -218,13 +218,13 @@ def test_open_transaction_has_a_bounded_time_to_finish():
 def test_primary_serves_until_its_next_node_has_the_database():
     async def use(system, driver):
         databases = await populated(system, driver, own="dedicated", guest="shared")
-        advance, downloads = prefetch.advance, []
+        advance, downloads = prefetch.catch_up, []
 
         def slowly(archive, generation):
             system.loop.park(5.0)
             downloads.append(advance(archive, generation).certain.sequence)
 
-        prefetch.advance = slowly
+        prefetch.catch_up = slowly
         async with writing(*databases) as durations:
             await ask(driver, "drain", NODE)
             await drained(driver)

@@ -55,8 +55,8 @@ def test_overdue_sweep_runs_once_after_a_restart():
         limits.DRILL_SECONDS = 1e9
         database = await prepared(driver, "shop")
         await database.span()
-        database_id, sweep, swept = core_of(system).database, Retention.sweep, []
-        Retention.sweep = lambda self: swept.append(self._archive.database_id) or sweep(self)
+        database_id, sweep, swept = core_of(system).database, Retention.delete_expired, []
+        Retention.delete_expired = lambda self: swept.append(self._archive.database_id) or sweep(self)
         for node in system.nodes.values():
             node.wall_us = 3 * 86_400 * 10**6
         for _ in range(2):

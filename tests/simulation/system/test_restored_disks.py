@@ -279,8 +279,8 @@ def test_clone_leaves_the_cold_storage_of_the_original_alone():
         await shop.driver.around.call(REGISTRY, "flush")
         original, objects = shop.snapshot(shop.nodes), shop.objects()
 
-        sweep, swept = Retention.sweep, []
-        Retention.sweep = lambda self: swept.append(self) or sweep(self)
+        sweep, swept = Retention.delete_expired, []
+        Retention.delete_expired = lambda self: swept.append(self) or sweep(self)
         removal.settled = lambda store, now: now
         for disks in (clone, {}):  # at its second start, the clone has the same epochs and a longer log
             shop.restart(disks)

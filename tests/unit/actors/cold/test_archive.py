@@ -161,7 +161,7 @@ def test_a_restore_begins_with_the_newest_snapshot_before_the_entry(archive: Arc
     for count, base, steps in ((5, 0, 1), (6, 6, 0), (11, 6, 2), (12, 12, 0), (19, 12, 2), (COUNT, 20, 1)):
         plan = archive.plan(log.position(count))
         assert plan.manifest.state.bookmark == log.position(base)
-        assert len(plan.chain.steps) == steps
+        assert len(plan.chain.ranges) == steps
 
 
 def test_a_snapshot_that_the_log_does_not_lead_to_is_not_made(archive: Archive, log: Log) -> None:
@@ -244,10 +244,10 @@ def test_a_snapshot_is_wanted_once_the_log_is_longer_than_the_database(tmp_path:
         held = archive.held()
         assert held is not None
         bound = max(held.manifest.snapshot_chunk_bytes, least)
-        assert held.wants_snapshot(least) == (held.log_bytes > bound)
+        assert held.needs_snapshot(least) == (held.log_bytes > bound)
         assert held.log_bytes < bound + 150_000
-        assert not held.wants_snapshot(), "no such short log is a reason"
-        if held.wants_snapshot(least):
+        assert not held.needs_snapshot(), "no such short log is a reason"
+        if held.needs_snapshot(least):
             wanted += 1
             store_of(archive).read_bytes = 0
             restored(archive, big.end, tmp_path / "r")
@@ -266,8 +266,8 @@ def test_many_small_segments_make_a_snapshot_wanted_too(archive: Archive, log: L
     upload(archive, log, [1, 2, 3, 4, 5])
     held = archive.held()
     assert held is not None
-    assert held.wants_snapshot(most_segments=4)
-    assert not held.wants_snapshot(most_segments=5)
+    assert held.needs_snapshot(most_segments=4)
+    assert not held.needs_snapshot(most_segments=5)
 
 
 # Damage

@@ -89,7 +89,7 @@ def reachable(pool: Pool, start: Bookmark) -> dict[bytes, Place]:
 def check(chain: SegmentChain, pool: Pool) -> None:
     """Each step goes on where the one before it ended, inside its own segment."""
     position = chain.start
-    for step in chain.steps:
+    for step in chain.ranges:
         assert step.after == position
         first, end = pool[step.segment].count_up_to(step.after), pool[step.segment].count_up_to(step.last)
         assert first is not None
@@ -135,10 +135,10 @@ def test_segments_that_are_cut_without_overlap_are_not_looked_into() -> None:
         raise AssertionError
 
     segments = ChainFinder(pool, look)
-    assert len(segments.longest_chain(log[0].bookmark).steps) == 1000
+    assert len(segments.longest_chain(log[0].bookmark).ranges) == 1000
     chain = segments.chain_to(log[0].bookmark, log[1500].bookmark)
     assert chain is not None
-    assert len(chain.steps) == 500
+    assert len(chain.ranges) == 500
 
 
 def test_segments_of_one_large_entry_are_looked_into_a_few_times_each() -> None:

@@ -11,7 +11,7 @@ from raylite.actors.cold import names
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.fork import fork
 from raylite.actors.cold.object_store import ObjectStore
-from raylite.actors.cold.rebuild import Rescue
+from raylite.actors.cold.rebuild import RescueStore
 from raylite.actors.platform import machine
 from raylite.policies import limits
 from raylite.policies.errors import Corrupt, Unreachable
@@ -72,7 +72,7 @@ def test_put_fails_after_repeated_conflicts(s3):
 def rescued(tmp_path):
     """Yield a store with one rescued segment, and the name of that segment in the log."""
     store = MemoryStore()
-    archive = Archive(Rescue(store, DATABASE), DATABASE)
+    archive = Archive(RescueStore(store, DATABASE), DATABASE)
     archive.found(new_run())
     with Log(tmp_path / "log") as log:
         log.begin()
@@ -84,20 +84,20 @@ def test_rescued_segment_is_kept_if_its_copy_is_missing(rescued):
     store, _ = rescued
     store.put = lambda name, data: None
     with pytest.raises(Corrupt):
-        Rescue(store, DATABASE).keep()
+        RescueStore(store, DATABASE).publish()
     assert store.list(names.rescue_folder(DATABASE))
 
 
 def test_rescued_segment_replaces_a_damaged_object_of_the_same_name(rescued):
     store, segment = rescued
     store.put(str(segment), b"damaged")
-    Rescue(store, DATABASE).keep()
+    RescueStore(store, DATABASE).publish()
     assert Archive(store, DATABASE).held().newest.bookmark == segment.last
 
 
 def test_fork_fails_if_its_pin_is_missing(rescued):
     store, segment = rescued
-    Rescue(store, DATABASE).keep()
+    RescueStore(store, DATABASE).publish()
     put = store.put
     store.put = lambda name, data: None if "/forks/" in name else put(name, data)
     with pytest.raises(Corrupt, match="object is missing"):

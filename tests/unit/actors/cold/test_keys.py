@@ -10,7 +10,7 @@ import pytest
 from tests.unit.cold_world import DATABASE, Log, begun, new_run, upload
 
 from raylite.actors.cold.archive import Archive
-from raylite.actors.cold.boot import advance
+from raylite.actors.cold.boot import catch_up
 from raylite.actors.cold.manifest import State
 from raylite.actors.cold.restore import restore
 from raylite.actors.cold.snapshot import FilePages
@@ -61,7 +61,7 @@ def test_a_file_that_is_made_from_cold_storage_begins_with_them(log: Log, tmp_pa
     directory = Directory.claim(tmp_path / "primary", 0)
     generation = Generation.begin(directory, DATABASE)
     generation.set_certain(msgspec.structs.replace(log.start, digest=b"of another." + b"!"))
-    made = advance(archive, generation)
+    made = catch_up(archive, generation)
     assert made.certain == log.end
     assert made.keys.outcome(KEY) == b"it was done"
     directory.release()

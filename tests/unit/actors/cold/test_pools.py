@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from raylite.actors.cold import connections, marker, pools
-from raylite.actors.cold.access import Access, Worker
+from raylite.actors.cold.access import ArchiveAccess, ArchiveWorker
 from raylite.actors.cold.folder import open_store
 from raylite.actors.platform.executor import DaemonExecutor
 from raylite.actors.platform.lane import Lane
@@ -54,7 +54,7 @@ def test_at_most_two_drills_run_at_once():
     running, most = [], []
 
     async def drill():
-        async with pools.drill_turn():
+        async with pools.restore_check_turn():
             running.append(None)
             most.append(len(running))
             await asyncio.sleep(0.005)
@@ -81,7 +81,7 @@ def test_marker_check_is_shared_until_it_expires(tmp_path, monkeypatch):
 
 def test_running_job_sends_no_request_after_the_fence(tmp_path):
     marker.claim(open_store(str(tmp_path)), marker.Marker("system"))
-    access = Access(SimpleNamespace(cold=str(tmp_path), system_id="system"), "database")
+    access = ArchiveAccess(SimpleNamespace(cold=str(tmp_path), system_id="system"), "database")
 
     def job():
         store = access.archive().store
@@ -90,5 +90,5 @@ def test_running_job_sends_no_request_after_the_fence(tmp_path):
         store.put("objects/after", b"")
 
     with pytest.raises(Unreachable, match="the primary stopped"):
-        asyncio.run(Worker(access, pools.maintenance()).work(job))
+        asyncio.run(ArchiveWorker(access, pools.maintenance()).run_in_thread(job))
     assert [path.name for path in (tmp_path / "objects").iterdir()] == ["before"]

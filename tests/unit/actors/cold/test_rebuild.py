@@ -21,7 +21,7 @@ from tests.unit.cold_world import (
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.fork import fork
 from raylite.actors.cold.names import rescue_folder
-from raylite.actors.cold.rebuild import Rescue, begin_again, rebuilt_base, rebuilt_of
+from raylite.actors.cold.rebuild import RescueStore, begin_again, rebuilt_base, rebuilt_of
 from raylite.actors.core.history import History
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.errors import BookmarkError, Corrupt
@@ -127,7 +127,7 @@ def test_what_a_rebuild_rescued_is_no_part_of_the_log_before_it_is_kept(log: Log
     """The quorum that was taken for lost came back, and had other entries behind the same place."""
     archive = begun()
     upload(archive, log, [4])
-    rescue = Rescue(archive.store, DATABASE)
+    rescue = RescueStore(archive.store, DATABASE)
     upload(Archive(rescue, DATABASE), log, [7, 9], 4)
     assert rebuilt_of(Archive(rescue, DATABASE)).bookmark == str(log.position(9))
     held = archive.held()
@@ -138,9 +138,9 @@ def test_what_a_rebuild_rescued_is_no_part_of_the_log_before_it_is_kept(log: Log
     for at in range(1, 4):
         store.writes, store.crash_at = 0, at
         with pytest.raises(Crash):
-            rescue.keep()
+            rescue.publish()
     store.crash_at = None
-    rescue.keep()
+    rescue.publish()
     assert restored(archive, log.position(9), tmp_path / "r") == log.entries[8].image
     assert not store.list(rescue_folder(DATABASE))
 

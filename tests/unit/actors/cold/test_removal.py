@@ -116,7 +116,7 @@ def remove_now(store: MemoryStore, database_id: str) -> bool:
 
 def sweep(store: MemoryStore, database_id: str = DATABASE) -> None:
     store.settle()
-    assert not Retention(Archive(store, database_id), lambda: store.time).sweep().problem
+    assert not Retention(Archive(store, database_id), lambda: store.time).delete_expired().problem
 
 
 # One database

@@ -28,16 +28,16 @@ from tests.unit.log_disk import Disk, PowerLoss
 from tests.unit.s3_server import Server
 
 from raylite.actors.cold.archive import Archive, RestorePlan
-from raylite.actors.cold.boot import advance, advance_to
+from raylite.actors.cold.boot import catch_up, catch_up_to
 from raylite.actors.cold.chain import SegmentChain
 from raylite.actors.cold.folder import open_store
 from raylite.actors.cold.fork import fork
 from raylite.actors.cold.manifest import State
-from raylite.actors.cold.past import Past
-from raylite.actors.cold.restore import ahead, restore, restore_by_plan
+from raylite.actors.cold.past import PastStateCache
+from raylite.actors.cold.restore import map_ahead, restore, restore_by_plan
 from raylite.actors.cold.retention import Retention
 from raylite.actors.cold.snapshot import FilePages
-from raylite.actors.cold.timeline import find
+from raylite.actors.cold.timeline import entry_at_time
 from raylite.actors.core.chunk import ChunkHeader, ChunkPages, Kind, encode
 from raylite.actors.platform import machine
 from raylite.actors.sqlite.connection import connect
@@ -197,16 +197,16 @@ def test_a_plan_that_does_not_lead_to_its_goal_gives_no_state(
     archive: Archive, log: Log, tmp_path: Path
 ) -> None:
     plan = archive.plan(log.end)
-    short = SegmentChain(plan.chain.start, plan.chain.steps[:-1], plan.chain.end_key)
+    short = SegmentChain(plan.chain.start, plan.chain.ranges[:-1], plan.chain.end_key)
     with pytest.raises(Corrupt, match="ended at a different bookmark"):
         restore_by_plan(archive, RestorePlan(plan.goal, plan.manifest, short), RealFiles(), tmp_path / "r")
 
 
 def test_reads_ahead_come_in_order_and_an_error_comes_in_its_place() -> None:
-    assert list(ahead(lambda one: one * 2, range(20), 3)) == [one * 2 for one in range(20)]
+    assert list(map_ahead(lambda one: one * 2, range(20), 3)) == [one * 2 for one in range(20)]
     taken: list[int] = []
     with pytest.raises(ValueError, match="seven"):
-        taken.extend(ahead(seven, range(20), 3))
+        taken.extend(map_ahead(seven, range(20), 3))
     assert taken == list(range(7))
 
 
@@ -239,7 +239,7 @@ def test_a_snapshot_can_be_made_of_a_restored_file(archive: Archive, log: Log, t
 
 
 def test_a_past_is_built_once_and_then_found(archive: Archive, log: Log, tmp_path: Path) -> None:
-    past = Past(tmp_path / "past", RealFiles(), lambda: 1000.0)
+    past = PastStateCache(tmp_path / "past", RealFiles(), lambda: 1000.0)
     path = past.file(archive, log.position(6))
     assert path.read_bytes() == log.entries[5].image
     store = archive.store
@@ -255,14 +255,14 @@ def test_a_cache_of_pasts_removes_what_was_not_used_for_longest(
 ) -> None:
     now = [1000.0]
     size = sum(len(log.entries[count - 1].image) for count in (3, 4))
-    past = Past(tmp_path / "past", RealFiles(), lambda: now[0], size)
+    past = PastStateCache(tmp_path / "past", RealFiles(), lambda: now[0], size)
     paths: dict[int, Path] = {}
     for count in (3, 4, 3, 2):
         now[0] += 1
         paths[count] = past.file(archive, log.position(count))
     assert paths[3].exists()
     assert not paths[4].exists()
-    tiny = Past(tmp_path / "past", RealFiles(), lambda: now[0], 1)
+    tiny = PastStateCache(tmp_path / "past", RealFiles(), lambda: now[0], 1)
     assert tiny.file(archive, log.position(5)).exists(), "what was asked for stays"
     assert len(os.listdir(tmp_path / "past")) == 1
     remove_restored_files(tmp_path / "past", "another")
@@ -281,7 +281,7 @@ def test_states_that_nobody_reads_make_room_for_the_one_that_is_asked_for(
 
     size = max(len(log.entries[count - 1].image) for count in (3, 4))
     disk, now = Disk(size + 4 * PAGE_SIZE), [1000.0]
-    past = Past(tmp_path / "past", disk, lambda: now[0])
+    past = PastStateCache(tmp_path / "past", disk, lambda: now[0])
     past.file(archive, log.position(3))
     with pytest.raises(StorageFull):
         past.file(archive, log.position(4))
@@ -296,9 +296,9 @@ def test_what_was_left_half_built_goes_and_is_never_handed_out(
     archive: Archive, log: Log, tmp_path: Path
 ) -> None:
     now = 10_000.0
-    past = Past(tmp_path / "past", RealFiles(), lambda: now)
+    past = PastStateCache(tmp_path / "past", RealFiles(), lambda: now)
     with pytest.raises(StorageFull):
-        Past(tmp_path / "past", Failing("fdatasync"), lambda: now).file(archive, log.position(6))
+        PastStateCache(tmp_path / "past", Failing("fdatasync"), lambda: now).file(archive, log.position(6))
     assert os.listdir(tmp_path / "past") == []
     for name, age in (("old", COLD_LEFTOVER_SECONDS + 1), ("young", 1.0)):
         leftover = tmp_path / "past" / f"{name}.making"
@@ -315,15 +315,15 @@ def test_a_copy_that_may_hold_more_than_cold_storage_goes_on_from_what_it_has(
     archive = begun()
     upload(archive, log, [3, 5])
     directory = Directory.claim(tmp_path / "copy", 0)
-    generation = advance_to(archive, Generation.begin(directory, DATABASE), log.position(3))
+    generation = catch_up_to(archive, Generation.begin(directory, DATABASE), log.position(3))
     generation.set_goal(log.end)
-    assert advance(archive, generation) is generation
+    assert catch_up(archive, generation) is generation
     assert (generation.certain, generation.goal) == (log.position(5), log.end)
     directory.release()
 
 
 def test_another_database_s_bookmark_gives_no_file(archive: Archive, log: Log, tmp_path: Path) -> None:
-    past = Past(tmp_path / "past", RealFiles(), lambda: 1000.0)
+    past = PastStateCache(tmp_path / "past", RealFiles(), lambda: 1000.0)
     past.file(archive, log.position(6))
     other = Archive(archive.store, "07e2")
     with pytest.raises(BookmarkError, match="another database"):
@@ -353,11 +353,11 @@ def test_a_whole_life_on_a_real_store(
     assert (held.newest.bookmark, held.problems) == (log.end, ())
     for count in (1, 5, 6, 7, COUNT):
         assert restored(again, log.position(count), tmp_path / "r") == log.entries[count - 1].image
-        assert find(again, log.entries[count - 1].time_us, NOW_US).bookmark == log.position(count)
+        assert entry_at_time(again, log.entries[count - 1].time_us, NOW_US).bookmark == log.position(count)
     made = fork(again, "f02c", log.position(9), lambda: 0.0)
     image = restored(Archive(store, "f02c"), made.state.bookmark, tmp_path / "r")
     assert image == log.entries[8].image
-    swept = Retention(again, store.now).sweep()
+    swept = Retention(again, store.now).delete_expired()
     assert (swept.snapshots, swept.segments, swept.snapshot_chunks, swept.problem) == (0, 0, 0, "")
 
 

@@ -29,7 +29,7 @@ from raylite.actors.cold.manifest import State, read_manifest
 from raylite.actors.cold.names import pin_name
 from raylite.actors.cold.retention import Retention, RetentionResult
 from raylite.actors.cold.snapshot import write_snapshot
-from raylite.actors.cold.timeline import find, span
+from raylite.actors.cold.timeline import entry_at_time, restorable_range
 from raylite.actors.storage.wal_format import EMPTY, PAGE_SIZE
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import BookmarkError, Corrupt, ParameterError
@@ -81,7 +81,7 @@ def check_kept(store: MemoryStore, log: Log, path: Path, days: int = 30) -> None
     for day in range(DAYS - days + 1, DAYS + 1, 4):
         count = day * PER_DAY
         assert restored(archive, log.position(count), path) == log.entries[count - 1].image
-        found = find(archive, log.entries[count - 1].time_us, NOW_US)
+        found = entry_at_time(archive, log.entries[count - 1].time_us, NOW_US)
         assert found.bookmark == log.position(count)
     for count in (1, 9, 21):
         try:
@@ -94,14 +94,14 @@ def check_kept(store: MemoryStore, log: Log, path: Path, days: int = 30) -> None
 def test_what_is_below_the_newest_snapshot_that_is_old_enough_goes(
     store: MemoryStore, log: Log, tmp_path: Path
 ) -> None:
-    swept = retention(store).sweep()
+    swept = retention(store).delete_expired()
     archive = Archive(store, DATABASE)
     # On day 45 the snapshot of day 15 is 30 days and a bit old; that of day 20 is not.
     assert swept.kept_from == str(archive.snapshots()[0][0])
     assert archive.snapshots()[0][0].bookmark == log.position(15 * PER_DAY)
     assert (swept.snapshots, swept.segments, swept.problem) == (3, 15, "")
     assert len(archive.segments()) == DAYS - 15
-    assert span(archive).oldest.bookmark == log.position(15 * PER_DAY)
+    assert restorable_range(archive).oldest.bookmark == log.position(15 * PER_DAY)
     check_kept(store, log, tmp_path / "r")
     with pytest.raises(BookmarkError):
         archive.plan(log.position(20))
@@ -109,7 +109,7 @@ def test_what_is_below_the_newest_snapshot_that_is_old_enough_goes(
 
 def test_a_second_sweep_finds_nothing_and_reads_no_chunk_again(store: MemoryStore) -> None:
     keeper = retention(store)
-    assert keeper.sweep().snapshots == 3
+    assert keeper.delete_expired().snapshots == 3
     reads: list[str] = []
 
     def note(operation: str, name: str) -> None:
@@ -117,7 +117,7 @@ def test_a_second_sweep_finds_nothing_and_reads_no_chunk_again(store: MemoryStor
             reads.append(name)
 
     store.fail = note
-    again = Retention(Archive(store, DATABASE), lambda: store.time, checked=keeper.checked).sweep()
+    again = Retention(Archive(store, DATABASE), lambda: store.time, checked=keeper.checked).delete_expired()
     assert (again.snapshots, again.segments, again.snapshot_chunks, again.problem) == (0, 0, 0, "")
     assert reads == []
 
@@ -126,7 +126,7 @@ def test_chunks_that_only_old_manifests_named_go_and_shared_ones_stay(
     store: MemoryStore, log: Log, tmp_path: Path
 ) -> None:
     before = {one.name for one in store.list(f"databases/{DATABASE}/chunks")}
-    swept = retention(store).sweep()
+    swept = retention(store).delete_expired()
     after = {one.name for one in store.list(f"databases/{DATABASE}/chunks")}
     assert swept.snapshot_chunks == len(before) - len(after) > 0
     assert after == named_chunks(store)
@@ -146,22 +146,22 @@ def test_a_young_database_loses_nothing(log: Log) -> None:
     store.time += COLD_RETENTION_SECONDS - 1
     store.settle()
     before = dict(store.objects)
-    assert retention(store).sweep() == RetentionResult()
+    assert retention(store).delete_expired() == RetentionResult()
     assert store.objects == before
 
 
 def test_an_archive_without_anything_is_swept_too() -> None:
-    assert retention(MemoryStore()).sweep() == RetentionResult()
+    assert retention(MemoryStore()).delete_expired() == RetentionResult()
 
 
 @pytest.mark.parametrize("off", [COLD_CLOCK_SECONDS + 1, -COLD_CLOCK_SECONDS - 1])
 def test_nothing_goes_while_the_clocks_disagree(store: MemoryStore, off: float) -> None:
     store.settle()
     before = dict(store.objects)
-    swept = retention(store, off=off).sweep()
+    swept = retention(store, off=off).delete_expired()
     assert "the clock of cold storage memory differs" in swept.problem
     assert store.objects == before
-    assert retention(store, off=off * 0.99).sweep().snapshots == 3
+    assert retention(store, off=off * 0.99).delete_expired().snapshots == 3
 
 
 def test_a_clock_that_jumps_ahead_removes_nothing_that_is_young(
@@ -169,15 +169,17 @@ def test_a_clock_that_jumps_ahead_removes_nothing_that_is_young(
 ) -> None:
     """Of a folder on this machine both clocks are one. Everything but the newest state was gone for good."""
     keeper = Retention(Archive(store, DATABASE), lambda: store.time)
-    assert keeper.sweep() == RetentionResult(), "nobody knows yet for how long the clock has been right"
+    assert keeper.delete_expired() == RetentionResult(), (
+        "nobody knows yet for how long the clock has been right"
+    )
     store.time += DAY
-    assert keeper.sweep().snapshots == 3
+    assert keeper.delete_expired().snapshots == 3
     store.time += 60 * DAY
     for _ in range(3):
-        assert keeper.sweep().segments <= 1
+        assert keeper.delete_expired().segments <= 1
         store.time += DAY / 4
     store.time -= 60 * DAY
-    keeper.sweep()
+    keeper.delete_expired()
     check_kept(store, log, tmp_path / "r", days=28)
     assert len(store.list("times")) <= 2
 
@@ -190,10 +192,10 @@ def test_a_retention_shorter_than_the_grace_is_refused(store: MemoryStore) -> No
 def test_a_run_that_is_under_way_keeps_its_chunks(store: MemoryStore) -> None:
     name = f"databases/{DATABASE}/chunks/{'e' * 16}/{'0' * 64}"
     store.put(name, b"of a run whose manifest is not written yet")
-    retention(store).sweep()
+    retention(store).delete_expired()
     assert name in store.objects
     store.time += COLD_GRACE_SECONDS
-    assert retention(store).sweep().snapshot_chunks >= 1
+    assert retention(store).delete_expired().snapshot_chunks >= 1
     assert name not in store.objects
 
 
@@ -211,8 +213,8 @@ def test_nothing_goes_unless_the_snapshot_that_stays_was_read_whole(store: Memor
         store.change(chunk, store.objects[chunk][0][:-1] + b"?")
     store.settle()
     before = dict(store.objects)
-    swept = retention(store).sweep()
-    assert swept.damaged == (chunk,)
+    swept = retention(store).delete_expired()
+    assert swept.corrupt == (chunk,)
     assert chunk in swept.problem
     assert store.objects == before
 
@@ -224,7 +226,7 @@ def test_nothing_goes_while_the_log_has_a_gap(store: MemoryStore) -> None:
     store.objects.pop(str(name))
     store.settle()
     before = dict(store.objects)
-    assert "has a gap after" in retention(store).sweep().problem
+    assert "has a gap after" in retention(store).delete_expired().problem
     assert store.objects == before
 
 
@@ -233,8 +235,8 @@ def test_a_manifest_that_cannot_be_read_keeps_all_chunks(store: MemoryStore, log
     made = fork(Archive(store, DATABASE), FORK, log.position(80), lambda: 0.0)
     store.change(str(made.state.name), b"damaged")
     chunks = {one.name for one in store.list(f"databases/{DATABASE}/chunks")}
-    swept = retention(store).sweep()
-    assert swept.damaged == (str(made.state.name),)
+    swept = retention(store).delete_expired()
+    assert swept.corrupt == (str(made.state.name),)
     assert {one.name for one in store.list(f"databases/{DATABASE}/chunks")} == chunks
 
 
@@ -246,13 +248,13 @@ def test_a_fork_keeps_what_it_needs_of_its_parent_and_no_more(
 ) -> None:
     goal = 11 * PER_DAY + 1
     made = fork(Archive(store, DATABASE), FORK, log.position(goal), lambda: 0.0)
-    swept = retention(store).sweep()
+    swept = retention(store).delete_expired()
     assert (swept.snapshots, swept.segments) == (3, 15 - 2)
     path = tmp_path / "r"
     for _ in range(2):
         assert restored(Archive(store, FORK), made.state.bookmark, path) == log.entries[goal - 1].image
         store.time += 10 * DAY
-        retention(store).sweep()
+        retention(store).delete_expired()
     check_kept(store, log, path, days=10)
 
 
@@ -269,9 +271,9 @@ def test_what_a_fork_needs_no_more_goes_with_its_pin(store: MemoryStore, log: Lo
     )
     assert snapshot.owners == set()
     store.time += COLD_RETENTION_SECONDS + DAY
-    assert retention(store, FORK).sweep().snapshots == 1
+    assert retention(store, FORK).delete_expired().snapshots == 1
     assert pin_name(DATABASE, FORK) in store.objects
-    swept = retention(store).sweep()
+    swept = retention(store).delete_expired()
     assert pin_name(DATABASE, FORK) not in store.objects
     assert swept.snapshot_chunks > 0
     assert {one.name for one in store.list(f"databases/{DATABASE}/chunks")} == named_chunks(store)
@@ -282,10 +284,10 @@ def test_what_a_fork_needs_no_more_goes_with_its_pin(store: MemoryStore, log: Lo
 def test_while_a_fork_is_made_nothing_that_it_may_need_goes(store: MemoryStore) -> None:
     store.put(pin_name(DATABASE, FORK), b"pin")
     kept = {one.name for kind in ("chunks", "log") for one in store.list(f"databases/{DATABASE}/{kind}")}
-    assert retention(store).sweep().segments == 0
+    assert retention(store).delete_expired().segments == 0
     assert kept <= set(store.objects)
     store.time += COLD_GRACE_SECONDS
-    assert retention(store).sweep().segments > 0, "nobody makes it any more"
+    assert retention(store).delete_expired().segments > 0, "nobody makes it any more"
     assert pin_name(DATABASE, FORK) not in store.objects
 
 
@@ -314,7 +316,7 @@ def test_a_sweep_and_a_fork_at_once_leave_a_whole_fork_or_none(
 
 
 def sweep_now(store: MemoryStore) -> None:
-    retention(store).sweep()
+    retention(store).delete_expired()
 
 
 def fork_now(goal: Bookmark, made: list[bool], store: MemoryStore) -> None:
@@ -343,7 +345,7 @@ def test_a_fork_of_a_fork_that_is_made_during_a_sweep_keeps_what_its_parent_give
             store.delete(str(made.state.name))
 
     store.fail = move_on
-    retention(store).sweep()
+    retention(store).delete_expired()
     (name, _) = Archive(store, "5ec0").snapshots()[0]
     image = restored(Archive(store, "5ec0"), name.bookmark, tmp_path / "r")
     assert image == log.entries[goal - 1].image
@@ -358,15 +360,15 @@ def test_cut_after_any_delete_all_that_is_kept_can_be_restored(
     whole = lived.copy()
     fork(Archive(whole, DATABASE), FORK, log.position(23), lambda: 0.0)
     begun = whole.copy()
-    retention(whole).sweep()
+    retention(whole).delete_expired()
     deletes = len(begun.objects) - len(whole.objects)
     assert deletes > 15
     for at in range(1, deletes + 1, 3):
         store = begun.copy()
         store.crash_at = at
         with pytest.raises(Crash):
-            retention(store).sweep()
+            retention(store).delete_expired()
         store.crash_at = None
         check_kept(store, log, tmp_path / "r")
-        retention(store).sweep()
+        retention(store).delete_expired()
         assert store.objects.keys() == whole.objects.keys()

@@ -16,7 +16,7 @@ from tests.unit.cold_world import DATABASE, Log, MemoryStore, begun, restored
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.names import SegmentName
 from raylite.actors.cold.upload_schedule import InspectArchive, UploadSchedule, UploadSegment
-from raylite.actors.cold.uploader import Uploader, until_set_back
+from raylite.actors.cold.uploader import Uploader, until_clock_set_back
 from raylite.actors.core.chunk import describe_all
 from raylite.actors.core.entry_writer import EntryWriter
 from raylite.policies.bookmark import Bookmark, origin
@@ -54,7 +54,7 @@ def test_first_it_finds_out_what_is_held() -> None:
     assert core.begin(0.0) == InspectArchive()
     assert core.begin(100.0) is None, "one attempt at a time"
     core.inspected(position(5), position(5), 10, 0.0)
-    assert core.held == position(5)
+    assert core.archived == position(5)
 
 
 def test_little_waits_for_its_time_and_much_for_nothing() -> None:
@@ -85,7 +85,7 @@ def test_what_an_upload_did_not_take_is_due_at_once() -> None:
     core.committed(COLD_SEGMENT_BYTES + 10, 0.0)
     core.begin(20.0)
     core.uploaded(position(6), None, COLD_SEGMENT_BYTES, drained=False)
-    assert core.held == position(5), "no entry is whole yet"
+    assert core.archived == position(5), "no entry is whole yet"
     assert core.begin(20.0) == UploadSegment(position(6), COLD_SEGMENT_BYTES)
     assert core.state(20.0).waiting_bytes == 10
 
@@ -203,10 +203,10 @@ class Ground:
     def jitter(self) -> float:
         return 0.5
 
-    def nonce(self) -> str:
+    def new_upload_id(self) -> str:
         return f"{next(self._nonces):016x}"
 
-    async def work(self, job: Callable[[], T]) -> T:
+    async def run_in_thread(self, job: Callable[[], T]) -> T:
         await asyncio.sleep(0)
         return job()
 
@@ -336,7 +336,7 @@ def test_what_is_there_of_another_history_is_not_taken_for_what_this_one_has(
             await again.wait(lambda: "restored from a snapshot" in again.uploader.state().problem)
             await again.stop()
             assert again.held == []
-            assert not again.uploader.core.covers(other.position(3))
+            assert not again.uploader.schedule.covers(other.position(3))
 
     run(work)
 
@@ -522,7 +522,7 @@ def test_while_the_store_fails_it_says_so_and_goes_on_once_it_works(
         world.store.fail = lambda _operation, _name: None
         await world.wait(lambda: world.held[-1] == log.position(10), 2 * COLD_LONGEST_RETRY_SECONDS)
         state = world.uploader.state()
-        assert (state.problem, state.waiting_bytes, state.held) == ("", 0, str(log.position(10)))
+        assert (state.problem, state.waiting_bytes, state.archived) == ("", 0, str(log.position(10)))
         await world.stop()
 
     run(work)
@@ -633,14 +633,14 @@ def test_no_segment_has_a_time_that_falls_and_the_last_one_of_each_shows_it(
     clock = iter([one * 1_000_000 for one in times])
     writer = EntryWriter(1, START, 0, lambda: next(clock))
     chunks = [made.source for _ in times if isinstance((made := writer.empty()).source, bytes)]
-    assert until_set_back(chunks, held * 1_000_000) == chunks[:first]
+    assert until_clock_set_back(chunks, held * 1_000_000) == chunks[:first]
 
 
 def test_deferred_uploader_sends_no_request_until_it_is_due_or_flushed(log: Log) -> None:
     async def work() -> None:
         world, requests = World(log), list[str]()
         world.store.fail = lambda operation, _name: requests.append(operation)
-        world.uploader.core.defer(virtual_loop.now() + 10)
+        world.uploader.schedule.defer(virtual_loop.now() + 10)
         world.confirm(3)
         await asyncio.sleep(5)
         assert not requests

@@ -37,5 +37,5 @@ def test_cancellation_fences_the_download_and_waits_for_its_thread(tmp_path, mon
         assert task.cancelled()
         assert fenced.is_set()
 
-    monkeypatch.setattr(replay, "advance", download)
+    monkeypatch.setattr(replay, "catch_up", download)
     asyncio.run(main())

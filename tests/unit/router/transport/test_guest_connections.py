@@ -19,7 +19,7 @@ from raylite.actors.service import service as services
 from raylite.actors.service.service import Service
 from raylite.actors.stream import trunk_pool
 from raylite.actors.stream.codec import Payload, decode_payload, encode_payload
-from raylite.actors.stream.connection import Connection, Handler, Later
+from raylite.actors.stream.connection import Connection, DeferredReply, Handler
 from raylite.actors.stream.hello import Endpoint
 from raylite.policies import limits
 from raylite.policies.errors import Error, NoReply, NotPrimary, Unreachable
@@ -166,7 +166,7 @@ def test_fence_within_a_handler_stops_all_further_requests_and_results(hosted: b
             dialled = await fenced.dial(FOLLOWER, fenced.handle)
             await dialled.call(append(0))
             connection = await world.client.connection("primary:a")
-            late: Later[Payload] = Later()
+            late: DeferredReply[Payload] = DeferredReply()
 
             def respond(connection: Connection, payload: Payload) -> Awaitable[Payload]:
                 if payload == append(1):
@@ -274,7 +274,7 @@ def test_client_closes_old_channels_unless_they_are_needed(monkeypatch: pytest.M
             transaction = await used("transaction", query(transaction=b"t"))
             committed = await used("committed", query(transaction=b"t"), query(Mode.COMMIT, b"t"))
             waiting = await used("waiting", query())
-            cast("Echo", world.services["primary:waiting"]).respond = lambda *_: Later[Payload]()
+            cast("Echo", world.services["primary:waiting"]).respond = lambda *_: DeferredReply[Payload]()
             waiting.post(query(), lambda reply: None)
             others = [await used(str(number), query()) for number in range(20)]
             assert (transaction.is_open, waiting.is_open, committed.is_open) == (True, True, False)
