@@ -12,8 +12,7 @@ from collections.abc import AsyncGenerator
 from typing import Final
 
 from raylite.actors.platform import machine
-from raylite.actors.platform.executor import DaemonExecutor
-from raylite.actors.platform.lane import Lane
+from raylite.actors.platform.executor import DaemonExecutor, Lane
 
 _UPLOADS: Final = DaemonExecutor(16, "cold-upload")
 _RESTORES: Final = DaemonExecutor(8, "cold-restore")

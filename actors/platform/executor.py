@@ -1,4 +1,4 @@
-"""A thread pool that keeps working after the main thread has returned.
+"""A thread pool that keeps working after the main thread has returned, and lanes through which tenants share it.
 
 `ThreadPoolExecutor` rejects work from that moment, although the program's non-daemon threads may still use raylite,
 and `raylite.shutdown` runs later still. Code that can run in a user's process uses this pool instead.
@@ -11,6 +11,7 @@ import contextvars
 import os
 import queue
 import threading
+from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
 from functools import partial
@@ -87,17 +88,59 @@ class DaemonExecutor(Executor):
 
     def _run(self, future: Future[T], work: Callable[[], T]) -> None:
         try:
-            if future.set_running_or_notify_cancel():
-                future.set_result(work())
-        except BaseException as error:  # noqa: BLE001 - the future's owner receives it
-            future.set_exception(error)
+            _complete(future, work)
         finally:
             with self._lock:
                 self._unfinished.discard(future)
 
 
+class Lane(Executor):
+    """Runs calls in order on a shared pool, at most `limit` at a time. It has no thread of its own.
+
+    Each call joins the back of the pool's queue only when the lane is below its limit, so busy lanes take turns.
+    The owner must bound the number of calls that it submits.
+    """
+
+    def __init__(self, pool: Executor, limit: int = 1) -> None:
+        self._pool, self._limit = pool, limit
+        self._lock = threading.Lock()
+        self._waiting: deque[tuple[Future[Any], Callable[[], Any]]] = deque()
+        self._running = 0
+
+    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+        """Schedule a call."""
+        future: Future[T] = Future()
+        work = partial(fn, *args, **kwargs)
+        with self._lock:
+            if self._running < self._limit:
+                self._pool.submit(self._run, future, work)
+                self._running += 1
+            else:
+                self._waiting.append((future, work))
+        return future
+
+    def _run(self, future: Future[T], work: Callable[[], T]) -> None:
+        try:
+            _complete(future, work)
+        finally:
+            with self._lock:
+                if self._waiting:
+                    self._pool.submit(partial(self._run, *self._waiting.popleft()))
+                else:
+                    self._running -= 1
+
+
+def _complete(future: Future[T], work: Callable[[], T]) -> None:
+    """Run `work` unless the future was cancelled, and give the future its result or exception."""
+    try:
+        if future.set_running_or_notify_cancel():
+            future.set_result(work())
+    except BaseException as error:  # noqa: BLE001 - the future's owner receives it
+        future.set_exception(error)
+
+
 async def to_daemon_thread(work: Callable[[], T]) -> T:
-    """As `asyncio.to_thread`, for an event loop whose default executor belongs to the user."""
+    """Run `work` on a new daemon thread. Use it where the event loop's default executor belongs to the user."""
     executor = DaemonExecutor(1, "raylite-call")
     try:
         return await asyncio.wrap_future(executor.submit(contextvars.copy_context().run, work))
