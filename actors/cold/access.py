@@ -10,7 +10,7 @@ from typing import Final, TypeVar
 
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.connections import MARKER_SECONDS, connect
-from raylite.actors.cold.fenced_store import FencedStore, StoreFencedError
+from raylite.actors.cold.store import ObjectInfo, Store
 from raylite.actors.platform import machine
 from raylite.policies.errors import Error, Invalid, Overloaded, StorageFull, Unreachable
 from raylite.policies.system import Settings
@@ -18,6 +18,58 @@ from raylite.policies.system import Settings
 T = TypeVar("T")
 _MAX_JOBS: Final = 4096
 """Limit on a database's waiting jobs of one kind. Only time travel has more than a few."""
+
+
+class StoreFencedError(Exception):
+    """The owner of the store has stopped. This is not an `Error`, so that no code retries the request."""
+
+
+class FencedStore:
+    """A `Store` that connects at its first request and sends none once `is_fenced` returns True.
+
+    A stopped service does not wait for a thread that uses cold storage, because the store can hang. The fence ends that
+    thread at its next request. As with a killed process, only a request that was already sent can still take effect.
+    """
+
+    def __init__(self, address: str, connect: Callable[[], Store], is_fenced: Callable[[], bool]) -> None:
+        self._address, self._connect, self._is_fenced = address, connect, is_fenced
+        self._store: Store | None = None
+
+    @property
+    def address(self) -> str:
+        """See `Store.address`."""
+        return self._address
+
+    def put(self, name: str, data: bytes) -> None:
+        """See `Store.put`."""
+        self._connected().put(name, data)
+
+    def sync(self, name: str) -> None:
+        """See `Store.sync`."""
+        self._connected().sync(name)
+
+    def read(self, name: str, first: int = 0, size: int | None = None) -> bytes | None:
+        """See `Store.read`."""
+        return self._connected().read(name, first, size)
+
+    def list(self, prefix: str, after: str = "") -> list[ObjectInfo]:
+        """See `Store.list`."""
+        return self._connected().list(prefix, after)
+
+    def delete(self, name: str) -> None:
+        """See `Store.delete`."""
+        self._connected().delete(name)
+
+    def now(self) -> float:
+        """See `Store.now`."""
+        return self._connected().now()
+
+    def _connected(self) -> Store:
+        if self._store is None and not self._is_fenced():
+            self._store = self._connect()
+        if self._store is None or self._is_fenced():
+            raise StoreFencedError
+        return self._store
 
 
 class ArchiveAccess:

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from raylite.actors.cold.fenced_store import StoreFencedError
+from raylite.actors.cold.access import StoreFencedError
 from raylite.actors.primary import replay
 from raylite.policies.bookmark import origin
 
