@@ -14,7 +14,7 @@ from raylite.actors.cold.segment_reader import SegmentReader
 from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.actors.platform.machine import boottime
 from raylite.actors.storage.files import RealFiles
-from raylite.actors.storage.generation import Generation, Replay
+from raylite.actors.storage.generation import FileReplay, Generation
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import BookmarkError, Corrupt, Unreachable
 from raylite.policies.limits import COLD_NEAR_SECONDS
@@ -79,7 +79,7 @@ def _apply_or_restore(archive: Archive, generation: Generation, goal: Bookmark) 
 
 def _apply_log(archive: Archive, generation: Generation, goal: Bookmark, chain: SegmentChain) -> Generation:
     reader = SegmentReader(archive.store)
-    with Replay(generation, goal) as replay:
+    with FileReplay(generation, goal) as replay:
         for segment_range in chain.ranges:
             for encoded in reader.log_chunks(segment_range.segment, segment_range.after, segment_range.last):
                 replay.write(encoded)

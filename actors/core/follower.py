@@ -72,7 +72,7 @@ class FollowerLog:
     Attributes:
         discarded: The log was corrupt and has been discarded.
         dropped: The database has been deleted.
-        has_room: Whether the disk has free space, as reported to leaders. The caller sets it.
+        has_space: Whether the disk has free space, as reported to leaders. The caller sets it.
         wall_us: The follower's wall clock, as reported to leaders. The caller sets it.
     """
 
@@ -94,7 +94,7 @@ class FollowerLog:
         self.database, self.incarnation, self.stored = database, incarnation, stored
         self.discarded, self.dropped = discarded, dropped
         self.promise_state = PromiseState(promised, started, lease_seconds)
-        self.has_room = True
+        self.has_space = True
         self.wall_us = 0
         self._on_demand = False
         self._joined_at = started
@@ -158,7 +158,7 @@ class FollowerLog:
                 return self._promise(PendingPromise(message, to), now)
             case m.Append():
                 return self._append(message, to, now)
-            case m.Read():
+            case m.ReadChunks():
                 return [self._read(message, to)]
             case m.Rebase():
                 return self._rebase(message, to)
@@ -295,7 +295,7 @@ class FollowerLog:
             message.epoch,
             position,
             leased,
-            self.has_room,
+            self.has_space,
             bootstrapped,
             self.wall_us,
         )
@@ -329,7 +329,7 @@ class FollowerLog:
         position = message.base.position
         return [*changes, SendReply(to, m.Rebased(self.database, message.number, message.epoch, position))]
 
-    def _read(self, message: m.Read, to: object) -> Effect:
+    def _read(self, message: m.ReadChunks, to: object) -> Effect:
         after, index, chosen = message.after, self.index, self.stored.read(message.after, message.limit)
         if chosen is not None:
             chunks, locations = index.chunks[chosen], index.locations[chosen]
@@ -338,10 +338,10 @@ class FollowerLog:
             return ReadUnindexed(to, after, message.limit, index.tail, self.committed)
         return SendReply(to, self.position_not_found(after))
 
-    def position_not_found(self, after: Bookmark) -> m.Missing:
+    def position_not_found(self, after: Bookmark) -> m.PositionNotFound:
         """Return the reply to a read after a position that is not in the log. It states the range of the log."""
         start = self.stored.start if self.base.sequence else None
-        return m.Missing(self.database, after, self.base, self.index.tail, start)
+        return m.PositionNotFound(self.database, after, self.base, self.index.tail, start)
 
 
 class Lease(msgspec.Struct, frozen=True):

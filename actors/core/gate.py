@@ -100,7 +100,7 @@ class Respond(msgspec.Struct, frozen=True):
     error: Error | None
 
 
-class Waiting(msgspec.Struct, frozen=True):
+class HeldResponse(msgspec.Struct, frozen=True):
     """A response that is held at the output gate.
 
     Attributes:
@@ -132,8 +132,8 @@ class QueryGate:
         self._limit = 2 * limits.WAITING_QUERIES
         # Steps of open transactions may exceed the limit. The gate has a slot for every admitted query, because a
         # query that has already run can no longer be rejected.
-        self._queue: CommitQueue[Waiting] = CommitQueue(self._limit + limits.WAITING_QUERIES)
-        self.awaiting_lease: list[Waiting] = []
+        self._queue: CommitQueue[HeldResponse] = CommitQueue(self._limit + limits.WAITING_QUERIES)
+        self.awaiting_lease: list[HeldResponse] = []
         self._admitted = 0
         self._next_check_at = -math.inf
         self._responsive_count = 0
@@ -146,14 +146,14 @@ class QueryGate:
 
     # Admission
 
-    def admit(self, bookmark: Bookmark | None, now: float, *, goes_on: bool = False) -> None:
-        """Admit a query or raise. Call `dismissed` once for each admitted query.
+    def admit(self, bookmark: Bookmark | None, now: float, *, in_transaction: bool = False) -> None:
+        """Admit a query or raise. Call `release_slot` once for each admitted query.
 
         Args:
             bookmark: The state that the query must see, if any.
             now: The current time.
-            goes_on: The query continues an open transaction. It may use reserved capacity, because the queries that
-                fill the limit may be waiting for that transaction to end.
+            in_transaction: The query continues an open transaction. It may use reserved capacity, because the queries
+                that fill the limit may be waiting for that transaction to end.
 
         Raises:
             NotPrimary: This primary has stopped or may have been replaced.
@@ -166,7 +166,7 @@ class QueryGate:
             raise self._not_primary()
         if now >= self._next_check_at or self._leader.lacks_space:
             self._check_quorum(now)
-        limit = self._queue.bound if goes_on else self._limit
+        limit = self._queue.bound if in_transaction else self._limit
         if self._admitted >= limit:
             raise Overloaded(
                 f"database {self.name!r} has reached its limit of {limit:,} queries in flight",
@@ -176,7 +176,7 @@ class QueryGate:
             self._check_bookmark(bookmark, now)
         self._admitted += 1
 
-    def dismissed(self) -> None:
+    def release_slot(self) -> None:
         """Free the slot of an admitted query that has been answered or abandoned."""
         self._admitted -= 1
 
@@ -190,24 +190,24 @@ class QueryGate:
             raise self._storage_full()
         self._next_check_at = now + limits.QUORUM_LOOK_SECONDS
 
-    def refusal_of_writes(self, now: float) -> StorageFull | None:
+    def write_rejection(self, now: float) -> StorageFull | None:
         """Return the error for new writes if too few followers have disk space. Reads may still run."""
         return (
             self._storage_full()
-            if self._leader.lacks_space and not self._leader.voters.has_room(now)
+            if self._leader.lacks_space and not self._leader.voters.has_space(now)
             else None
         )
 
     def _check_bookmark(self, bookmark: Bookmark, now: float) -> None:
         """Validate a bookmark. A higher epoch indicates a newer primary, unless the lease is still valid."""
         self._history.check_database(bookmark)
-        if bookmark.epoch > self._leader.epoch and not self._leader.may_answer(now):
+        if bookmark.epoch > self._leader.epoch and not self._leader.holds_lease(now):
             raise self._not_primary()
         self._history.check(bookmark)
 
     # Releasing responses
 
-    def finished(self, waiting: Waiting, now: float) -> list[Respond]:
+    def finished(self, waiting: HeldResponse, now: float) -> list[Respond]:
         """Hold the response of a finished query until everything that it may have seen is committed."""
         if self._stopped:
             return [self._fail(waiting)]
@@ -241,22 +241,22 @@ class QueryGate:
         self.awaiting_lease = []
         return [self._fail(one) for one in waiting]
 
-    def _release(self, waiting: Sequence[Waiting], now: float) -> list[Respond]:
+    def _release(self, waiting: Sequence[HeldResponse], now: float) -> list[Respond]:
         """Release committed responses. A write's commit proves leadership, but a read needs a valid lease now."""
         reads = [one for one in waiting if not one.wrote]
-        if reads and not self._leader.may_answer(now):
+        if reads and not self._leader.holds_lease(now):
             self.awaiting_lease += reads
             waiting = [one for one in waiting if one.wrote]
         return [Respond(one.token, one.position, None) for one in waiting]
 
-    def _has_timed_out(self, waiting: Waiting, now: float) -> bool:
+    def _has_timed_out(self, waiting: HeldResponse, now: float) -> bool:
         if waiting.deadline <= now or waiting.since is None:
             return waiting.deadline <= now
         return now - max(waiting.since, self._leader.commit_index.advanced_at) >= limits.CONFIRM_SECONDS
 
     # Errors
 
-    def _fail(self, waiting: Waiting) -> Respond:
+    def _fail(self, waiting: HeldResponse) -> Respond:
         error = self._outcome_unknown() if waiting.wrote else self._unavailable()
         return Respond(waiting.token, waiting.position, error)
 

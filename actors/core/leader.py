@@ -21,7 +21,7 @@ from raylite.actors.core.chunk import Chunk
 from raylite.actors.core.progress import PeerProgress, PeerState, follower_peer_id
 from raylite.actors.core.quorum import CommitIndex, Voters
 from raylite.actors.core.sending import DEFAULT_BOUNDS, AppendSender, FlowBounds, SendAppend
-from raylite.actors.core.takeover import Adopted
+from raylite.actors.core.takeover import AdoptedLog
 from raylite.actors.core.window import Window
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.limits import CLOCK_SECONDS
@@ -166,7 +166,7 @@ class Leader:
     """
 
     def __init__(
-        self, database: str, adopted: Adopted, now: float, bounds: FlowBounds = DEFAULT_BOUNDS
+        self, database: str, adopted: AdoptedLog, now: float, bounds: FlowBounds = DEFAULT_BOUNDS
     ) -> None:
         self.database, self.epoch = database, adopted.epoch
         self.clock_us, self._clock_is_exact = adopted.clock_us, False
@@ -205,7 +205,7 @@ class Leader:
         return self.voters.members
 
     @property
-    def changes_members(self) -> bool:
+    def is_changing_members(self) -> bool:
         """Whether a membership change is in progress, or the membership is not yet known to be committed."""
         return self._membership.in_progress
 
@@ -220,9 +220,9 @@ class Leader:
         return peer.is_responsive(now) and not (peer.disk_full or peer.has_no_log)
 
     @property
-    def heals(self) -> bool:
+    def is_repairing(self) -> bool:
         """Whether a follower is about to rejoin or to be replaced, for which this leader must keep running."""
-        return self.changes_members or any(one.has_no_log for one in self.peers.values())
+        return self.is_changing_members or any(one.has_no_log for one in self.peers.values())
 
     @property
     def conflicts(self) -> dict[Member, Bookmark]:
@@ -255,7 +255,7 @@ class Leader:
             position, matched
         )
 
-    def may_answer(self, now: float) -> bool:
+    def holds_lease(self, now: float) -> bool:
         """Return whether the lease is valid, which proves that no other leader has committed anything yet."""
         return not self.fenced and now < self.voters.leased_until()
 
@@ -378,15 +378,17 @@ class Leader:
         match reply:
             case m.Chunks() if reply.after == peer.position:
                 return self._catch_up.forward(peer, reply, chunks, now)
-            case m.Missing() if reply.after == peer.position:
+            case m.PositionNotFound() if reply.after == peer.position:
                 return self._position_not_found(peer, reply, now)
-            case m.Chunks() | m.Missing():  # the reply to an earlier fetch
+            case m.Chunks() | m.PositionNotFound():  # the reply to an earlier fetch
                 return []
             case _:
                 peer.record_failed_fetch()
                 return []
 
-    def _position_not_found(self, peer: PeerProgress, reply: m.Missing, now: float) -> Sequence[Effect]:
+    def _position_not_found(
+        self, peer: PeerProgress, reply: m.PositionNotFound, now: float
+    ) -> Sequence[Effect]:
         """Handle a fetch whose start position is not in the source's log, usually because it was compacted.
 
         A lagging follower restarts its log at the source's base, and a replica rebuilds its database file. The peer's

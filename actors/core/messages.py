@@ -90,7 +90,7 @@ class Append(Message, frozen=True):
     on_demand: bool = False
 
 
-class Read(Message, frozen=True):
+class ReadChunks(Message, frozen=True):
     """Ask a follower for up to about `limit` bytes of chunks after `after`, and at least one if there is one."""
 
     incarnation: str
@@ -281,7 +281,7 @@ class Chunks(Message, frozen=True):
     committed: Bookmark
 
 
-class Missing(Message, frozen=True):
+class PositionNotFound(Message, frozen=True):
     """The reply to a read whose position `after` was truncated or compacted, or belongs to another history.
 
     Attributes:
@@ -341,7 +341,9 @@ class Dropped(Message, frozen=True):
     """The reply to `Drop`: the log is durably deleted, and the node has no files of the database left."""
 
 
-ToFollower = Join | Bootstrap | Promise | Append | Read | Rebase | Compact | ReleaseLease | InspectLog | Drop
+ToFollower = (
+    Join | Bootstrap | Promise | Append | ReadChunks | Rebase | Compact | ReleaseLease | InspectLog | Drop
+)
 FromFollower = (
     Joined
     | Bootstrapped
@@ -352,7 +354,7 @@ FromFollower = (
     | StaleEpoch
     | NoSuchLog
     | Chunks
-    | Missing
+    | PositionNotFound
     | Rebased
     | Compacted
     | LogStatus

@@ -13,7 +13,7 @@ from raylite.actors.core.leader import Effect, Leader
 from raylite.actors.core.progress import PeerProgress, PeerState
 from raylite.actors.core.quorum import Voters
 from raylite.actors.core.sending import FlowBounds
-from raylite.actors.core.takeover import Adopted
+from raylite.actors.core.takeover import AdoptedLog
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.quorum import Member, Members
 
@@ -78,7 +78,7 @@ class OnDemandLeader(Leader):
     """A leader that needs `tick` only while `has_work`."""
 
     def __init__(
-        self, database: str, adopted: Adopted, now: float, bounds: FlowBounds = GUEST_BOUNDS
+        self, database: str, adopted: AdoptedLog, now: float, bounds: FlowBounds = GUEST_BOUNDS
     ) -> None:
         super().__init__(database, adopted, now, bounds)
         self._renew_at = -math.inf
@@ -91,7 +91,7 @@ class OnDemandLeader(Leader):
 
     def has_work(self, now: float) -> bool:
         """Return whether a timer is needed. A silent peer alone needs none, because the host watches it."""
-        return self.changes_members or any(
+        return self.is_changing_members or any(
             (peer.has_no_log and peer.connected) or (peer.is_responsive(now) and self._needs_messages(peer))
             for peer in self.peers.values()
         )

@@ -21,7 +21,7 @@ from raylite.actors.core import leader as lead
 from raylite.actors.core import messages as m
 from raylite.actors.core import takeover as take
 from raylite.actors.core.chunk import Chunk
-from raylite.actors.core.gate import QueryGate, Respond, Waiting
+from raylite.actors.core.gate import HeldResponse, QueryGate, Respond
 from raylite.actors.core.history import History
 from raylite.actors.core.leader import Leader, ProposeMembers
 from raylite.actors.core.on_demand import OnDemandLeader
@@ -48,7 +48,7 @@ class Phase(enum.Enum):
 class BeginEpoch(msgspec.Struct, frozen=True):
     """Create the epoch's first entry, an EMPTY one after the adopted tail, and pass it to `PrimaryCore.replicate`."""
 
-    adopted: take.Adopted
+    adopted: take.AdoptedLog
 
 
 class StartReplay(msgspec.Struct, frozen=True):
@@ -160,7 +160,7 @@ class PrimaryCore:
 
     # Replication events
 
-    def begin(self, adopted: take.Adopted, now: float) -> list[Effect]:
+    def begin(self, adopted: take.AdoptedLog, now: float) -> list[Effect]:
         """Start to lead from the adopted log, and commit the first entry of the new epoch."""
         self.phase = Phase.COMMITTING
         self.leader = self._make_leader(adopted, now)
@@ -248,7 +248,7 @@ class PrimaryCore:
             self.leader.expect_absent(now)
         return self._with_consequences(self.leader.propose(chunks, now), now)
 
-    def finished(self, waiting: Waiting, now: float) -> Sequence[Effect]:
+    def finished(self, waiting: HeldResponse, now: float) -> Sequence[Effect]:
         """Hold the response of a finished query until it is safe to send. See `QueryGate.finished`."""
         assert self.queries is not None, "a query runs only after the takeover"
         released = self.queries.finished(waiting, now)
@@ -312,7 +312,7 @@ class PrimaryCore:
         if peer is None or peer.member is None or commit_position is None or self.history is None:
             return None
         # A lost history may have the higher epoch. Then only the lease rules out a newer primary.
-        is_newest = reply.epoch == leader.epoch or leader.may_answer(now) or commit_position == peer.conflict
+        is_newest = reply.epoch == leader.epoch or leader.holds_lease(now) or commit_position == peer.conflict
         is_lacking = not self.history.covers(commit_position) or self.history.contradicts(commit_position)
         return commit_position if is_newest and is_lacking else None
 
@@ -321,7 +321,7 @@ class PrimaryCore:
             self.database, members, self.directory, jitter=jitter, lease_seconds=self._lease_seconds
         )
 
-    def _make_leader(self, adopted: take.Adopted, now: float) -> lead.Leader:
+    def _make_leader(self, adopted: take.AdoptedLog, now: float) -> lead.Leader:
         kind = OnDemandLeader if self.on_demand else lead.Leader
         return kind(self.database, adopted, now, self._bounds)
 

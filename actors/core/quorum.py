@@ -81,7 +81,7 @@ class Voters:
         """Return whether a quorum has replied recently."""
         return self._is_quorum(lambda peer: True, now)
 
-    def has_room(self, now: float) -> bool:
+    def has_space(self, now: float) -> bool:
         """Return whether a responsive quorum has enough disk space for new writes."""
         return self._is_quorum(lambda peer: not peer.low_space, now)
 

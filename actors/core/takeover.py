@@ -23,7 +23,7 @@ class RequestPromise(msgspec.Struct, frozen=True):
     message: m.Promise
 
 
-class Adopted(msgspec.Struct, frozen=True):
+class AdoptedLog(msgspec.Struct, frozen=True):
     """The result of a takeover: a quorum has promised `epoch`, and the log continues after `tail`.
 
     Attributes:
@@ -87,7 +87,7 @@ class Takeover:
         self.epoch = 0
         self.promises: dict[Member, m.Promised] = {}
         self._clocks: dict[Member, int] = {}
-        self.adopted: Adopted | None = None
+        self.adopted: AdoptedLog | None = None
         self._highest_seen = 0
         self._number = 0
         self._jitter = jitter
@@ -121,7 +121,7 @@ class Takeover:
         """Do not proceed without the absent members unless the log reaches this entry. None lifts the condition."""
         self.required, self.expects_evidence = committed, False
 
-    def decide(self, now: float) -> Adopted | None:
+    def decide(self, now: float) -> AdoptedLog | None:
         """Return the adopted log if the wait for absent members is over. Call it before each `tick`."""
         return self._adopt(now) if self.awaited_members and self.adopted is None else None
 
@@ -150,7 +150,7 @@ class Takeover:
             return []
         return [self._request_promise(member)]
 
-    def received(self, member: Member, reply: m.FromFollower, now: float) -> Adopted | None:
+    def received(self, member: Member, reply: m.FromFollower, now: float) -> AdoptedLog | None:
         """Handle a follower's reply. Return the adopted log if this reply completes the takeover."""
         if self.adopted is not None:
             return None
@@ -190,7 +190,7 @@ class Takeover:
             self._next_attempt_at = now if self._is_first_rejection else now + RETRY_SECONDS * self._jitter
             self._is_first_rejection = False
 
-    def _adopt(self, now: float) -> Adopted | None:
+    def _adopt(self, now: float) -> AdoptedLog | None:
         source, best = max(
             self.promises.items(), key=lambda item: (len(self._supporters(item[1])), _rank(item[1].tail))
         )
@@ -214,7 +214,7 @@ class Takeover:
             return None
         clocks = sorted(self._clocks.values())
         clock_us = clocks[len(clocks) // 2] if clocks else None
-        self.adopted = Adopted(
+        self.adopted = AdoptedLog(
             self.epoch, best.tail, committed, source, self.members, best.epochs, best.tail_us, clock_us
         )
         return self.adopted

@@ -208,7 +208,7 @@ class Follower(Service):
         full = self._logs.full if self._logs else self._open_error
         if full is not None:
             return [_journal_problem(full)]
-        if self._logs is None or self._logs.has_room:
+        if self._logs is None or self._logs.has_space:
             return []
         return [
             f"the disk of {self._directory} has no space for the next {limits.SEGMENT_BYTES >> 20} MiB of "

@@ -60,7 +60,7 @@ class Journal:
         recovered: The state of each database when the journal was opened, by id. All of it is durable.
         oldest_segment: The number of the oldest segment.
         newest_segment: The number of the segment that is being written.
-        has_room: False if the latest attempt to allocate the next segment failed for lack of space.
+        has_space: False if the latest attempt to allocate the next segment failed for lack of space.
         syncs: The number of calls to `sync` so far.
         sync_seconds: The total duration of those calls.
     """
@@ -81,7 +81,7 @@ class Journal:
         self._files, self._directory, self._lock = files, directory, lock
         self._salts, self._current = recovery.salts, current
         self._segment_bytes, self._salt = segment_bytes, salt
-        self.newest_segment, self.has_room = current.header.number, True
+        self.newest_segment, self.has_space = current.header.number, True
         self._prepared = False
         self._scanned_range: tuple[UnindexedRange, StoredLog] | None = None
         self._broken = ""
@@ -203,10 +203,10 @@ class Journal:
 
         `has_space` tells whether the allocation succeeded. After a failure, every call tries again.
         """
-        if not self._prepared and (self._nearly_full or not self.has_room):
+        if not self._prepared and (self._nearly_full or not self.has_space):
             with self._break_on_error("journal preallocation failed"):
                 self._prepared = segments.prepare(self._files, self._directory, self._segment_bytes)
-            self.has_room = self._prepared
+            self.has_space = self._prepared
 
     @property
     def _nearly_full(self) -> bool:
@@ -308,11 +308,11 @@ class Journal:
         try:
             descriptor = segments.create(self._files, self._directory, header, b"", [needed])
         except StorageFull:
-            self.has_room = self._prepared = False
+            self.has_space = self._prepared = False
             raise
         self._salts[header.number] = header.salt
         self._current = OpenSegment(self._files, descriptor, header, set())
-        self.newest_segment, self.has_room, self._prepared = header.number, True, False
+        self.newest_segment, self.has_space, self._prepared = header.number, True, False
         old.close()
 
     def _read(self, descriptor: int, location: RecordLocation) -> bytes:

@@ -118,9 +118,9 @@ class LogStore:
         self._scan_lock = asyncio.Lock()
 
     @property
-    def has_room(self) -> bool:
+    def has_space(self) -> bool:
         """Whether the journal has space to grow. See `Journal.has_space`."""
-        return self.journal.has_room
+        return self.journal.has_space
 
     @property
     def log_count(self) -> int:
@@ -191,7 +191,7 @@ class LogStore:
             self.journal.reserve(
                 _max_bytes_written(payload, log), for_compaction=isinstance(payload, m.Compact)
             )
-            if log is None and not self.journal.has_room:
+            if log is None and not self.journal.has_space:
                 return to_failure(
                     self.full
                     or StorageFull(
@@ -202,7 +202,7 @@ class LogStore:
             if log is None or (isinstance(payload, m.Join) and log.needs_new_incarnation(payload)):
                 self._answer(reply, self._join(payload.database))
             else:
-                log.has_room, log.wall_us = self.journal.has_room, wall_us()
+                log.has_space, log.wall_us = self.journal.has_space, wall_us()
                 self._carry_out(log, log.receive(payload, reply, boottime()))
                 if isinstance(payload, m.Append) and not payload.on_demand:
                     self._heartbeating[log.database] = log
@@ -242,10 +242,10 @@ class LogStore:
             for log in self._indexed.values():
                 log.stored.unindex_before(self._seen_segment - limits.JOURNAL_INDEXED_SEGMENTS + 1)
             self._indexed = {name: log for name, log in self._indexed.items() if log.index.locations}
-        if self.journal.has_room or now >= self._prepare_at:
+        if self.journal.has_space or now >= self._prepare_at:
             self.journal.prepare()
             self._prepare_at = now + limits.JOURNAL_ROOM_SECONDS
-            self.full = None if self.journal.has_room else self.full
+            self.full = None if self.journal.has_space else self.full
         if self._may_free_segments and now >= self._delete_at:
             self._may_free_segments, self._delete_at = False, now + limits.JOURNAL_DISCARD_SECONDS
             self._delete_segments()
@@ -406,7 +406,7 @@ def _max_bytes_written(payload: m.ToFollower, log: core.FollowerLog | None) -> i
     match payload:
         case m.Append() if payload.chunks or (log and payload.epoch > log.promise_state.promised):
             return record * (_MAX_EXTRA_RECORDS + len(payload.chunks)) + sum(map(len, payload.chunks))
-        case m.Append() | m.InspectLog() | m.Read():
+        case m.Append() | m.InspectLog() | m.ReadChunks():
             return 0
         case m.Bootstrap() | m.Rebase():
             return record * _MAX_EXTRA_RECORDS + len(msgspec.msgpack.encode(payload))

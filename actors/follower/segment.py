@@ -29,7 +29,7 @@ from raylite.actors.follower.records import (
     RecordEncoder,
     RecordFields,
 )
-from raylite.actors.storage.files import Files, is_full, translate_disk_full
+from raylite.actors.storage.files import Files, is_disk_full, translate_disk_full
 from raylite.policies.errors import StorageFull
 from raylite.policies.limits import JOURNAL_ZERO_BYTES
 from raylite.policies.versions import check_stored
@@ -188,7 +188,7 @@ def _reserve(files: Files, descriptor: int, sizes: Sequence[int]) -> None:
             files.allocate(descriptor, size)
         except OSError as error:
             files.truncate(descriptor, 0)
-            if not is_full(error) or size == sizes[-1]:
+            if not is_disk_full(error) or size == sizes[-1]:
                 raise
         else:
             return

@@ -24,7 +24,7 @@ class CommittedLog:
         if not self.waiting_bytes(after):
             return []
         response = await self._replicator.read(after, committed=True)
-        if isinstance(response, m.Missing):
+        if isinstance(response, m.PositionNotFound):
             raise Corrupt(
                 "the database's log",
                 f"entry {after}",

@@ -9,7 +9,7 @@ from functools import partial
 
 import msgspec
 
-from raylite.actors.core.gate import Waiting
+from raylite.actors.core.gate import HeldResponse
 from raylite.actors.features.extensions import READER_EXTENSIONS
 from raylite.actors.platform.machine import boottime
 from raylite.actors.primary.archiving import Archiving
@@ -115,7 +115,7 @@ class Dispatcher:
         if (query.only_reads or query.expect_read) and type(query) is Query:
             if query.transaction:  # it would stay open on a pooled connection
                 raise NotAllowed("a transaction on a read-only connection", "Send the reads as a batch.")
-            self._admit(query.bookmark, goes_on=query.step > 0, checks_key=query.mode is Mode.SETTLE)
+            self._admit(query.bookmark, in_transaction=query.step > 0, checks_key=query.mode is Mode.SETTLE)
             read = Request(query, arrived, seconds)
             response = self._queries[read] = DeferredReply(loop=self._loop)
             if (inline := self.reads.read_inline(query, seconds - waited)) is None:
@@ -127,7 +127,7 @@ class Dispatcher:
             return response
         write = self._job_factories[type(query)](query, arrived, seconds)
         query = write.query
-        self._admit(query.bookmark, goes_on=query.step > 0, checks_key=query.mode is Mode.SETTLE)
+        self._admit(query.bookmark, in_transaction=query.step > 0, checks_key=query.mode is Mode.SETTLE)
         response = self._queries[write] = DeferredReply(loop=self._loop)
         try:
             if query.transaction:
@@ -229,16 +229,18 @@ class Dispatcher:
         await self.reads.close()
         await self.writer.join()
 
-    def _admit(self, bookmark: str, *, goes_on: bool = False, checks_key: bool = False) -> None:
+    def _admit(self, bookmark: str, *, in_transaction: bool = False, checks_key: bool = False) -> None:
         """Admit a query or raise. A rejected query still resets the idle timer."""
         self._idleness.add(1)
         now = boottime()
         try:
-            if (self._drains or now < self.drained_until) and not (goes_on or checks_key):
+            if (self._drains or now < self.drained_until) and not (in_transaction or checks_key):
                 raise NotPrimary(self._name, self._replicator.core.epoch)
-            if not goes_on:
+            if not in_transaction:
                 self._admission.check(self._name, self._admitted)
-            self._gate.admit(Bookmark.parse(bookmark) if bookmark else None, now, goes_on=goes_on)
+            self._gate.admit(
+                Bookmark.parse(bookmark) if bookmark else None, now, in_transaction=in_transaction
+            )
         except Error as error:
             self._served.fail(error)
             self._idleness.add(-1)
@@ -250,7 +252,7 @@ class Dispatcher:
         self._admitted -= 1
         self._admission.in_flight -= 1
         self._idleness.add(-1)
-        self._gate.dismissed()
+        self._gate.release_slot()
 
     # Responses
 
@@ -293,7 +295,7 @@ class Dispatcher:
         now = boottime()
         release = partial(self._release, request, result, now)
         self._replicator.finished(
-            Waiting(release, result.position, result.wrote_entry, request.deadline, now)
+            HeldResponse(release, result.position, result.wrote_entry, request.deadline, now)
         )
 
     def _release(
@@ -324,7 +326,7 @@ class Dispatcher:
 
     def refusal(self) -> Error | None:
         """Return the error that a write gets now, because the followers' disks are full or uploads lag."""
-        return self._gate.refusal_of_writes(boottime()) or (
+        return self._gate.write_rejection(boottime()) or (
             self._archiving.refusal if self._archiving else None
         )
 

@@ -13,7 +13,7 @@ from raylite.actors.cold.boot import open_archive
 from raylite.actors.core.takeover import Takeover
 from raylite.actors.platform import log
 from raylite.actors.service.service import Service
-from raylite.actors.storage.directory import Record
+from raylite.actors.storage.directory import FileRecord
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Corrupt, Error
@@ -53,7 +53,7 @@ def _in_local_files(directory: Path) -> list[Bookmark]:
     with suppress(OSError):
         for path in directory.glob("*/record"):
             with suppress(OSError, Corrupt):
-                record = Record.decode(path.read_bytes())
+                record = FileRecord.decode(path.read_bytes())
                 entries.append(record.goal or record.certain)
     return entries
 

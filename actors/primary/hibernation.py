@@ -35,7 +35,7 @@ async def request_hibernation(
 
 async def upload_and_check_idle(leader: Leader, archiving: Archiving | None) -> bool:
     """Upload the committed log, and return whether nothing else is pending: no entry, repair or conflict."""
-    if leader.heals or leader.conflicts or leader.commit_index.uncommitted:
+    if leader.is_repairing or leader.conflicts or leader.commit_index.uncommitted:
         return False
     position = leader.committed
     if archiving is not None:

@@ -26,7 +26,7 @@ class LogReader:
         self._core, self._link = core, link
         self._silent: set[Member] = set()
 
-    async def read(self, after: Bookmark, *, committed: bool = False) -> m.Chunks | m.Missing:
+    async def read(self, after: Bookmark, *, committed: bool = False) -> m.Chunks | m.PositionNotFound:
         """Return the chunks after a position from some follower, or `Missing` if no follower that responds has it.
 
         The result is empty only if no follower has more. A follower that hangs gets only a share of the timeout, and is
@@ -48,13 +48,13 @@ class LogReader:
                 f"no follower responded to a request for log entries within {limits.CALL_SECONDS:g} s",
             ) from None
 
-    async def _read(self, after: Bookmark, committed: bool) -> m.Chunks | m.Missing:
+    async def _read(self, after: Bookmark, committed: bool) -> m.Chunks | m.PositionNotFound:
         while True:
-            best_reply: m.Chunks | m.Missing | None = None
+            best_reply: m.Chunks | m.PositionNotFound | None = None
             leader = self._core.leader
             agreeing, agreed = (leader.matching_followers, leader.window.start) if leader else ([], after)
             for member in sorted(agreeing, key=lambda one: one in self._silent):
-                if isinstance(best_reply, m.Missing) and member in self._silent:
+                if isinstance(best_reply, m.PositionNotFound) and member in self._silent:
                     break
                 reply = await self._read_from(member, after)
                 if isinstance(reply, m.Chunks):
@@ -66,7 +66,7 @@ class LogReader:
                     best_reply = reply
                     if reply.chunks:
                         return reply
-                elif isinstance(reply, m.Missing):
+                elif isinstance(reply, m.PositionNotFound):
                     best_reply = best_reply or reply
             if best_reply is not None:
                 return best_reply
@@ -85,7 +85,7 @@ class LogReader:
         if connection is None:
             self._link(member).want()
             return None
-        request = m.Read(self._core.database, member.incarnation, after, limits.READ_BYTES)
+        request = m.ReadChunks(self._core.database, member.incarnation, after, limits.READ_BYTES)
         try:
             reply = await connection.call(request, limits.LOG_READ_SECONDS)
         except (Unreachable, NoReply):

@@ -16,7 +16,7 @@ from raylite.actors.core import messages as m
 from raylite.actors.core.entry_writer import EntryWriter, NewChunk
 from raylite.actors.core.history import History
 from raylite.actors.core.leader import Leader
-from raylite.actors.core.takeover import Adopted
+from raylite.actors.core.takeover import AdoptedLog
 from raylite.actors.features.calls.jobs import PrimaryCalls
 from raylite.actors.features.calls.run import CallContext
 from raylite.actors.features.extensions import WRITER_EXTENSIONS
@@ -146,7 +146,7 @@ class Primary(Service):
             ):
                 self.replicator.follow(connection, payload)
                 return None
-            case m.Read(database=self.config.database_id):
+            case m.ReadChunks(database=self.config.database_id):
                 return self._locate(payload.after)
             case _ if isinstance(payload, CursorRequest):
                 if self._cursors is None:
@@ -253,7 +253,7 @@ class Primary(Service):
             return self.served.fail(self._opening.problem)
         return await self._opening.submit(query, boottime() - began, caller)
 
-    async def _locate(self, position: Bookmark) -> m.Chunks | m.Missing | None:
+    async def _locate(self, position: Bookmark) -> m.Chunks | m.PositionNotFound | None:
         """Respond to a starting replica: None if the log has this entry, else what the followers hold instead."""
         if self.replicator is None or not await self.replicator.has_lease():
             raise NotPrimary(self.config.database, self._epoch())
@@ -283,7 +283,7 @@ class Primary(Service):
             self.replicator is None
             or leader is None
             or not await self.replicator.has_lease()
-            or leader.changes_members
+            or leader.is_changing_members
         ):
             return ()
         return tuple(one.follower for one in leader.members.current)
@@ -365,7 +365,7 @@ class Primary(Service):
         )
         if self.is_fenced:  # a takeover would fence the rightful primary
             return
-        self._replaces_corrupt_file = self._directory.is_forgotten()
+        self._replaces_corrupt_file = self._directory.is_invalidated()
         spool = Spool(self._directory.spool, clear=False)
         self._transfers = PrimaryTransfers(self.name, self.region, spool, self._opening)
         self._cursors = Cursors(
@@ -376,7 +376,7 @@ class Primary(Service):
         self.replicator = Replicator(self, self, core)
         self.hold(MemberDiscovery(core.takeover, self.registrar(), self.ask_once).run())
 
-    def begin(self, adopted: Adopted) -> None:
+    def begin(self, adopted: AdoptedLog) -> None:
         """Append the epoch's first entry to the adopted log, after a quorum has accepted this primary."""
         self._entry_writer = EntryWriter(adopted.epoch, adopted.tail, adopted.tail_us, self._time_us)
         self._replicate([self._entry_writer.empty()])
@@ -479,7 +479,7 @@ class Primary(Service):
             )
             if self._dispatcher is None or not self._dispatcher.writer.has_lost_commit:
                 return
-        generation.forget()
+        generation.invalidate()
         self.around.crash(error)
 
     async def on_open(self) -> None:

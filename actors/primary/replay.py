@@ -13,12 +13,12 @@ from raylite.actors.cold.boot import catch_up, catch_up_to
 from raylite.actors.core import messages as m
 from raylite.actors.platform import threads
 from raylite.actors.storage.directory import Directory
-from raylite.actors.storage.generation import Generation, Replay
+from raylite.actors.storage.generation import FileReplay, Generation
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Corrupt, Unreachable
 from raylite.policies.system import Settings
 
-Read = Callable[[Bookmark], Awaitable[m.Chunks | m.Missing]]
+Read = Callable[[Bookmark], Awaitable[m.Chunks | m.PositionNotFound]]
 
 
 class ArchiveReplay:
@@ -115,10 +115,10 @@ async def _replay(
     read: Read, generation: Generation, position: Bookmark, first: m.Chunks | None
 ) -> Generation:
     """Apply the followers' log up to `position`. `first` is its first batch, if that was already read."""
-    with Replay(generation, position) as replay:
+    with FileReplay(generation, position) as replay:
         while replay.reached.digest != position.digest:
             response, first = first or await read(replay.reached), None
-            if isinstance(response, m.Missing) or not response.chunks:
+            if isinstance(response, m.PositionNotFound) or not response.chunks:
                 raise Corrupt(
                     "the database file",
                     f"entry {replay.reached}",
@@ -128,7 +128,7 @@ async def _replay(
     return generation
 
 
-def _write(replay: Replay, chunks: list[bytes], position: Bookmark) -> None:
+def _write(replay: FileReplay, chunks: list[bytes], position: Bookmark) -> None:
     for chunk in chunks:
         if replay.write(chunk).digest == position.digest:
             return

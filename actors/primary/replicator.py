@@ -13,11 +13,11 @@ from raylite.actors.core import primary as core
 from raylite.actors.core.catch_up import FetchChunks, ForwardChunks, SendRebase
 from raylite.actors.core.chunk import describe_all
 from raylite.actors.core.entry_writer import NewChunk
-from raylite.actors.core.gate import Respond, Waiting
+from raylite.actors.core.gate import HeldResponse, Respond
 from raylite.actors.core.leader import ProposeMembers
 from raylite.actors.core.progress import PeerState, follower_peer_id
 from raylite.actors.core.sending import SendAppend
-from raylite.actors.core.takeover import Adopted, RequestPromise
+from raylite.actors.core.takeover import AdoptedLog, RequestPromise
 from raylite.actors.platform.machine import boottime, wall_us
 from raylite.actors.primary.compaction import Compaction
 from raylite.actors.primary.evidence import supply_evidence
@@ -41,7 +41,7 @@ _OnRelease = Callable[[Bookmark, Error | None], None]
 class ReplicatorOwner(Protocol):
     """What the replicator needs from the rest of the primary."""
 
-    def begin(self, adopted: Adopted) -> None:
+    def begin(self, adopted: AdoptedLog) -> None:
         """Create the epoch's first entry, and pass it to `Replicator.replicate`."""
 
     def replay(self, position: Bookmark) -> None:
@@ -90,7 +90,7 @@ class Replicator:
         """Report that the database file has reached the entry that `ReplicatorOwner.replay` asked for."""
         self._carry_out(self.core.replayed())
 
-    def finished(self, waiting: Waiting) -> None:
+    def finished(self, waiting: HeldResponse) -> None:
         """Hold the response of a finished query until everything that the query may have seen is committed."""
         self._carry_out(self.core.finished(waiting, boottime()))
 
@@ -137,13 +137,13 @@ class Replicator:
     async def has_lease(self) -> bool:
         """Return whether the lease is valid now. An on-demand primary first tries to renew it."""
         leader, now = self.core.leader, boottime()
-        if leader is not None and self.core.on_demand and not leader.may_answer(now):
+        if leader is not None and self.core.on_demand and not leader.holds_lease(now):
             decided = asyncio.Event()
             deadline = now + limits.PEER_SILENCE_SECONDS
             on_release: _OnRelease = lambda bookmark, error: decided.set()  # noqa: E731
-            self.finished(Waiting(on_release, leader.committed, False, deadline))
+            self.finished(HeldResponse(on_release, leader.committed, False, deadline))
             await decided.wait()
-        return leader is not None and leader.may_answer(boottime())
+        return leader is not None and leader.holds_lease(boottime())
 
     def resume(self) -> None:
         """Contact all followers, including silent ones, and send each what it lacks."""
@@ -192,7 +192,7 @@ class Replicator:
     def follow(self, connection: Connection, message: m.Follow) -> None:
         """Start to stream the log to a replica over this connection. Raises `NotPrimary`."""
         peer, leader = message.replica, self.core.leader
-        if leader and message.committed.epoch > leader.epoch and leader.may_answer(boottime()):
+        if leader and message.committed.epoch > leader.epoch and leader.holds_lease(boottime()):
             # No later epoch exists while the lease runs: the replica has loaded a clone's entries from cold storage.
             connection.post(m.Diverged(self.core.database, message.committed.epoch), lambda reply: None)
         elif leader and message.committed.epoch > leader.epoch:
@@ -342,7 +342,7 @@ class Replicator:
         connection.post(message, partial(self._received, peer))
 
     def _fetch(self, effect: FetchChunks) -> None:
-        request = m.Read(self.core.database, effect.source.incarnation, effect.after, limits.READ_BYTES)
+        request = m.ReadChunks(self.core.database, effect.source.incarnation, effect.after, limits.READ_BYTES)
         self._link(effect.source).post(request, lambda reply: self._fetched(effect, reply))
 
     def _fetched(self, effect: FetchChunks, reply: Payload | Error | None) -> None:
@@ -391,7 +391,7 @@ class Replicator:
             self.is_idle = True
             self._woken.clear()
             await self._woken.wait()
-        elif leader is not None and leader.heals:
+        elif leader is not None and leader.is_repairing:
             self.review_members()
 
     def _forget_former(self, contacts: set[str]) -> None:

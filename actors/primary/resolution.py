@@ -123,10 +123,10 @@ class Resolution:
     async def _save(self, follower: str, holding: m.LogStatus) -> Path:
         """Build the database at the follower's last entry, which may have been acknowledged too."""
 
-        async def read(after: Bookmark) -> m.Chunks | m.Missing:
-            request = m.Read(holding.database, holding.incarnation, after, limits.READ_BYTES)
+        async def read(after: Bookmark) -> m.Chunks | m.PositionNotFound:
+            request = m.ReadChunks(holding.database, holding.incarnation, after, limits.READ_BYTES)
             reply = await self._service.ask_once(follower, request)
-            if not isinstance(reply, m.Chunks | m.Missing):
+            if not isinstance(reply, m.Chunks | m.PositionNotFound):
                 raise Unreachable(follower, "the follower no longer has the conflicting log")
             return reply
 

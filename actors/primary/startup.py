@@ -69,6 +69,6 @@ async def open_file(
             failed(error)
         except Error as error:  # cold storage denies access, belongs to another system or is corrupt
             if isinstance(error, Corrupt) and generation is not None:
-                generation.forget()  # the replay succeeded, so the local file is corrupt
+                generation.invalidate()  # the replay succeeded, so the local file is corrupt
             failed(Unreachable(actor, f"the database cannot be opened: {describe_problem(error)}"))
         await asyncio.sleep(limits.FULL_RETRY_SECONDS)

@@ -29,7 +29,7 @@ def primary_status(
     in `other_problems` are ignored.
     """
     leader = core.leader if core else None
-    knows_members = leader is not None and leader.may_answer(boottime()) and not leader.changes_members
+    knows_members = leader is not None and leader.holds_lease(boottime()) and not leader.is_changing_members
     problems = [*_problems(core, boottime()), *other_problems, uploads.problem if uploads else ""]
     return ActorStatus(
         name,

@@ -32,12 +32,12 @@ from raylite.actors.replica.wal_appender import AppendedFrames, WalAppender, Wal
 from raylite.actors.replica.wal_index import WalIndex
 from raylite.actors.sqlite.apsw_types import Connection
 from raylite.actors.sqlite.connection import connect
-from raylite.actors.storage.directory import Directory, Record
+from raylite.actors.storage.directory import Directory, FileRecord
 from raylite.actors.storage.files import (
     RealWalMedium,
     WalMedium,
     as_storage_full,
-    is_full,
+    is_disk_full,
     translate_disk_full,
 )
 from raylite.actors.storage.generation import Generation
@@ -116,7 +116,7 @@ class ReplicaFile:
         return cls(Generation.begin(directory, database_id))
 
     @property
-    def record(self) -> Record:
+    def record(self) -> FileRecord:
         """The record of the entries that the database file holds without its WAL."""
         return self._generation.record
 
@@ -245,7 +245,7 @@ class ReplicaFile:
 
     def discard(self) -> None:
         """Make the next generation in this directory start with an empty database."""
-        self._generation.forget()
+        self._generation.invalidate()
 
     def close(self) -> None:
         """Close the file without a checkpoint.
@@ -442,7 +442,7 @@ def sqlite_errors(database: Path, connection: Connection | None = None) -> Gener
         raise as_storage_full(error, str(database)) from error
     except apsw.Error as error:
         os_error = OSError(connection.system_errno if connection else 0, str(error))
-        if isinstance(error, apsw.FullError) or (isinstance(error, apsw.IOError) and is_full(os_error)):
+        if isinstance(error, apsw.FullError) or (isinstance(error, apsw.IOError) and is_disk_full(os_error)):
             raise StorageFull(str(database), f"SQLite has no space to write the file ({error})") from error
         if isinstance(error, apsw.BusyError):
             reason = "another SQLite connection has locked the file and may have changed it"

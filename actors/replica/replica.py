@@ -111,13 +111,13 @@ class Replica(Service):
 
     async def _check_history(self, position: Bookmark) -> Bookmark | None:
         """See `CheckHistory`. Without a response, trust cold storage, so that a partitioned region can still read."""
-        request = m.Read(self.config.database_id, "", position, 0)
+        request = m.ReadChunks(self.config.database_id, "", position, 0)
         with suppress(TimeoutError):
             async with asyncio.timeout(limits.COLD_CHECK_SECONDS):
                 while True:
                     with suppress(Error):
                         reply = await self.ask_once(primary_name(self.config.database), request)
-                        return reply.base if isinstance(reply, m.Missing) else None
+                        return reply.base if isinstance(reply, m.PositionNotFound) else None
                     await asyncio.sleep(limits.ASK_ANOTHER_SECONDS)
         return None
 

@@ -21,7 +21,7 @@ from raylite.actors.scheduler.job import wait_until
 from raylite.actors.sqlite.apsw_types import Row
 from raylite.actors.sqlite.batching import BatchSink
 from raylite.actors.sqlite.execution import Execution
-from raylite.actors.storage.files import is_full
+from raylite.actors.storage.files import is_disk_full
 from raylite.policies import limits
 from raylite.policies.config import Config
 from raylite.policies.cursor import CloseCursor, CursorBatch, CursorRequest, FetchCursor
@@ -351,6 +351,6 @@ class Cursor:
                 self._path(batch).unlink()
 
     def _disk_error(self, error: OSError, path: Path) -> Error:
-        if is_full(error):
+        if is_disk_full(error):
             return StorageFull(str(path), describe_cause(error, str(path)))
         return CursorLost(self._cursors.database, f"temporary storage failed: {describe_cause(error)}")

@@ -44,7 +44,7 @@ _LOCK_POLL_SECONDS: Final = 0.02
 """The pause between attempts to lock a directory. It delays a takeover by at most this much."""
 
 
-class Record(msgspec.Struct, frozen=True):
+class FileRecord(msgspec.Struct, frozen=True):
     """States which log entries a database file contains.
 
     The stored form has a checksum, because a flipped bit could yield a valid bookmark of another epoch.
@@ -67,7 +67,7 @@ class Record(msgspec.Struct, frozen=True):
         return msgspec.json.encode(msgspec.structs.replace(stored, check=stored.checksum()))
 
     @classmethod
-    def decode(cls, encoded: bytes) -> Record:
+    def decode(cls, encoded: bytes) -> FileRecord:
         """Decode a stored record. Raise `Corrupt` if it is invalid."""
         try:
             stored = msgspec.json.decode(encoded, type=_StoredRecord)
@@ -178,14 +178,14 @@ class Directory:
         if lock >= 0:
             os.close(lock)
 
-    def read_record(self) -> Record | None:
+    def read_record(self) -> FileRecord | None:
         """Return the record of the database file, or None if there is none. Raise `Corrupt` if it is invalid."""
         try:
-            return Record.decode((self.path / _RECORD).read_bytes())
+            return FileRecord.decode((self.path / _RECORD).read_bytes())
         except FileNotFoundError:
             return None
 
-    def write_record(self, record: Record) -> None:
+    def write_record(self, record: FileRecord) -> None:
         """Replace the record in one step. Raise `StorageFull` or OSError, and leave the old record, if that fails.
 
         An existing record is overwritten, because ext4 takes a millisecond to flush a file that a rename replaces.
@@ -227,11 +227,11 @@ class Directory:
         """The folder for the temporary files of imports and exports."""
         return self.path / _SPOOL
 
-    def forget(self) -> None:
+    def invalidate(self) -> None:
         """Delete the record, so that no later generation reuses the database file in this directory."""
         (self.path / _RECORD).unlink(missing_ok=True)
 
-    def is_forgotten(self) -> bool:
+    def is_invalidated(self) -> bool:
         """Return whether the last owner left a file and called `invalidate`, as it does when the file is corrupt."""
         return not (self.path / _RECORD).exists() and bool(self.folders())
 

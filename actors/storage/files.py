@@ -16,7 +16,7 @@ from raylite.policies.errors import StorageFull
 _LOCK_RETRY_SECONDS = 0.02
 
 
-def is_full(error: OSError) -> bool:
+def is_disk_full(error: OSError) -> bool:
     """Return whether an error means lack of space: a full disk, an exceeded quota or the file size limit."""
     return error.errno in NO_SPACE_ERRNOS
 
@@ -27,7 +27,7 @@ def translate_disk_full(directory: Path) -> Generator[None]:
     try:
         yield
     except OSError as error:
-        if not is_full(error):
+        if not is_disk_full(error):
             raise
         raise StorageFull(str(directory), describe_cause(error, str(directory))) from error
 
@@ -248,4 +248,4 @@ def write_all(fd: int, data: bytes | bytearray | memoryview, offset: int, what: 
 
 def as_storage_full(error: OSError, what: str) -> StorageFull | OSError:
     """Return `StorageFull` if the error means lack of space, and otherwise the error itself."""
-    return StorageFull(what, describe_cause(error, what)) if is_full(error) else error
+    return StorageFull(what, describe_cause(error, what)) if is_disk_full(error) else error

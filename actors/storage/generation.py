@@ -26,7 +26,7 @@ import msgspec
 
 from raylite.actors.core.chunk import decode_pages, describe, outcomes_of
 from raylite.actors.core.idempotency import IdempotencyKeys
-from raylite.actors.storage.directory import DATABASE, Directory, Record, remove_generation, stop_readers
+from raylite.actors.storage.directory import DATABASE, Directory, FileRecord, remove_generation, stop_readers
 from raylite.actors.storage.files import as_storage_full, write_all
 from raylite.actors.storage.wal_format import EMPTY, PAGE_SIZE
 from raylite.policies.bookmark import Bookmark, origin
@@ -45,19 +45,19 @@ class Generation:
     """
 
     def __init__(
-        self, directory: Directory, path: Path, record: Record, reset_reason: str, *, is_new: bool = True
+        self, directory: Directory, path: Path, record: FileRecord, reset_reason: str, *, is_new: bool = True
     ) -> None:
         self.directory, self.path, self.record, self.reset_reason = directory, path, record, reset_reason
         self.is_new = is_new
         self.database = path / DATABASE
         self.keys = directory.read_keys(record.certain)
-        self._forgotten = False
+        self._invalidated = False
 
     @classmethod
     def begin(cls, directory: Directory, database_id: str) -> Generation:
         """Start a generation with the previous one's file if its record is valid, and otherwise with an empty file.
 
-        If the record has a goal, the file may contain partly applied entries (see `Record`).
+        If the record has a goal, the file may contain partly applied entries (see `FileRecord`).
         """
         try:
             record, database = _find_database_file(directory, database_id)
@@ -90,7 +90,7 @@ class Generation:
                 raise as_storage_full(error, str(path)) from error
 
         return cls._create(
-            directory, Record(database_id, directory.boot, origin(database_id)), write, reset_reason
+            directory, FileRecord(database_id, directory.boot, origin(database_id)), write, reset_reason
         )
 
     @classmethod
@@ -101,7 +101,7 @@ class Generation:
         """
         directory = Directory.claim(path, 0)
         try:
-            cls._create(directory, Record(database_id, directory.boot, certain), write, "")
+            cls._create(directory, FileRecord(database_id, directory.boot, certain), write, "")
         finally:
             directory.release()
 
@@ -122,9 +122,9 @@ class Generation:
 
     @classmethod
     def _create(
-        cls, directory: Directory, record: Record, write: Callable[[Path], None], reset_reason: str
+        cls, directory: Directory, record: FileRecord, write: Callable[[Path], None], reset_reason: str
     ) -> Generation:
-        directory.forget()
+        directory.invalidate()
         folder = directory.next_folder()
         _remove_all_but(directory, folder)
         write(folder / DATABASE)
@@ -170,16 +170,16 @@ class Generation:
         elif goal or certain != self.record.certain:
             self._replace(msgspec.structs.replace(self.record, certain=certain, goal=None))
 
-    def forget(self) -> None:
+    def invalidate(self) -> None:
         """Make the next generation start with an empty file. Any thread may call this."""
-        self._forgotten = True
-        self.directory.forget()
+        self._invalidated = True
+        self.directory.invalidate()
 
-    def _replace(self, record: Record) -> None:
+    def _replace(self, record: FileRecord) -> None:
         self.directory.write_record(record)
         self.record = record
-        if self._forgotten:  # another thread called `invalidate` in the meantime
-            self.directory.forget()
+        if self._invalidated:  # another thread called `invalidate` in the meantime
+            self.directory.invalidate()
 
     def _extend_to_header_size(self) -> None:
         """Extend the file to the size in its header, or SQLite would reject it. Replay fills in the missing pages."""
@@ -190,7 +190,7 @@ class Generation:
                 file.truncate(size)
 
 
-def _find_database_file(directory: Directory, database_id: str) -> tuple[Record | None, Path]:
+def _find_database_file(directory: Directory, database_id: str) -> tuple[FileRecord | None, Path]:
     """Return the record and its database file, or raise `Corrupt`. Without a record, the path is meaningless."""
     record = directory.read_record()
     if record is None:
@@ -224,7 +224,7 @@ def _remove_all_but(directory: Directory, kept: Path) -> None:
             remove_generation(folder)
 
 
-class Replay:
+class FileReplay:
     """Applies log chunks directly to a database file, without a WAL, to bring a new primary's file up to date.
 
     SQLite must not have the file open. Entering this context sets the record's goal to the committed entry `position`.

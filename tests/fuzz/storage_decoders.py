@@ -40,7 +40,7 @@ from raylite.actors.follower.ownership import OWNER as OWNER_FILE
 from raylite.actors.follower.segment import BLOCK_BYTES, SegmentHeader, decode_header, encode_header
 from raylite.actors.replica.wal_index import IndexHeader
 from raylite.actors.sqlite.execution import Execution
-from raylite.actors.storage.directory import Record as CopyRecord
+from raylite.actors.storage.directory import FileRecord as CopyRecord
 from raylite.actors.storage.directory import decode_keys_file, encode_keys_file
 from raylite.actors.storage.wal_format import WalHeader
 from raylite.actors.storage.wal_format import checksum as wal_checksum

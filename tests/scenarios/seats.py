@@ -7,12 +7,12 @@ from collections.abc import Mapping, Sequence
 from tests.scenarios.names import DATABASE, Entries, member_of, members_of, name_of
 
 from raylite.actors.core import follower, primary, replica
-from raylite.actors.core.gate import QueryGate, Waiting
+from raylite.actors.core.gate import HeldResponse, QueryGate
 from raylite.actors.core.log import StoredLog
 from raylite.actors.core.log_index import LogIndex
 from raylite.actors.core.progress import follower_peer_id
 from raylite.actors.core.sending import FlowBounds
-from raylite.actors.core.takeover import Adopted
+from raylite.actors.core.takeover import AdoptedLog
 from raylite.policies.bookmark import origin
 from raylite.policies.errors import NotPrimary
 
@@ -58,7 +58,7 @@ def make(kind: str, name: str, options: Mapping[str, str], entries: Entries, now
                 on_demand=given["on_demand"] == "yes",
             )
             if kind == "leader":
-                adopted = Adopted(epoch, at, committed, members.current[0], members, (), 0)
+                adopted = AdoptedLog(epoch, at, committed, members.current[0], members, (), 0)
                 core.takeover.epoch, core.takeover.adopted = epoch, adopted
                 core.begin(adopted, now)
             return core
@@ -70,7 +70,7 @@ def event(
     """Deliver an event that is not a message, and return its effects."""
     match core, verb, words:
         case follower.FollowerLog(), "space", [answer]:
-            core.has_room = answer == "yes"
+            core.has_space = answer == "yes"
             return []
         case follower.FollowerLog() | primary.PrimaryCore(), "tick", []:
             return core.tick(now)
@@ -116,16 +116,16 @@ def _of_queries(
         case "admit", positions:
             queries_of(core).admit(entries.positions[positions[0]] if positions else None, now)
         case "dismissed", []:
-            queries_of(core).dismissed()
+            queries_of(core).release_slot()
         case "begin_write", []:
-            refusal = queries_of(core).refusal_of_writes(now)
+            refusal = queries_of(core).write_rejection(now)
             if refusal:
                 raise refusal
         case "finished", [token]:
             seen, deadline = entries.positions[given["seen"]], now + float(given["until"])
             since = now if given["since"] == "yes" else None
             queries_of(core)
-            return core.finished(Waiting(token, seen, given["wrote"] == "yes", deadline, since), now)
+            return core.finished(HeldResponse(token, seen, given["wrote"] == "yes", deadline, since), now)
         case "stop", []:
             return core.stop()
         case _:
@@ -170,7 +170,7 @@ def state(core: Core, entries: Entries, now: float) -> str:
             assert lead is not None
             window = f"{show(lead.window.start)}..{show(lead.window.position(lead.window.end))}"
             peers = [f"{peer_name(core, one.id)} {one.state.name} {one.acked}" for one in lead.peers.values()]
-            answers = "may answer" if lead.may_answer(now) else "may not answer"
+            answers = "may answer" if lead.holds_lease(now) else "may not answer"
             quorum = "a quorum" if lead.voters.has_quorum(now) else "no quorum"
             return (
                 f"{core.phase.name} committed {show(lead.committed)} window {window}, "

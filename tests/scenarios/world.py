@@ -160,7 +160,7 @@ class World:
         to = seats.peer_name(core, effect.peer)
         match effect:
             case FetchChunks():
-                read = m.Read(DATABASE, effect.source.incarnation, effect.after, 8 * 100)
+                read = m.ReadChunks(DATABASE, effect.source.incarnation, effect.after, 8 * 100)
                 self._send(name, name_of(effect.source), read, to)
             case SendRebase():
                 incarnation = effect.peer.partition("/")[2]

@@ -20,7 +20,7 @@ from raylite.actors.replica.file import ReplicaFile
 from raylite.actors.replica.in_process import InProcessReplica
 from raylite.actors.sqlite.apsw_types import Connection
 from raylite.actors.sqlite.connection import connect
-from raylite.actors.storage.directory import Directory, Record
+from raylite.actors.storage.directory import Directory, FileRecord
 from raylite.actors.storage.files import RealWalMedium
 from raylite.actors.storage.generation import Generation
 from raylite.policies.bookmark import Bookmark
@@ -161,7 +161,7 @@ class Numbered(RealWalMedium):
 class NumberedDirectory(Directory):
     counter = Counter(0)
 
-    def write_record(self, record: Record) -> None:
+    def write_record(self, record: FileRecord) -> None:
         self.counter.step()
         super().write_record(record)
 

@@ -49,7 +49,7 @@ class FollowerCalls:
         for dial in self._dials.values():
             _close_dial(dial)
 
-    async def ask(self, follower: str, message: m.InspectLog | m.Drop | m.CheckLogs | m.Read) -> object:
+    async def ask(self, follower: str, message: m.InspectLog | m.Drop | m.CheckLogs | m.ReadChunks) -> object:
         """Send a request and return the response, or raise an `Error`."""
         return await self._ask(follower, message)
 

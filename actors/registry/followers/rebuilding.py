@@ -29,7 +29,7 @@ from raylite.policies.quorum import Member, Members, is_quorum
 from raylite.policies.rebuilt import Rebuilt, RebuiltDatabase, Recovery
 from raylite.policies.system import REGISTRY_DATABASE, Settings
 
-CallFollower = Callable[[str, m.InspectLog | m.CheckLogs | m.Read], Awaitable[object]]
+CallFollower = Callable[[str, m.InspectLog | m.CheckLogs | m.ReadChunks], Awaitable[object]]
 """Returns the named follower's response, or raises an `Error`."""
 
 
@@ -191,7 +191,9 @@ class DatabaseRebuilder:
             await asyncio.to_thread(archive.found, Run(token_hex(8), boottime))
         after, last_us = (held.newest.bookmark, held.last_us) if held else (origin(database_id), 0)
         while True:
-            found = await self._ask(follower, m.Read(database_id, incarnation, after, limits.READ_BYTES))
+            found = await self._ask(
+                follower, m.ReadChunks(database_id, incarnation, after, limits.READ_BYTES)
+            )
             if not isinstance(found, m.Chunks) or not found.chunks:
                 return
             chunks = until_clock_set_back(found.chunks, last_us)

@@ -71,11 +71,13 @@ async def trimmed(system: ColdSystem, place: Bookmark, *without: int) -> None:
     await until(so)
 
 
-async def missing(system: ColdSystem, index: int) -> m.Missing:
+async def missing(system: ColdSystem, index: int) -> m.PositionNotFound:
     member = next(one for one in system.members.current if one.follower == f"follower:{index}")
     nothing = Bookmark(0, 1 << 60, b"none", b"not a digest")
-    answer = await system.ask_follower(index, m.Read(system.database_id, member.incarnation, nothing, 1))
-    assert isinstance(answer, m.Missing)
+    answer = await system.ask_follower(
+        index, m.ReadChunks(system.database_id, member.incarnation, nothing, 1)
+    )
+    assert isinstance(answer, m.PositionNotFound)
     return answer
 
 

@@ -18,7 +18,7 @@ from raylite.actors.follower.journal import Journal
 from raylite.actors.primary.outbox import Outbox
 from raylite.actors.replica.file import ReplicaFile
 from raylite.actors.storage.directory import Directory
-from raylite.actors.storage.generation import Generation, Replay
+from raylite.actors.storage.generation import FileReplay, Generation
 from raylite.actors.writer.file import PrimaryFile
 from raylite.policies.bookmark import origin
 
@@ -83,7 +83,7 @@ def test_primary_stopped_during_replay_writes_into_no_other_file(tmp_path, monke
         descriptors.extend(os.open(unrelated, os.O_RDWR | os.O_CREAT) for _ in range(100))
 
     async def case(system):
-        pause = Pause(monkeypatch, Replay, "write")
+        pause = Pause(monkeypatch, FileReplay, "write")
         system.start_primary()
         await pause.stop(system, "primary:shop", take_free_descriptors)
 

@@ -286,11 +286,11 @@ def test_a_change_whose_newcomer_has_gone_is_given_up(tmp_path: Path, patient: N
         leader = primary.replicator.core.leader
         assert leader is not None
         primary.replicator.replace_member(leader.members.current[4], Member("follower:5", "gone"))
-        assert leader.changes_members
+        assert leader.is_changing_members
         await system.end("follower:5")
 
         async def is_over() -> bool:
-            return not leader.changes_members
+            return not leader.is_changing_members
 
         await until(is_over)
         assert names(primary) == {f"follower:{index}" for index in range(5)}

@@ -73,7 +73,7 @@ class Disk:
     def refuses(self, message: m.ToFollower, promised: int) -> bool:
         """Return whether there is no space for what this request may write, given the highest promised epoch."""
         match message:
-            case m.InspectLog() | m.Read():
+            case m.InspectLog() | m.ReadChunks():
                 return False
             case m.Append() if message.chunks:
                 return self.full is not Full.NOTHING

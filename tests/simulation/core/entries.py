@@ -19,7 +19,7 @@ from raylite.actors.core.chunk import (
     encode_members,
 )
 from raylite.actors.core.idempotency import encode_outcomes
-from raylite.actors.core.takeover import Adopted
+from raylite.actors.core.takeover import AdoptedLog
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.query import KEY_BYTES
 from raylite.policies.quorum import Members
@@ -61,7 +61,7 @@ def changes(encoded: bytes) -> Mapping[int, int]:
 class Writer:
     """The end of the log as one leader writes it."""
 
-    def __init__(self, adopted: Adopted, clock_us: Callable[[], int], describe: Describe) -> None:
+    def __init__(self, adopted: AdoptedLog, clock_us: Callable[[], int], describe: Describe) -> None:
         self.epoch, self.tail = adopted.epoch, adopted.tail
         self._last_us = adopted.tail_us
         self._clock_us, self._describe = clock_us, describe

@@ -117,7 +117,7 @@ class FollowerProcess(Process):
                 self._when_stored(partial(answer, refusal))
             return
         epoch = message.epoch if isinstance(message, m.Append) else 0
-        log.has_room = not self.disk.low
+        log.has_space = not self.disk.low
         effects = log.receive(message, answer, self.now())
         self.carry_out(effects, epoch)
         if isinstance(message, m.Promise) and not effects:

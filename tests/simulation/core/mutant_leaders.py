@@ -10,7 +10,7 @@ from tests.simulation.core.history import Kind, Operation
 
 from raylite.actors.core import leader, messages, primary, progress, takeover
 from raylite.actors.core.catch_up import CatchUp
-from raylite.actors.core.gate import QueryGate, Respond, Waiting
+from raylite.actors.core.gate import HeldResponse, QueryGate, Respond
 from raylite.actors.core.history import History
 from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.actors.core.progress import PeerProgress
@@ -24,7 +24,7 @@ def led_by(kind: type[leader.Leader]) -> type[primary.PrimaryCore]:
     """A primary core whose leader is of this kind."""
 
     class Led(primary.PrimaryCore):
-        def _make_leader(self, adopted: takeover.Adopted, now: float) -> leader.Leader:
+        def _make_leader(self, adopted: takeover.AdoptedLog, now: float) -> leader.Leader:
             return kind(self.database, adopted, now, self._bounds)
 
     return Led
@@ -129,7 +129,7 @@ class TalkativeSender(AppendSender):
 
 
 class WritesAdoptedTailIntoFile(primary.PrimaryCore):
-    def begin(self, adopted: takeover.Adopted, now: float) -> list[primary.Effect]:
+    def begin(self, adopted: takeover.AdoptedLog, now: float) -> list[primary.Effect]:
         return [*super().begin(adopted, now), primary.StartReplay(adopted.tail)]
 
 
@@ -139,14 +139,14 @@ class SkipsGateForReads(primary.PrimaryCore):
 
 
 class QueriesWithoutGateForReads(QueryGate):
-    def finished(self, waiting: Waiting, now: float) -> list[Respond]:
+    def finished(self, waiting: HeldResponse, now: float) -> list[Respond]:
         if waiting.wrote:
             return super().finished(waiting, now)
         return [Respond(waiting.token, waiting.position, None)]
 
 
 class SkipsGateForErrors(primaries.Primary):
-    def finish(self, waiting: Waiting, operation: Operation) -> None:
+    def finish(self, waiting: HeldResponse, operation: Operation) -> None:
         if operation.kind is Kind.FAIL:
             self.carry_out([Respond(waiting.token, waiting.position, None)])
         else:
@@ -159,7 +159,7 @@ class ChecksNoLease(primary.PrimaryCore):
 
 
 class QueriesWithoutLease(QueryGate):
-    def _release(self, waiting: Sequence[Waiting], now: float) -> list[Respond]:
+    def _release(self, waiting: Sequence[HeldResponse], now: float) -> list[Respond]:
         return [Respond(one.token, one.position, None) for one in waiting]
 
 
@@ -171,7 +171,9 @@ class KeepsToTheMembersItWasTold(primary.PrimaryCore):
 class TakeoverByHint(takeover.Takeover):
     """Counts promises by the registry's copy of the members, not by the log's."""
 
-    def received(self, member: Member, reply: messages.FromFollower, now: float) -> takeover.Adopted | None:
+    def received(
+        self, member: Member, reply: messages.FromFollower, now: float
+    ) -> takeover.AdoptedLog | None:
         if isinstance(reply, messages.Promised):
             reply = msgspec.structs.replace(reply, members=self.members)
         return super().received(member, reply, now)

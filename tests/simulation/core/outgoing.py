@@ -118,7 +118,9 @@ class Outgoing:
 
     def read(self, member: Member, after: Bookmark, answer: Answer) -> None:
         """Asks a follower for what follows `after`."""
-        self._post(member, m.Read(self._primary.core.database, member.incarnation, after, READ_BYTES), answer)
+        self._post(
+            member, m.ReadChunks(self._primary.core.database, member.incarnation, after, READ_BYTES), answer
+        )
 
     def _fetched(self, effect: FetchChunks, reply: m.FromFollower) -> None:
         primary = self._primary

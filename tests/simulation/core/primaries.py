@@ -22,7 +22,7 @@ from tests.simulation.core.world import Action, Process
 from raylite.actors.core import leader as lead
 from raylite.actors.core import primary as core
 from raylite.actors.core.catch_up import FetchChunks, ForwardChunks, SendRebase
-from raylite.actors.core.gate import Respond, Waiting
+from raylite.actors.core.gate import HeldResponse, Respond
 from raylite.actors.core.idempotency import IdempotencyKeys, encode_outcomes
 from raylite.actors.core.leader import ProposeMembers
 from raylite.actors.core.sending import SendAppend
@@ -108,9 +108,9 @@ class Primary(Process):
             self.carry_out(self.core.resume(self.now()))
             request.reply(error)
             return
-        full = queries_of(self.core).refusal_of_writes(self.now())
+        full = queries_of(self.core).write_rejection(self.now())
         if full is not None and request.operation.kind is Kind.WRITE:
-            queries_of(self.core).dismissed()
+            queries_of(self.core).release_slot()
             request.reply(full)
             return
         deadline = self.now() + min(request.seconds, limits.CONFIRM_SECONDS)
@@ -130,7 +130,7 @@ class Primary(Process):
             self._make(self._writer.write(operation.write, operation.pages, operation.per_chunk), operation)
         seen = self.pages.get(FIRST_PAGE, 0)
         answer = Answer(seen, self.pages.get(operation.pages[0], 0), self._writer.tail, True, forgotten)
-        waiting = Waiting((token, answer), self._writer.tail, wrote, deadline)
+        waiting = HeldResponse((token, answer), self._writer.tail, wrote, deadline)
         self._finished.append(partial(self.finish, waiting, operation))
         self._hand_on()
 
@@ -139,7 +139,7 @@ class Primary(Process):
         known = self.keys.outcome(key(request.operation.write)) is not None
         return not known and self.keys.may_have_forgotten(request.since)
 
-    def finish(self, waiting: Waiting, operation: Operation) -> None:
+    def finish(self, waiting: HeldResponse, operation: Operation) -> None:
         """A query has run; its response leaves when the core says so."""
         self.carry_out(self.core.finished(waiting, self.now()))
 
@@ -149,7 +149,7 @@ class Primary(Process):
         if found is None:
             return
         request, _ = found
-        queries_of(self.core).dismissed()
+        queries_of(self.core).release_slot()
         if effect.error is not None:
             request.reply(effect.error)
         else:

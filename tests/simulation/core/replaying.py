@@ -75,9 +75,9 @@ class Replaying:
         match reply:
             case m.Chunks() if reply.chunks and reply.after == self._reached:
                 self._write(reply)
-            case m.Missing() if reply.base.sequence > self._reached.sequence:
+            case m.PositionNotFound() if reply.base.sequence > self._reached.sequence:
                 self._from_cold_storage()
-            case m.Chunks() | m.Missing():
+            case m.Chunks() | m.PositionNotFound():
                 self._start_empty()
             case _:
                 pass

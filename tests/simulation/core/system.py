@@ -18,7 +18,7 @@ from tests.simulation.core.world import Process, World
 
 from raylite.actors.core import messages as m
 from raylite.actors.core.sending import FlowBounds
-from raylite.actors.core.takeover import Adopted
+from raylite.actors.core.takeover import AdoptedLog
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.config import DEFAULT_CONFIG
 from raylite.policies.limits import FOLLOWERS, LEASE_SECONDS
@@ -136,7 +136,7 @@ class System:
             self.crowd()
             self.world.after(self.world.random.uniform(0.2, 0.9), self._crowd_now_and_then)
 
-    def adopted(self, primary: Primary, adopted: Adopted) -> None:
+    def adopted(self, primary: Primary, adopted: AdoptedLog) -> None:
         """A quorum has promised."""
         self._tell(Moment.ADOPTED, primary)
 
@@ -150,7 +150,7 @@ class System:
             leader = other.core.leader
             if leader is None or not other.alive or leader.epoch >= primary.core.epoch:
                 continue
-            if leader.may_answer(other.now()):
+            if leader.holds_lease(other.now()):
                 what = f"{other.name} may answer while {primary.name} commits"
                 self.checkers.violated(Checker.LEASE, what)
 

@@ -153,7 +153,7 @@ def test_continuous_reads_keep_the_lease() -> None:
     async def use(world: World) -> None:
         for _ in range(10):
             await asyncio.sleep(0.5)
-            assert world.primary("shop").replicator.core.leader.may_answer(world.system.loop.time())
+            assert world.primary("shop").replicator.core.leader.holds_lease(world.system.loop.time())
             await world.rows("shop")
 
     hosted(use)
@@ -206,7 +206,7 @@ def test_follower_that_lost_its_disk_rejoins_an_idle_primary() -> None:
         await world.rest(3.0)
         world.system.lose_disk("node-4")
         core = world.primary("shop").replicator.core
-        await until(lambda: core.members != world.configs["shop"].members and not core.leader.heals)
+        await until(lambda: core.members != world.configs["shop"].members and not core.leader.is_repairing)
         assert world.log(4, "shop").incarnation == core.members.current[4].incarnation
 
     hosted(use)

@@ -12,7 +12,7 @@ from raylite.actors.core.log_index import LogIndex
 from raylite.actors.core.primary import PrimaryCore
 from raylite.actors.core.progress import follower_peer_id
 from raylite.actors.core.sending import SendAppend
-from raylite.actors.core.takeover import Adopted
+from raylite.actors.core.takeover import AdoptedLog
 from raylite.policies.bookmark import origin
 
 MEMBERS = members_of("a,b,c")
@@ -46,7 +46,7 @@ def test_primary_stops_reading_before_any_follower_promises(
     primary_seconds: float, follower_seconds: float, restart_seconds: float | None
 ) -> None:
     core = PrimaryCore(DATABASE, "shop", MEMBERS, "old", jitter=0.0, lease_seconds=primary_seconds)
-    core.begin(Adopted(1, START, START, MEMBERS.current[0], MEMBERS, (), 0), 0.0)
+    core.begin(AdoptedLog(1, START, START, MEMBERS.current[0], MEMBERS, (), 0), 0.0)
     logs = {follower_peer_id(member): follower(follower_seconds) for member in MEMBERS.current}
     for peer, log in logs.items():
         (probe,) = core.connected(peer, 0.0)
@@ -55,11 +55,11 @@ def test_primary_stops_reading_before_any_follower_promises(
         assert isinstance(reply, SendReply)
         core.received(peer, reply.message, 0.0)
     assert core.leader is not None
-    assert core.leader.may_answer(1.0)
+    assert core.leader.holds_lease(1.0)
 
     for log in logs.values():
         asked = log if restart_seconds is None else follower(restart_seconds, promised=log.promised)
-        assert not core.leader.may_answer(promise_time(asked, 0.0))
+        assert not core.leader.holds_lease(promise_time(asked, 0.0))
 
 
 def test_follower_defers_takeover_for_the_configured_lease() -> None:

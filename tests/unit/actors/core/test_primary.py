@@ -7,7 +7,7 @@ import pytest
 from tests.scenarios.names import DATABASE, Entries, member_of, members_of
 
 from raylite.actors.core import messages as m
-from raylite.actors.core.gate import Waiting
+from raylite.actors.core.gate import HeldResponse
 from raylite.actors.core.primary import Phase, PrimaryCore
 from raylite.actors.core.progress import follower_peer_id
 from raylite.actors.core.sending import SendAppend
@@ -43,7 +43,7 @@ def test_so_many_queries_run_or_wait_and_no_more_until_one_is_dismissed() -> Non
         core.queries.admit(None, 0.0)
     with pytest.raises(Overloaded):
         core.queries.admit(None, 0.0)
-    core.queries.dismissed()
+    core.queries.release_slot()
     core.queries.admit(None, 0.0)
 
 
@@ -144,8 +144,8 @@ def test_gate_holds_every_admitted_query_including_transaction_steps() -> None:
     (pending,) = entries.make(core.committed, ["1/2"])
     core.replicate([pending], 0.0)
     for number in range(3 * WAITING_QUERIES):
-        core.queries.admit(None, 0.0, goes_on=number >= 2 * WAITING_QUERIES)
-        assert core.queries.finished(Waiting(number, pending.position, True, 30.0), 0.0) == []
+        core.queries.admit(None, 0.0, in_transaction=number >= 2 * WAITING_QUERIES)
+        assert core.queries.finished(HeldResponse(number, pending.position, True, 30.0), 0.0) == []
     with pytest.raises(Overloaded):
-        core.queries.admit(None, 0.0, goes_on=True)
+        core.queries.admit(None, 0.0, in_transaction=True)
     assert len(core.queries.committed(pending.position, 0.0)) == 3 * WAITING_QUERIES

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from tests.scenarios.names import member_of, members_of
 
 from raylite.actors.core import messages as m
-from raylite.actors.core.takeover import Adopted, Takeover
+from raylite.actors.core.takeover import AdoptedLog, Takeover
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.config import DEFAULT_CONFIG
 from raylite.policies.limits import RETRY_SECONDS
@@ -81,7 +81,7 @@ def answer(log: Log, promised: dict[Member, int], member: Member, ask: m.Promise
 
 
 def check(
-    adopted: Adopted,
+    adopted: AdoptedLog,
     takeover: Takeover,
     logs: dict[Member, Log],
     promised: dict[Member, int],

@@ -44,7 +44,7 @@ def test_a_follower_that_was_told_knows_nothing_any_more_and_never_joins_again()
     assert replies(log.receive(m.Drop("db"), None, 11.0)) == [m.Dropped("db")]
     late: list[m.ToFollower] = [
         m.Join("db"), m.InspectLog("db"), m.Bootstrap("db", "i0", MEMBERS), m.Promise("db", "i0", 7, 9, "dir"),
-        m.Append("db", "i0", 7, 9, "dir", ORIGIN, [], ORIGIN, ORIGIN), m.Read("db", "i0", ORIGIN, 1),
+        m.Append("db", "i0", 7, 9, "dir", ORIGIN, [], ORIGIN, ORIGIN), m.ReadChunks("db", "i0", ORIGIN, 1),
     ]  # fmt: skip
     for message in late:
         effects = log.receive(message, None, 12.0)

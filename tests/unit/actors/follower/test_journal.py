@@ -338,7 +338,7 @@ def test_a_journal_says_that_it_has_no_room_once_its_next_segment_cannot_be_rese
     made = [*begin("a"), *entries("a", 100)]
     disk.capacity = 24 << 10
     end = 0
-    while journal.has_room:
+    while journal.has_space:
         journal.write(made[end : end + 1])
         journal.sync()
         journal.prepare()
@@ -346,15 +346,15 @@ def test_a_journal_says_that_it_has_no_room_once_its_next_segment_cannot_be_rese
     for record in made[end : end + 3]:  # what is under way is stored all the same
         journal.write([record])
     journal.sync()
-    assert not journal.has_room
+    assert not journal.has_space
     disk.capacity = 1 << 20
     journal.prepare()
-    assert journal.has_room
+    assert journal.has_space
     for record in made[end + 3 :]:
         journal.write([record])
         journal.sync()
         journal.prepare()
-        assert journal.has_room
+        assert journal.has_space
 
 
 def test_a_journal_that_refused_something_says_so_until_a_segment_is_reserved() -> None:
@@ -364,11 +364,11 @@ def test_a_journal_that_refused_something_says_so_until_a_segment_is_reserved() 
     with pytest.raises(StorageFull):
         journal.write(entries("a", 1, size=30_000))
     for _ in range(2):
-        assert not journal.has_room
+        assert not journal.has_space
         journal.prepare()
     disk.capacity = 1 << 20
     journal.prepare()
-    assert journal.has_room
+    assert journal.has_space
 
 
 def test_a_full_disk_keeps_a_place_for_promises() -> None:

@@ -137,11 +137,11 @@ async def state(life: Life, database: str) -> object:
     held = await life.ask(m.InspectLog(database))
     if not isinstance(held, m.LogStatus):
         return held
-    missing = await life.ask(m.Read(database, held.incarnation, NOWHERE, 1))
-    assert isinstance(missing, m.Missing)
+    missing = await life.ask(m.ReadChunks(database, held.incarnation, NOWHERE, 1))
+    assert isinstance(missing, m.PositionNotFound)
     position, chunks = missing.base, list[bytes]()
     while position != held.tail:
-        found = await life.ask(m.Read(database, held.incarnation, position, 8000))
+        found = await life.ask(m.ReadChunks(database, held.incarnation, position, 8000))
         assert isinstance(found, m.Chunks)
         assert found.chunks
         chunks += found.chunks

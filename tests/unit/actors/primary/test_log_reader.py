@@ -27,7 +27,7 @@ class Follower:
         self.reply, self.asked = reply, 0
         self.connection = self
 
-    async def call(self, _request: m.Read, _seconds: float) -> m.Chunks:
+    async def call(self, _request: m.ReadChunks, _seconds: float) -> m.Chunks:
         """What it holds."""
         self.asked += 1
         if self.reply is None:

@@ -29,7 +29,7 @@ def members_of(names: str) -> Members:
 def look(noted: str, logs: dict[str, str], gone: str) -> RemainingLogs:
     """What is left if the catalogue notes these members, and only those in `logs` answer: by whom their logs go."""
 
-    async def ask(follower: str, message: m.InspectLog | m.CheckLogs | m.Read) -> object:
+    async def ask(follower: str, message: m.InspectLog | m.CheckLogs | m.ReadChunks) -> object:
         if follower not in logs:
             raise Unreachable(follower, "it is away")
         if isinstance(message, m.CheckLogs):
@@ -72,7 +72,7 @@ def test_the_longest_log_is_rescued_though_its_clock_was_set_back(tmp_path: Path
     chunks = [made.source for made in (writer.empty() for _ in range(5)) if isinstance(made.source, bytes)]
     positions = [origin("db"), *(one.position for one in describe_all(origin("db"), chunks))]
 
-    async def ask(_follower: str, message: m.InspectLog | m.CheckLogs | m.Read) -> object:
+    async def ask(_follower: str, message: m.InspectLog | m.CheckLogs | m.ReadChunks) -> object:
         if isinstance(message, m.InspectLog):
             return m.LogStatus("db", "a.1", 1, positions[-1], positions[0], members_of("abcde"), 0.0)
         if isinstance(message, m.CheckLogs):

@@ -17,7 +17,7 @@ from raylite.actors.replica.file import ReplicaFile
 from raylite.actors.sqlite.apsw_types import Connection
 from raylite.actors.sqlite.connection import connect
 from raylite.actors.sqlite.engine import Engine
-from raylite.actors.storage.directory import Directory, Record
+from raylite.actors.storage.directory import Directory, FileRecord
 from raylite.actors.storage.files import RealWalMedium
 from raylite.actors.storage.generation import Generation
 from raylite.actors.storage.wal_format import PAGE_SIZE
@@ -159,7 +159,7 @@ class Robbed(Directory):
 
     thief: Connection | None = None
 
-    def write_record(self, record: Record) -> None:
+    def write_record(self, record: FileRecord) -> None:
         super().write_record(record)
         if self.thief and not record.goal:
             self.thief.execute("BEGIN IMMEDIATE")

@@ -11,7 +11,7 @@ from threading import Timer
 import pytest
 from tests.unit.log_disk import SECTOR, Disk, PowerLoss
 
-from raylite.actors.storage.files import Files, RealFiles, is_full
+from raylite.actors.storage.files import Files, RealFiles, is_disk_full
 
 FILE = Path("/file")
 
@@ -70,7 +70,7 @@ def test_a_lock_is_one_that_other_programs_see(tmp_path: Path) -> None:
 
 
 def test_only_a_lack_of_room_counts_as_full() -> None:
-    assert [is_full(OSError(number, "")) for number in (errno.ENOSPC, errno.EDQUOT, errno.EIO)] == [
+    assert [is_disk_full(OSError(number, "")) for number in (errno.ENOSPC, errno.EDQUOT, errno.EIO)] == [
         True,
         True,
         False,

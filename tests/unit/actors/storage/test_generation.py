@@ -17,8 +17,8 @@ from tests.unit.replica_world import DATABASE, Entry, Primary
 
 from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.actors.sqlite.engine import Engine
-from raylite.actors.storage.directory import Directory, Record, encode_keys_file
-from raylite.actors.storage.generation import Generation, Replay
+from raylite.actors.storage.directory import Directory, FileRecord, encode_keys_file
+from raylite.actors.storage.generation import FileReplay, Generation
 from raylite.actors.storage.wal_format import EMPTY, PAGE_SIZE
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.errors import Corrupt, Unreachable
@@ -47,7 +47,7 @@ def primary(tmp_path: Path) -> Iterator[Primary]:
 
 
 def replay(generation: Generation, entries: list[Entry], position: Bookmark) -> None:
-    with Replay(generation, position) as running:
+    with FileReplay(generation, position) as running:
         for entry in entries:
             for one in entry.encoded:
                 running.write(one)
@@ -141,7 +141,7 @@ def test_a_replay_that_was_cut_short_leaves_a_goal_that_the_next_must_pass(
     directory: Directory, primary: Primary
 ) -> None:
     goal = primary.entries[-1].position
-    running = Replay(Generation.begin(directory, DATABASE), goal)
+    running = FileReplay(Generation.begin(directory, DATABASE), goal)
     running.__enter__()
     running.write(primary.entries[0].encoded[0])
     running.__exit__(KeyboardInterrupt)
@@ -160,7 +160,7 @@ def test_a_replay_that_ends_before_an_older_goal_leaves_that_to_the_next(
     for start, end, goal in combinations(range(len(entries)), 3):
         generation = Generation.create_empty(directory, DATABASE, "")
         replay(generation, entries[: start + 1], entries[start].position)
-        running = Replay(generation, entries[goal].position)
+        running = FileReplay(generation, entries[goal].position)
         running.__enter__()
         for one in [one for entry in entries[start + 1 : goal + 1] for one in entry.encoded]:
             running.write(one)
@@ -211,7 +211,7 @@ def test_a_replay_takes_nothing_out_of_order_and_nothing_beyond_its_end(
     directory: Directory, primary: Primary
 ) -> None:
     generation = Generation.begin(directory, DATABASE)
-    with pytest.raises(Corrupt), Replay(generation, primary.tail) as running:
+    with pytest.raises(Corrupt), FileReplay(generation, primary.tail) as running:
         running.write(primary.entries[2].encoded[0])
     with pytest.raises(Corrupt):
         replay(generation, primary.entries, primary.entries[1].position)
@@ -246,7 +246,7 @@ def test_a_goal_is_never_lowered(directory: Directory, primary: Primary) -> None
     assert generation.goal is None
 
 
-def change(directory: Directory, record: Record | None, what: str) -> None:
+def change(directory: Directory, record: FileRecord | None, what: str) -> None:
     """Makes the directory doubtful."""
     assert record is not None
     database = directory.folders()[-1] / "database"
@@ -301,7 +301,7 @@ def test_the_file_of_another_database_is_thrown_away(directory: Directory, prima
 
 def test_a_forgotten_copy_begins_empty(directory: Directory, primary: Primary) -> None:
     forgotten = replayed(directory, primary)
-    forgotten.forget()
+    forgotten.invalidate()
     forgotten.set_certain(primary.entries[0].position)
     generation = Generation.begin(directory, DATABASE)
     assert generation.certain == origin(DATABASE)
@@ -335,12 +335,12 @@ def test_no_flipped_bit_of_a_record_is_believed(directory: Directory, primary: P
     record = directory.read_record()
     assert record is not None
     whole = record.encode()
-    assert Record.decode(whole) == record
+    assert FileRecord.decode(whole) == record
     for bit in range(8 * len(whole)):
         damaged = bytearray(whole)
         damaged[bit // 8] ^= 1 << bit % 8
         with pytest.raises(Corrupt):
-            Record.decode(bytes(damaged))
+            FileRecord.decode(bytes(damaged))
 
 
 def test_acquire_waits_for_the_lock_without_holding_a_thread(tmp_path: Path) -> None:
@@ -365,7 +365,7 @@ def test_acquire_waits_for_the_lock_without_holding_a_thread(tmp_path: Path) -> 
 
 def test_shorter_record_and_keys_replace_longer_ones(tmp_path: Path) -> None:
     directory = Directory.claim(tmp_path, 0)
-    short = Record(DATABASE, directory.boot, origin(DATABASE))
+    short = FileRecord(DATABASE, directory.boot, origin(DATABASE))
     directory.write_record(msgspec.structs.replace(short, goal=short.certain))
     (tmp_path / "keys").write_bytes(bytes(10_000))
     directory.write_record(short)

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raylite.actors.core.messages import Append, Chunks, InspectLog, Read
+from raylite.actors.core.messages import Append, Chunks, InspectLog, ReadChunks
 from raylite.actors.stream.codec import (
     HEADER,
     PING,
@@ -85,7 +85,7 @@ PAYLOADS: st.SearchStrategy[Payload] = st.one_of(
         st.text(),
     ),
     st.builds(InspectLog, st.text()),
-    st.builds(Read, st.text(), st.text(), st.just(PLACE), st.integers(0, 2**40)),
+    st.builds(ReadChunks, st.text(), st.text(), st.just(PLACE), st.integers(0, 2**40)),
     st.builds(
         Chunks, st.text(), st.just(PLACE), st.lists(st.binary(max_size=99)), st.just(PLACE), st.just(PLACE)
     ),

@@ -22,8 +22,8 @@ from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.actors.features.extensions import WRITER_EXTENSIONS
 from raylite.actors.features.files.load import opened
 from raylite.actors.sqlite.connection import connect
-from raylite.actors.storage.directory import Directory, Record
-from raylite.actors.storage.generation import Generation, Replay
+from raylite.actors.storage.directory import Directory, FileRecord
+from raylite.actors.storage.generation import FileReplay, Generation
 from raylite.actors.storage.wal_format import EMPTY, PAGE_SIZE
 from raylite.actors.writer.file import PrimaryFile
 from raylite.policies.bookmark import Bookmark, origin
@@ -69,7 +69,7 @@ class _Directory(Directory):
 
     cut: Cut = staticmethod(_nothing)
 
-    def write_record(self, record: Record) -> None:
+    def write_record(self, record: FileRecord) -> None:
         self.cut(self.path / "record.new", record.encode(), 0)
         super().write_record(record)
 
@@ -247,7 +247,7 @@ def recovered(left: Left, entries: Sequence[Entry]) -> Generation:
         assert generation.database.read_bytes() == certain.image, (
             f"{left.before}: nobody says it is half done"
         )
-    with Replay(generation, left.committed) as replay:
+    with FileReplay(generation, left.committed) as replay:
         for entry in entries:
             if generation.certain.sequence < entry.position.sequence <= left.committed.sequence:
                 for one in entry.encoded:

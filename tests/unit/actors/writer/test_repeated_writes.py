@@ -15,7 +15,7 @@ from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.actors.features.extensions import WRITER_EXTENSIONS
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.storage.directory import Directory
-from raylite.actors.storage.generation import Generation, Replay
+from raylite.actors.storage.generation import FileReplay, Generation
 from raylite.actors.writer.file import JobResult, PrimaryFile
 from raylite.actors.writer.idempotency import decode_outcome, encode_outcome
 from raylite.policies import limits
@@ -42,7 +42,7 @@ class Primary:
         self.directory = Directory.claim(self.path, 0)
         generation = Generation.begin(self.directory, DATABASE)
         if generation.certain != self.tail:
-            with Replay(generation, self.tail) as replay:
+            with FileReplay(generation, self.tail) as replay:
                 for one in self.encoded:
                     if decode_header(one)[0].sequence > generation.certain.sequence:
                         replay.write(one)

@@ -10,14 +10,14 @@ from raylite.actors.core import leader as lead
 from raylite.actors.core import messages as m
 from raylite.actors.core.entry_writer import EntryWriter, NewChunk
 from raylite.actors.core.follower import FollowerLog, SendReply
-from raylite.actors.core.gate import QueryGate, Waiting
+from raylite.actors.core.gate import HeldResponse, QueryGate
 from raylite.actors.core.history import History
 from raylite.actors.core.leader import Leader
 from raylite.actors.core.log import StoredLog
 from raylite.actors.core.log_index import LogIndex
 from raylite.actors.core.progress import follower_peer_id
 from raylite.actors.core.sending import SendAppend
-from raylite.actors.core.takeover import Adopted
+from raylite.actors.core.takeover import AdoptedLog
 from raylite.actors.writer.handoff import ChunkHandoff
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark, origin
@@ -28,7 +28,7 @@ from raylite.policies.quorum import Member, Members
 MEMBERS = Members(tuple(Member(f"follower:{n}", f"i{n}") for n in range(5)))
 PEERS = [follower_peer_id(one) for one in MEMBERS.current]
 ORIGIN = origin("db")
-ADOPTED = Adopted(3, ORIGIN, ORIGIN, MEMBERS.current[0], MEMBERS, (), 0)
+ADOPTED = AdoptedLog(3, ORIGIN, ORIGIN, MEMBERS.current[0], MEMBERS, (), 0)
 
 
 class Reign:
@@ -77,7 +77,7 @@ def test_a_follower_says_in_each_answer_whether_it_has_room() -> None:
     log = FollowerLog("db", "i0", StoredLog(LogIndex(ORIGIN, MEMBERS)), started=0.0)
     heartbeat = m.Append("db", "i0", 1, 1, "dir", ORIGIN, [], ORIGIN, ORIGIN)
     for has_space in (True, False):
-        log.has_room = has_space
+        log.has_space = has_space
         (answer,) = [one.message for one in log.receive(heartbeat, None, 10.0) if isinstance(one, SendReply)]
         assert isinstance(answer, m.Appended)
         assert answer.has_space is has_space
@@ -88,13 +88,13 @@ def test_writes_are_begun_while_a_quorum_of_those_who_answer_has_room() -> None:
     for count, peer in enumerate(PEERS[:3], 1):
         reign.pass_time()
         reign.answer(peer, has_space=False)
-        assert reign.leader.voters.has_room(reign.now) == (count < 3)
+        assert reign.leader.voters.has_space(reign.now) == (count < 3)
         assert reign.leader.voters.can_store(reign.now)
         assert reign.leader.voters.has_quorum(reign.now)
     assert reign.leader.voters.low_space == ["follower:0", "follower:1", "follower:2"]
     reign.pass_time()
     reign.answer(PEERS[0])
-    assert reign.leader.voters.has_room(reign.now)
+    assert reign.leader.voters.has_space(reign.now)
 
 
 def test_a_follower_with_little_room_is_still_sent_what_is_under_way() -> None:
@@ -117,7 +117,7 @@ def test_a_full_follower_gets_heartbeats_alone_until_it_has_room_and_then_all_th
         beat = reign.sent[PEERS[0]]
         assert (beat.first, beat.position) == (beat.end, held)
         reign.answer(PEERS[0], has_space=False)
-    assert reign.leader.may_answer(reign.now), "its heartbeats renew the lease as ever"
+    assert reign.leader.holds_lease(reign.now), "its heartbeats renew the lease as ever"
     reign.pass_time()
     reign.answer(PEERS[0])
     last = reign.sent[PEERS[0]]
@@ -185,11 +185,11 @@ def test_a_primary_without_room_refuses_writes_at_once_and_reads_only_behind_wha
 ):
     reign = Reign()
     queries = QueryGate("shop", reign.leader, History(ORIGIN))
-    assert queries.refusal_of_writes(reign.now) is None
+    assert queries.write_rejection(reign.now) is None
     reign.write()
     for peer in PEERS[:3]:
         reign.fill(peer)
-    refusal = queries.refusal_of_writes(reign.now)
+    refusal = queries.write_rejection(reign.now)
     assert isinstance(refusal, StorageFull)
     assert "follower:0, follower:1, follower:2" in str(refusal)
     with pytest.raises(StorageFull):
@@ -207,7 +207,7 @@ def test_a_response_waits_as_long_as_its_followers_get_further_and_no_longer() -
     queries = QueryGate("shop", reign.leader, History(ORIGIN))
     pages = [(page, page) for page in range(1, 5 * (limits.CHUNK_BYTES // 4096))]
     chunks = list(reign.writer.write(4096, len(pages), pages, lambda _: bytes(4096)))
-    waiting = Waiting("token", chunks[-1].position, True, reign.now + 60, reign.now)
+    waiting = HeldResponse("token", chunks[-1].position, True, reign.now + 60, reign.now)
     assert not queries.finished(waiting, reign.now)
     for made in chunks[:-1]:
         reign.propose(made)
@@ -229,6 +229,6 @@ def test_a_response_waits_no_longer_than_its_caller() -> None:
     queries = QueryGate("shop", reign.leader, History(ORIGIN))
     reign.write()
     mark = reign.leader.window.position(reign.leader.window.end)
-    assert not queries.finished(Waiting("token", mark, True, reign.now + 1, reign.now), reign.now)
+    assert not queries.finished(HeldResponse("token", mark, True, reign.now + 1, reign.now), reign.now)
     reign.pass_time(1.0)
     assert queries.tick(reign.now)
