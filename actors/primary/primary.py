@@ -465,7 +465,7 @@ class Primary(Service):
             writer,
             self._handoff.put,
             self.settings.config,
-            hosted=self.is_guest,
+            cached_statements=self.hosting.resources.cached_statements,
             extensions=WRITER_EXTENSIONS,
         )
 

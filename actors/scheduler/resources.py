@@ -14,6 +14,7 @@ from raylite.actors.scheduler.fairness import HOST_QUERIES, Admission, FairSlots
 from raylite.actors.scheduler.isolated import IsolatedReader
 from raylite.actors.scheduler.memory import MemoryBudget, SharedMemoryBudget
 from raylite.actors.scheduler.thread_pool import ThreadPool
+from raylite.actors.sqlite.connection import CACHED_STATEMENTS
 from raylite.policies import limits
 from raylite.policies.config import Config
 
@@ -25,6 +26,8 @@ HOST_ISOLATED_READERS: Final = 4
 """A host's child processes for the queries of read-only tokens. Each takes about 25 MB."""
 HOST_BLOCKED_SECONDS: Final = 0.01
 """Time for which all guests together may block the host's event loop before it handles other events."""
+HOST_CACHED_STATEMENTS: Final = 48
+"""The size of a writer's statement cache in a host. A statement takes a few kilobytes, even in an idle database."""
 IDLE_SECONDS: Final = 2.0
 """A guest releases its caches and read connections after between one and two such periods without a job."""
 _CALLBACKS_AT_ONCE: Final = 32
@@ -91,6 +94,7 @@ class Resources:
         isolated_readers: All the child processes for the queries of read-only tokens.
         free_isolated_readers: Those that are not running a query.
         idle_detector: Makes idle databases release their caches and read connections.
+        cached_statements: The size of a write connection's statement cache.
         allows_inline: Whether SQL may run on the event loop.
         stop_seconds: How long a database that closes waits for its running jobs.
     """
@@ -103,6 +107,7 @@ class Resources:
     isolated_readers: tuple[IsolatedReader, ...]
     free_isolated_readers: list[IsolatedReader]
     idle_detector: IdleDetector
+    cached_statements: int
     allows_inline: bool
     stop_seconds: float
 
@@ -133,6 +138,7 @@ class Resources:
             isolated_readers=readers,
             free_isolated_readers=[*readers],
             idle_detector=IdleDetector(None),
+            cached_statements=CACHED_STATEMENTS,
             allows_inline=True,
             stop_seconds=limits.CLOSE_DATABASE_SECONDS,
         )
@@ -159,6 +165,7 @@ class Resources:
             isolated_readers=readers,
             free_isolated_readers=[*readers],
             idle_detector=IdleDetector(IDLE_SECONDS),
+            cached_statements=HOST_CACHED_STATEMENTS,
             # Other parameters can make fast SQL slow, and even a short write can wait for the disk. The other guests
             # would wait with it.
             allows_inline=False,

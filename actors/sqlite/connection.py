@@ -13,8 +13,6 @@ from raylite.actors.sqlite.apsw_types import Connection
 from raylite.policies import limits
 
 CACHED_STATEMENTS: Final = 256
-HOSTED_CACHED_STATEMENTS: Final = 48
-"""The statement cache of a connection in a host. A statement takes a few kilobytes, also while the database is idle."""
 _OVERWRITE_PAGES: Final = 256
 _REGEXP: Final = sqlite_extra.path("regexp") if sqlite_extra.has("regexp") else None
 """SQLite's REGEXP extension. Its run time is linear in the text for every pattern."""

@@ -31,7 +31,6 @@ from raylite.actors.sqlite.batching import Batcher, BatchSink
 from raylite.actors.sqlite.commits import Commits, OnCommit
 from raylite.actors.sqlite.connection import (
     CACHED_STATEMENTS,
-    HOSTED_CACHED_STATEMENTS,
     connect,
     enforce_foreign_keys,
     enforces_foreign_keys,
@@ -134,7 +133,7 @@ class Engine:
         errors_are_final: bool = False,
         on_primary: bool = False,
         in_process: bool = False,
-        hosted: bool = False,
+        statements: int = CACHED_STATEMENTS,
     ) -> None:
         """Use `writer`, `reader`, `beside`, `in_process_reader` or `past`."""
         self.path, self._is_reader, self._errors_are_final = path, reader, errors_are_final
@@ -147,7 +146,6 @@ class Engine:
         )
         self._row_id_before_transaction = self._row_id_before_subtransaction = 0
         self._counters = (0, 0, 0)
-        statements = HOSTED_CACHED_STATEMENTS if hosted else CACHED_STATEMENTS
         self.authorizer = Authorizer()
         self._commits = Commits(on_commit)
         if not in_process:
@@ -193,17 +191,23 @@ class Engine:
         config: Config = DEFAULT_CONFIG,
         extensions: Extensions = (),
         *,
-        hosted: bool = False,
+        statements: int = CACHED_STATEMENTS,
     ) -> Self:
         """Open the only writer of an existing database. Raise `Corrupt` unless it is a database in WAL mode.
 
         `on_commit` is called once after each commit, outside SQLite. It receives the WAL's frame count and the outcomes
         of the committed queries, or no outcomes for a script. A statement that changes nothing does not commit. If
-        `on_commit` raises, `execute` raises too and the engine becomes unusable. A `hosted` writer caches fewer
-        statements.
+        `on_commit` raises, `execute` raises too and the engine becomes unusable. `statements` is the size of the
+        statement cache.
         """
         return cls(
-            path, apsw.SQLITE_OPEN_READWRITE, on_commit, config, extensions, reader=False, hosted=hosted
+            path,
+            apsw.SQLITE_OPEN_READWRITE,
+            on_commit,
+            config,
+            extensions,
+            reader=False,
+            statements=statements,
         )
 
     @classmethod

@@ -22,6 +22,7 @@ from raylite.actors.platform import machine
 from raylite.actors.platform.machine import boottime
 from raylite.actors.scheduler.cursors import Cursor
 from raylite.actors.scheduler.memory import MemoryBudget
+from raylite.actors.sqlite.connection import CACHED_STATEMENTS
 from raylite.actors.sqlite.engine import Engine, Extensions
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.sqlite.snapshot import Snapshot, Snapshots, checked
@@ -78,7 +79,7 @@ class PrimaryFile:
         config: Config = DEFAULT_CONFIG,
         *,
         extensions: Extensions,
-        hosted: bool = False,
+        cached_statements: int = CACHED_STATEMENTS,
     ) -> None:
         """Open the file. `deliver` gets every new chunk in log order, even if its client no longer waits."""
         self.database = generation.database
@@ -93,7 +94,9 @@ class PrimaryFile:
         # open for as long as SQLite's.
         self._descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         try:
-            self.engine = Engine.writer(str(path), self._log_commit, config, extensions, hosted=hosted)
+            self.engine = Engine.writer(
+                str(path), self._log_commit, config, extensions, statements=cached_statements
+            )
         except Error:
             os.close(self._descriptor)
             raise
