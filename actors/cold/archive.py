@@ -139,8 +139,8 @@ class Archive:
 
     def snapshots(self) -> list[tuple[SnapshotName, ObjectInfo]]:
         """List the database's snapshots, oldest first. Objects with invalid names are skipped."""
-        found = self.store.list(names.snapshot_folder(self.database_id))
-        return [(name, one) for one in found if (name := _parsed_snapshot(one.name))]
+        objects = self.store.list(names.snapshot_folder(self.database_id))
+        return [(name, one) for one in objects if (name := _parsed_snapshot(one.name))]
 
     def segments(self, since: Bookmark | None = None) -> list[tuple[SegmentName, ObjectInfo]]:
         """List the log segments that end at or after the entry `since`.
@@ -162,10 +162,10 @@ class Archive:
         corrupt: dict[str, str] = {}
         while True:
             try:
-                found = self._inspect_once(corrupt)
+                archive_state = self._inspect_once(corrupt)
                 # A listing that runs during uploads can miss a segment, so only a second listing proves a
                 # gap.
-                return self._inspect_once(corrupt) if found and found.gap else found
+                return self._inspect_once(corrupt) if archive_state and archive_state.gap else archive_state
             except Corrupt as error:
                 if error.where in corrupt or _parsed_segment(error.where) is None:
                     raise
@@ -207,10 +207,10 @@ class Archive:
         return None
 
     def _inspect_once(self, corrupt: dict[str, str]) -> ArchiveState | None:
-        found = self._furthest_state(corrupt)
-        if found and found.chain.ranges:
-            self.reader.verify(found.chain.ranges[-1].segment)
-        return found
+        archive_state = self._furthest_state(corrupt)
+        if archive_state and archive_state.chain.ranges:
+            self.reader.verify(archive_state.chain.ranges[-1].segment)
+        return archive_state
 
     def _furthest_state(self, corrupt: dict[str, str]) -> ArchiveState | None:
         """Return the archive's state from the snapshot whose log extends furthest, normally the newest snapshot."""

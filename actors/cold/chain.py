@@ -74,8 +74,8 @@ class ChainFinder:
             return SegmentChain(start, (), (goal.epoch, goal.sequence, True))
         if (start.epoch, start.sequence) >= (goal.epoch, goal.sequence):
             return None
-        chain, found = self._search(start, goal)
-        return chain if found else None
+        chain, reached_goal = self._search(start, goal)
+        return chain if reached_goal else None
 
     def _search(self, start: Bookmark, goal: Bookmark | None) -> tuple[SegmentChain, bool]:
         """Search depth first, and return the best chain and whether it ends at `goal`.
@@ -102,17 +102,17 @@ class ChainFinder:
     ) -> list[tuple[SegmentRange, PositionKey]]:
         """Return the ranges that start at `position` and do not pass `goal`, ordered by their ends."""
         limit = (goal.epoch, goal.sequence, True) if goal else None
-        found: list[tuple[SegmentRange, PositionKey]] = []
+        ranges: list[tuple[SegmentRange, PositionKey]] = []
         for name in self._segments_covering(position):
             if name.last.digest == position.digest or not self._contains(name, position):
                 continue
             stops = [(name.last, name.end_key), *self._branch_points(name, position)]
             if goal and limit and name.end_key >= limit and self._contains(name, goal):
                 stops.append((goal, limit))
-            found += [
+            ranges += [
                 (SegmentRange(name, position, one), end) for one, end in stops if not limit or end <= limit
             ]
-        return sorted(found, key=lambda one: one[1])
+        return sorted(ranges, key=lambda one: one[1])
 
     def _segments_covering(self, position: Bookmark) -> Iterable[SegmentName]:
         """Yield the segments that start at or before `position` and end at or after it: two, unless some overlap."""

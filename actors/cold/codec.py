@@ -33,18 +33,18 @@ def checksum(data: bytes | memoryview) -> bytes:
 def encode_envelope(magic: bytes, body: msgspec.Struct, version: int = VERSION) -> bytes:
     """Encode `body` inside a checksummed envelope."""
     encoded = msgspec.msgpack.encode(body)
-    fixed = _HEADER.pack(magic, version, len(encoded))
-    return b"".join((fixed, checksum(fixed + encoded), encoded))
+    header = _HEADER.pack(magic, version, len(encoded))
+    return b"".join((header, checksum(header + encoded), encoded))
 
 
 def envelope_size(magic: bytes, head: bytes, where: str) -> int:
     """Return the size of the envelope that starts with `head`. Raise `Corrupt` if the header is invalid."""
     if len(head) < ENVELOPE_BYTES:
         raise Corrupt("cold storage", where, f"the object's header is truncated ({len(head)} bytes)")
-    found, _, length = _HEADER.unpack_from(head)
-    if found != magic:
+    actual_magic, _, length = _HEADER.unpack_from(head)
+    if actual_magic != magic:
         raise Corrupt(
-            "cold storage", where, f"the object starts with the wrong magic number (0x{found.hex()})"
+            "cold storage", where, f"the object starts with the wrong magic number (0x{actual_magic.hex()})"
         )
     return ENVELOPE_BYTES + int(length)
 

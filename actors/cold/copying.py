@@ -30,22 +30,22 @@ def copy_store(source: Store, target: Store, on_progress: OnProgress) -> int:
     owner = marker.read(source)
     if target.read(marker.NAME) is not None:
         marker.upgrade(target, owner.system_id)
-    there = {one.name for one in target.list(names.DATABASES)}
+    existing = {one.name for one in target.list(names.DATABASES)}
     manifests = [one for one in source.list(names.DATABASES) if names.is_manifest(one.name)]
     # This listing comes after that of the manifests, so it includes every object that they need.
     others = [one for one in source.list(names.DATABASES) if not names.is_manifest(one.name)]
-    missing = [[one for one in group if one.name not in there] for group in (others, manifests)]
-    size, done = sum(one.size for group in missing for one in group), 0
+    missing = [[one for one in group if one.name not in existing] for group in (others, manifests)]
+    size, copied_bytes = sum(one.size for group in missing for one in group), 0
     for group in missing:
         for copied in map_ahead(partial(_copy_object, source, target), group):
-            done += copied
-            on_progress(done, size)
+            copied_bytes += copied
+            on_progress(copied_bytes, size)
     for one in (
         *source.list(marker.SUCCESSORS),
         ObjectInfo(marker.NAME, 0, 0.0),
     ):  # the first marker comes last, because a store without it has no owner
         _copy_object(source, target, one)
-    return done
+    return copied_bytes
 
 
 def _copy_object(source: Store, target: Store, one: ObjectInfo) -> int:

@@ -48,7 +48,7 @@ def fork(archive: Archive, fork_id: str, goal: Bookmark, clock: Callable[[], flo
     Nothing is copied, so the cost does not depend on the size of the database. The call is idempotent. Raises
     `BookmarkError` if the archive does not lead to `goal`, or no longer does once the pins are written.
     """
-    end = clock() + COLD_RUN_SECONDS
+    deadline = clock() + COLD_RUN_SECONDS
     plan = archive.plan(goal)
     manifest = _fork_manifest(archive, plan, fork_id)
     pin = encode_envelope(_PIN_MAGIC, Pin(fork_id, str(goal)))
@@ -57,7 +57,7 @@ def fork(archive: Archive, fork_id: str, goal: Bookmark, clock: Callable[[], flo
         # Without the pin, retention would delete objects that the fork needs.
         fetch_object(archive.store, names.pin_name(owner, fork_id))
     _check_source_snapshot(archive, plan)
-    if clock() > end:
+    if clock() > deadline:
         raise Unreachable(
             f"cold storage {archive.store.address}",
             f"copying the database for a fork timed out after {COLD_RUN_SECONDS:g} s",
@@ -89,8 +89,8 @@ def _database_pages(archive: Archive, plan: RestorePlan) -> int:
     """Return the database's size in pages at the plan's goal, which the newest entry with pages records."""
     for segment_range in reversed(plan.chain.ranges):
         index = archive.reader.read_index(segment_range.segment)
-        first, end = index.count_up_to(segment_range.after), index.count_up_to(segment_range.last)
-        for indexed in reversed(index.log_chunks[first:end]):
+        first, deadline = index.count_up_to(segment_range.after), index.count_up_to(segment_range.last)
+        for indexed in reversed(index.log_chunks[first:deadline]):
             if indexed.last and indexed.database_pages:
                 return indexed.database_pages
     return plan.manifest.state.database_pages

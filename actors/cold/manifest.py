@@ -121,9 +121,9 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True):
     @property
     def owners(self) -> set[str]:
         """The ids of the other databases whose objects the snapshot needs."""
-        found = {one.database_id for one in self.chunks}
-        found.update(SegmentName.parse(name).database_id for one in self.tails for name in one.segments)
-        return found - {self.state.database_id}
+        owners = {one.database_id for one in self.chunks}
+        owners.update(SegmentName.parse(name).database_id for one in self.tails for name in one.segments)
+        return owners - {self.state.database_id}
 
     def encode(self) -> bytes:
         """Return the bytes of the manifest's object."""

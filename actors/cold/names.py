@@ -22,7 +22,7 @@ TIMES: Final = "times"
 _ID: Final = re.compile(r"[A-Za-z0-9_-]{1,128}")
 _UPLOAD_ID: Final = re.compile(r"[0-9a-f]{16}")
 _TIME: Final = re.compile(r"[0-9a-f]{16}")
-_ENDS: Final = {"whole": True, "part": False}
+_SUFFIX_ENDS_ENTRY: Final = {"whole": True, "part": False}
 
 
 def is_valid_database_id(text: str) -> bool:
@@ -123,14 +123,14 @@ class SegmentName(msgspec.Struct, frozen=True):
         """Parse the object name of a log segment. Raise `Corrupt` if it is invalid."""
         database_id, kind, rest = _split(name)
         parts = rest.split(".")
-        if kind != "log" or len(parts) != 4 or parts[3] not in _ENDS:
+        if kind != "log" or len(parts) != 4 or parts[3] not in _SUFFIX_ENDS_ENTRY:
             raise Corrupt("cold storage", name, "the object has an invalid name for a log segment")
         last, after = _parse_bookmark(parts[0], name), _parse_bookmark(parts[1], name)
         if (after.epoch, after.sequence) > (last.epoch, last.sequence) or after.digest == last.digest:
             raise Corrupt(
                 "cold storage", name, "the log segment's name gives an empty or reversed range of log entries"
             )
-        return cls(database_id, after, last, _parse_time(parts[2], name), _ENDS[parts[3]])
+        return cls(database_id, after, last, _parse_time(parts[2], name), _SUFFIX_ENDS_ENTRY[parts[3]])
 
 
 class SnapshotName(msgspec.Struct, frozen=True):

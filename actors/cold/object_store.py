@@ -54,7 +54,7 @@ _MAX_OFFSET: Final = 1 << 62
 _OS_ERROR: Final = re.compile(r"\(os error (\d+)\)")
 _PROVIDER_ERROR: Final = re.compile(r"<Code>(\w+)</Code>\s*<Message>([^<]*)</Message>")
 _NO_BUCKET: Final = re.compile(r"NoSuchBucket|ContainerNotFound|bucket does not exist")
-_EXISTS: Final = "412 Precondition Failed"
+_PRECONDITION_FAILED: Final = "412 Precondition Failed"
 _CONFLICT_BACKOFF: Final = Backoff(COLD_CONFLICT_SECONDS, COLD_CALL_SECONDS)
 _FULL_ERRNOS: Final = frozenset((errno.ENOSPC, errno.EDQUOT, errno.EFBIG))
 _DENIED_ERRNOS: Final = frozenset((errno.EACCES, errno.EPERM, errno.EROFS))
@@ -137,7 +137,7 @@ class ObjectStore(TimedStore):
             obstore.put(self._backend, name, data, mode="create", use_multipart=False)
         except AlreadyExistsError as error:
             # obstore raises this for 409 too, which on S3 only says that another request was in progress.
-            return _EXISTS in str(error) or self._exists(name)
+            return _PRECONDITION_FAILED in str(error) or self._exists(name)
         return True
 
     def _exists(self, name: str) -> bool:

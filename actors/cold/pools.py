@@ -55,11 +55,11 @@ async def restore_check_turn() -> AsyncGenerator[None]:
 
     A parked thread holds the turn, for any event loop.
     """
-    loop, granted, over = asyncio.get_running_loop(), asyncio.Event(), machine.here.event()
+    loop, granted, finished = asyncio.get_running_loop(), asyncio.Event(), machine.here.event()
 
     def hold() -> None:
         loop.call_soon_threadsafe(granted.set)
-        over.wait(_TURN_SECONDS)
+        finished.wait(_TURN_SECONDS)
 
     holding = loop.run_in_executor(_RESTORE_CHECKS, hold)
     try:
@@ -67,4 +67,4 @@ async def restore_check_turn() -> AsyncGenerator[None]:
         yield
     finally:
         holding.cancel()
-        over.set()
+        finished.set()

@@ -33,7 +33,7 @@ from raylite.policies.limits import COLD_READS_AHEAD
 from raylite.policies.quorum import Members
 
 _MAGIC: Final = b"SQLite format 3\0"
-_TRIES: Final = 5
+_RETRIES: Final = 5
 _BACKOFF: Final = Backoff(0.5, 8.0)
 
 
@@ -211,19 +211,19 @@ def map_ahead(job: Callable[[S], T], items: Iterable[S], width: int = COLD_READS
     A job that finds the store unreachable is retried for a while, because its failure would waste all earlier
     work.
     """
-    waiting: deque[BackgroundCall[T]] = deque()
+    running: deque[BackgroundCall[T]] = deque()
     for item in items:
-        waiting.append(BackgroundCall(partial(_with_retries, job, item)))
-        if len(waiting) == width:
-            yield waiting.popleft().wait()
-    while waiting:
-        yield waiting.popleft().wait()
+        running.append(BackgroundCall(partial(_with_retries, job, item)))
+        if len(running) == width:
+            yield running.popleft().wait()
+    while running:
+        yield running.popleft().wait()
 
 
 def _with_retries(job: Callable[[S], T], item: S) -> T:
-    for tries in range(_TRIES):
+    for attempt in range(_RETRIES):
         try:
             return job(item)
         except Unreachable:
-            machine.here.sleep(_BACKOFF.delay(tries, machine.here.random()))
+            machine.here.sleep(_BACKOFF.delay(attempt, machine.here.random()))
     return job(item)

@@ -165,11 +165,11 @@ def decode_log_chunks(
     """
     base = index.log_chunks[first].block
     position = index.log_chunks[first - 1].position if first else index.after
-    opened, raw = -1, b""
+    current_block, raw = -1, b""
     for indexed in index.log_chunks[first:end]:
-        if indexed.block != opened:
+        if indexed.block != current_block:
             block = index.blocks[indexed.block]
-            frame, opened = frames[indexed.block - base], indexed.block
+            frame, current_block = frames[indexed.block - base], indexed.block
             if checksum(frame) != block.checksum:
                 raise Corrupt("cold storage", where, f"checksum mismatch in block {indexed.block}")
             raw = decompress(frame, block.raw_size, where)
@@ -204,10 +204,10 @@ def _index_chunk(previous: Bookmark, encoded: bytes, block: int, offset: int) ->
 def _check_chunk(previous: Bookmark, encoded: bytes, indexed: IndexedChunk, where: str) -> None:
     check_version(encoded, f"a log entry in cold storage object {where}")
     try:
-        found = _index_chunk(previous, encoded, indexed.block, indexed.offset)
+        actual = _index_chunk(previous, encoded, indexed.block, indexed.offset)
     except Corrupt as error:
         raise Corrupt("cold storage", where, f"invalid log entry: {error.reason}") from error
-    if found != indexed:
+    if actual != indexed:
         raise Corrupt(
             "cold storage", where, f"log entry {indexed.position} does not match the log segment's index"
         )
@@ -217,7 +217,7 @@ def _is_contiguous(index: SegmentIndex) -> bool:
     """Return whether the index's positions and timestamps can be those of consecutive chunks of one log."""
     positions = [index.after, *(one.position for one in index.log_chunks)]
     history = origin(index.database_id).history
-    shaped = all(
+    is_well_formed = all(
         one.history == history and len(one.history) == HISTORY_BYTES and len(one.digest) == DIGEST_BYTES
         and 0 <= one.epoch < 1 << 32 and 0 <= one.sequence < 1 << 64
         for one in positions
@@ -227,7 +227,7 @@ def _is_contiguous(index: SegmentIndex) -> bool:
         for old, new in pairwise(positions)
     )
     times = [one.time_us for one in index.log_chunks]
-    return shaped and ascending and all(old <= new for old, new in pairwise([0, *times]))
+    return is_well_formed and ascending and all(old <= new for old, new in pairwise([0, *times]))
 
 
 def _has_valid_layout(index: SegmentIndex) -> bool:

@@ -76,13 +76,13 @@ class SegmentReader:
         self._cache.clear()
 
     def _open(self, name: SegmentName) -> _CachedSegment:
-        found = self._cache.get(name)
-        if found is None:
-            found = self._read(name)
+        cached = self._cache.get(name)
+        if cached is None:
+            cached = self._read(name)
             if len(self._cache) >= _MAX_CACHED_SEGMENTS:
                 del self._cache[next(iter(self._cache))]
-            self._cache[name] = found
-        return found
+            self._cache[name] = cached
+        return cached
 
     def _read(self, name: SegmentName) -> _CachedSegment:
         head = self._store.read(str(name), 0, _HEAD_BYTES)

@@ -84,23 +84,23 @@ def write_snapshot(
     """
     state = source.state
     old = basis.chunks if basis else ()
-    known = {one.digest: one for one in old if str(one.name) not in corrupt}
-    end = upload.clock() + COLD_RUN_SECONDS
+    by_digest = {one.digest: one for one in old if str(one.name) not in corrupt}
+    deadline = upload.clock() + COLD_RUN_SECONDS
     chunks: list[SnapshotChunkRef] = []
     for first in range(1, state.database_pages + 1, SNAPSHOT_CHUNK_PAGES):
-        if upload.clock() > end:
+        if upload.clock() > deadline:
             raise Unreachable(
                 f"cold storage {store.address}",
                 f"uploading a snapshot timed out after {COLD_RUN_SECONDS:g} s",
             )
         pages = _read_pages(source, first, min(SNAPSHOT_CHUNK_PAGES, state.database_pages + 1 - first))
         digest = blake2b(pages, digest_size=SNAPSHOT_CHUNK_DIGEST_BYTES).digest()
-        if digest not in known:
-            known[digest] = _write_snapshot_chunk(
+        if digest not in by_digest:
+            by_digest[digest] = _write_snapshot_chunk(
                 store, SnapshotChunkName(state.database_id, upload.upload_id, digest), pages
             )
-        chunks.append(known[digest])
-    if upload.clock() > end:
+        chunks.append(by_digest[digest])
+    if upload.clock() > deadline:
         raise Unreachable(
             f"cold storage {store.address}", f"uploading a snapshot timed out after {COLD_RUN_SECONDS:g} s"
         )
@@ -117,9 +117,14 @@ def read_snapshot_chunk(store: Store, ref: SnapshotChunkRef) -> bytes:
             f"the snapshot records an invalid size for this chunk ({ref.size} bytes, {ref.pages} pages)",
         )
     data = fetch_range(store, where, 0, ref.size)
-    magic, version, raw, found = _HEADER.unpack_from(data)
+    magic, version, raw, stored_checksum = _HEADER.unpack_from(data)
     frame = data[_HEADER.size :]
-    if magic != _MAGIC or version != _VERSION or raw != ref.pages * PAGE_SIZE or found != checksum(frame):
+    if (
+        magic != _MAGIC
+        or version != _VERSION
+        or raw != ref.pages * PAGE_SIZE
+        or stored_checksum != checksum(frame)
+    ):
         raise Corrupt(
             "cold storage", where, "this chunk of a snapshot has an invalid header or a checksum mismatch"
         )

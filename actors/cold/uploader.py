@@ -22,7 +22,7 @@ from raylite.policies.errors import Corrupt, Error, Unreachable
 from raylite.policies.limits import COLD_LACKED
 
 T = TypeVar("T")
-_FAILING = "uploads to cold storage are failing: "
+_FAILURE_PREFIX = "uploads to cold storage are failing: "
 _FRESH_SECONDS = 1.0
 """An upload this soon after an inspection of the archive does not list the archive again."""
 
@@ -175,7 +175,7 @@ class Uploader:
             left = end - self._environment.now()
             if left <= 0 or self.foreign is not None:
                 what = f"cold storage {self._archive.store.address}"
-                cause = self.state().problem.removeprefix(_FAILING).removeprefix(f"{what}: ")
+                cause = self.state().problem.removeprefix(_FAILURE_PREFIX).removeprefix(f"{what}: ")
                 problem = "the latest writes have not been uploaded yet" + (f" ({cause})" if cause else "")
                 advice = "" if self.foreign is None else "A retry fails until the conflict is resolved."
                 raise Unreachable(what, problem, advice)
@@ -221,7 +221,7 @@ class Uploader:
             if self.watcher is not None and not is_fresh:
                 self.watcher.segment_added()
         except Error as error:
-            return f"{_FAILING}{describe_problem(error) if self.schedule.archived is None else error.summary}"
+            return f"{_FAILURE_PREFIX}{describe_problem(error) if self.schedule.archived is None else error.summary}"
         return ""
 
     def _has_other_uploader(self, end: Bookmark) -> bool:

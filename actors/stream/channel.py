@@ -36,7 +36,7 @@ class Multiplexer(Protocol):
         """Queue a frame for the next flush."""
         ...
 
-    def schedule(self, channel: Channel) -> None:
+    def schedule(self, channel: TrunkChannel) -> None:
         """Give a turn to a channel that has a backlog."""
         ...
 
@@ -44,12 +44,12 @@ class Multiplexer(Protocol):
         """Add to the bytes that the channels buffer."""
         ...
 
-    def remove(self, channel: Channel, reason: str) -> None:
+    def remove(self, channel: TrunkChannel, reason: str) -> None:
         """Forget a channel that has ended, and tell its connection."""
         ...
 
 
-class Channel(asyncio.Transport):
+class TrunkChannel(asyncio.Transport):
     """The transport that a trunk gives to one connection.
 
     Attributes:

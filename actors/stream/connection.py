@@ -260,9 +260,9 @@ class Connection(asyncio.Protocol):
         self._last_request = self._last_handled = 0
         self._replies: dict[int, _ReplyReceiver] = {}
         self._pongs: dict[int, asyncio.Future[None]] = {}
-        self._unsent: deque[tuple[int, Payload | None, int]] = deque()
+        self._held_replies: deque[tuple[int, Payload | None, int]] = deque()
         self._tasks: dict[asyncio.Future[Payload | None], None] = {}
-        self._reading, self._is_fenced = True, False
+        self._is_reading, self._is_fenced = True, False
         self._close_reason: str | None = None
         self._closed: asyncio.Future[str] = loop.create_future()
         self._transport_closed = asyncio.Event()
@@ -359,8 +359,8 @@ class Connection(asyncio.Protocol):
             raise Unreachable(actor, reason)
 
         if not self._is_fenced:
-            while self._unsent:
-                self._send_reply(*self._unsent.popleft())
+            while self._held_replies:
+                self._send_reply(*self._held_replies.popleft())
         self._handler, self._is_fenced = reject, True
 
     def abort_refused(self, reason: str) -> None:
@@ -395,7 +395,7 @@ class Connection(asyncio.Protocol):
             self._end("the connection was closed for a shutdown")
             if not self.lingers:
                 self._transport.close()
-            elif not self._reading:
+            elif not self._is_reading:
                 self._transport.resume_reading()
             self._linger = self._loop.call_later(limits.CLOSE_SECONDS, self._transport.abort)
         for task in self._other_tasks():
@@ -421,8 +421,8 @@ class Connection(asyncio.Protocol):
     def resume_writing(self) -> None:
         """Send the replies that were held back, because the transport's buffer has drained."""
         self._outgoing.paused = False
-        while self._unsent and not self._outgoing.paused:
-            self._reply(*self._unsent.popleft())
+        while self._held_replies and not self._outgoing.paused:
+            self._reply(*self._held_replies.popleft())
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Fail pending requests, because the transport has closed."""
@@ -437,7 +437,9 @@ class Connection(asyncio.Protocol):
     def read(self) -> None:
         """Handle the frames that have arrived, within the limit on unanswered requests, and flush the replies."""
         try:
-            while self._reading and self._close_reason is None and (frame := self._frames.next()) is not None:
+            while (
+                self._is_reading and self._close_reason is None and (frame := self._frames.next()) is not None
+            ):
                 kind, number, payload = frame
                 if kind == REPLY:
                     self._deliver(self._replies.pop(number, None), decode_payload(payload))
@@ -457,7 +459,7 @@ class Connection(asyncio.Protocol):
                 else:
                     raise ProtocolViolation(f"unexpected frame kind {kind}")
                 if self.unanswered_requests > limits.CONNECTION_REQUESTS:
-                    self._reading = False
+                    self._is_reading = False
                     self._transport.pause_reading()
         except ProtocolViolation as violation:
             self.abort(f"protocol violation: {violation}")
@@ -510,8 +512,8 @@ class Connection(asyncio.Protocol):
             self._crash(raised)
 
     async def _wait_with_timeout(self, waiting: asyncio.Future[_T], seconds: float) -> _T:
-        late = NoReply(self.peer.actor, f"no reply within {seconds:g} s")
-        timer = self._loop.call_later(seconds, _expire, waiting, late)
+        timeout_error = NoReply(self.peer.actor, f"no reply within {seconds:g} s")
+        timer = self._loop.call_later(seconds, _expire, waiting, timeout_error)
         try:
             return await waiting
         finally:
@@ -557,7 +559,7 @@ class Connection(asyncio.Protocol):
         if self._close_reason is not None:
             return
         if self._outgoing.paused:
-            self._unsent.append((number, reply, kind))
+            self._held_replies.append((number, reply, kind))
         else:
             self._send_reply(number, reply, kind)
 
@@ -569,20 +571,20 @@ class Connection(asyncio.Protocol):
         try:
             self._outgoing.queue(kind, number, reply)
         except LimitExceeded as error:
-            large = f"{error.size:,} bytes (limit: {error.limit:,})"
+            sizes = f"{error.size:,} bytes (limit: {error.limit:,})"
             self._outgoing.queue(
-                kind, number, to_failure(OutcomeUnknown("the response is too large to send", large))
+                kind, number, to_failure(OutcomeUnknown("the response is too large to send", sizes))
             )
         except (ValueError, TypeError, OverflowError) as error:
             self._crash(error)
             return
         self.unanswered_requests -= 1
-        if not self._reading and self.unanswered_requests == limits.CONNECTION_REQUESTS // 2:
+        if not self._is_reading and self.unanswered_requests == limits.CONNECTION_REQUESTS // 2:
             self._loop.call_soon(self._resume_reading)
 
     def _resume_reading(self) -> None:
-        if self._close_reason is None and not self._reading:
-            self._reading = True
+        if self._close_reason is None and not self._is_reading:
+            self._is_reading = True
             self._transport.resume_reading()
             self.read()
 
@@ -595,7 +597,7 @@ class Connection(asyncio.Protocol):
         self._close_reason, last_sent = reason, self._outgoing.last_sent
         self._frames = FrameParser(0)
         self._outgoing.stop()
-        self._unsent.clear()
+        self._held_replies.clear()
         lost: dict[int, _ReplyReceiver | asyncio.Future[None]] = {**self._replies, **self._pongs}
         self._replies.clear()
         self._pongs.clear()

@@ -15,7 +15,7 @@ from typing import Final, TypeVar
 
 from raylite.actors.platform.machine import boottime, describe_cause
 from raylite.actors.stream import trunk_codec as wire
-from raylite.actors.stream.channel import Channel
+from raylite.actors.stream.channel import TrunkChannel
 from raylite.actors.stream.codec import PING, PONG, FrameParser, ProtocolViolation
 from raylite.actors.stream.connection import Buffer, Connection, Cork, SendBuffer
 from raylite.actors.stream.group import LocalActor
@@ -51,9 +51,9 @@ class Trunk(asyncio.Protocol):
         self._transport, self._frames, self._cork, self._find = transport, frames, cork, find
         frames.limit = wire.TRUNK_FRAME_BYTES
         self._outgoing = SendBuffer(loop, transport, cork, delay)
-        self._channels: dict[int, Channel] = {}
+        self._channels: dict[int, TrunkChannel] = {}
         self._opening: dict[int, asyncio.Future[str]] = {}
-        self._scheduled: OrderedDict[int, Channel] = OrderedDict()
+        self._scheduled: OrderedDict[int, TrunkChannel] = OrderedDict()
         self._last_channel = self._buffered_bytes = 0
         self._is_corked = False
         self._close_reason: str | None = None
@@ -147,7 +147,7 @@ class Trunk(asyncio.Protocol):
             self._outgoing.queue_bytes(kind, number, payload)
             self._flush_soon()
 
-    def schedule(self, channel: Channel) -> None:
+    def schedule(self, channel: TrunkChannel) -> None:
         """Give a turn to a channel that has a backlog."""
         self._scheduled[channel.number] = channel
         self._flush_soon()
@@ -159,7 +159,7 @@ class Trunk(asyncio.Protocol):
             largest = max(self._channels.values(), key=attrgetter("buffered_bytes"))
             largest.reset(f"the connections between two processes buffered more than {TRUNK_BYTES:,} bytes")
 
-    def remove(self, channel: Channel, reason: str) -> None:
+    def remove(self, channel: TrunkChannel, reason: str) -> None:
         """Forget a channel that has ended, and tell its connection."""
         del self._channels[channel.number]
         self._scheduled.pop(channel.number, None)
@@ -238,7 +238,7 @@ class Trunk(asyncio.Protocol):
         else:
             raise ProtocolViolation(f"unexpected frame of kind {kind} for channel {number}")
 
-    def _handle_channel_frame(self, channel: Channel, kind: int, payload: memoryview) -> None:
+    def _handle_channel_frame(self, channel: TrunkChannel, kind: int, payload: memoryview) -> None:
         if kind == wire.DATA:
             channel.receive(payload)
         elif kind == wire.CREDIT:
@@ -269,7 +269,7 @@ class Trunk(asyncio.Protocol):
             self.send(wire.ACCEPT, number)
 
     def _attach(self, number: int, local_actor: LocalActor, peer: Peer, kind: type[C]) -> C:
-        channel = self._channels[number] = Channel(self, number)
+        channel = self._channels[number] = TrunkChannel(self, number)
         frames = FrameParser(limits.FRAME_BYTES)
         connection = kind(channel, frames, peer, local_actor.handler, local_actor.on_crash, cork=self._cork)
         channel.connection = connection

@@ -241,7 +241,7 @@ def test_a_fork_is_kept_in_cold_storage_by_itself_and_can_be_forked_again(tmp_pa
     run(tmp_path, case)
 
 
-def test_what_is_not_a_place_of_the_parent_cannot_be_forked(tmp_path: Path) -> None:
+def test_what_is_not_a_position_of_the_parent_cannot_be_forked(tmp_path: Path) -> None:
     async def case(system: ColdSystem, primary: Primary) -> None:
         mark = Bookmark.parse((await system.query("primary:shop", "CREATE TABLE t (n INTEGER)")).bookmark)
         for wrong in (

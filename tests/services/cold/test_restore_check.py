@@ -72,7 +72,7 @@ def test_its_age_is_a_metric(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
     run(tmp_path, case)
 
 
-def test_what_is_damaged_is_found_without_being_asked_for(
+def test_what_is_corrupt_is_found_without_being_asked_for(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def case(system: ColdSystem, primary: Primary) -> None:
@@ -88,7 +88,7 @@ def test_what_is_damaged_is_found_without_being_asked_for(
     run(tmp_path, case)
 
 
-def test_a_drill_that_fails_says_so_and_is_tried_again_before_long(
+def test_a_restore_check_that_fails_says_so_and_is_tried_again_before_long(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     outcomes: list[Verified | None] = [None, Verified("b", 1, "00", ()), Verified("b", 1, "00", ("a page",))]
@@ -118,7 +118,7 @@ def test_a_drill_that_fails_says_so_and_is_tried_again_before_long(
 
 
 @pytest.mark.parametrize("draws", [(0.999, 0.0), (0.999, 0.999), (0.0, 0.0), (0.0, 0.999)])
-def test_first_drill_is_due_within_a_day_but_not_at_the_start(tmp_path, monkeypatch, draws):
+def test_first_restore_check_is_due_within_a_day_but_not_at_the_start(tmp_path, monkeypatch, draws):
     pauses = []
 
     async def sleep(seconds):
@@ -142,7 +142,7 @@ def test_a_note_that_cannot_be_read_is_none(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("days", "least", "most"), [(1.2, 10, 31), (3, 0.1, 1)])
-def test_overdue_drill_is_spread_out_until_it_is_far_behind(tmp_path, monkeypatch, days, least, most):
+def test_overdue_restore_check_is_spread_out_until_it_is_far_behind(tmp_path, monkeypatch, days, least, most):
     pauses = []
 
     async def sleep(seconds):

@@ -119,7 +119,7 @@ def test_a_large_entry_may_lie_in_many_segments(archive: Archive, log: Log, tmp_
         assert restored(archive, log.position(count), tmp_path / "r") == log.entries[count - 1].image
 
 
-def test_a_place_inside_an_entry_is_no_bookmark_to_restore(
+def test_a_position_inside_an_entry_is_no_bookmark_to_restore(
     archive: Archive, log: Log, tmp_path: Path
 ) -> None:
     large = next(n for n, one in enumerate(log.entries) if len(one.chunks) > 2)
@@ -209,7 +209,7 @@ def chunk(image: bytes, offset: int) -> bytes:
     return image[offset : offset + COLD_CHUNK_BYTES]
 
 
-def test_a_chunk_that_is_known_to_be_damaged_is_written_anew(
+def test_a_chunk_that_is_known_to_be_corrupt_is_written_again(
     archive: Archive, log: Log, tmp_path: Path
 ) -> None:
     upload(archive, log, [10])
@@ -292,7 +292,7 @@ def stored(log: Log) -> MemoryStore:
 
 @given(st.data())
 @settings(max_examples=60)
-def test_a_restore_is_right_or_says_what_is_damaged(
+def test_a_restore_is_right_or_says_what_is_corrupt(
     stored: MemoryStore, log: Log, tmp_path_factory: pytest.TempPathFactory, data: st.DataObject
 ) -> None:
     store = stored.copy()
@@ -320,7 +320,7 @@ def test_a_restore_is_right_or_says_what_is_damaged(
 
 
 @pytest.mark.parametrize("what", ["manifest", "chunk", "segment"])
-def test_a_restore_goes_round_what_is_damaged(archive: Archive, log: Log, tmp_path: Path, what: str) -> None:
+def test_a_restore_goes_round_what_is_corrupt(archive: Archive, log: Log, tmp_path: Path, what: str) -> None:
     """A snapshot's damage costs the way from the one before; a segment's, nothing while another holds the stretch."""
     upload(archive, log, [5, 10, COUNT])
     snapshot_at(archive, log, 6)
@@ -334,7 +334,7 @@ def test_a_restore_goes_round_what_is_damaged(archive: Archive, log: Log, tmp_pa
         assert restored(archive, log.position(count), tmp_path / "r") == log.entries[count - 1].image
 
 
-def test_a_damaged_last_segment_does_not_count_as_held(archive: Archive, log: Log) -> None:
+def test_a_corrupt_last_segment_does_not_count_as_archived(archive: Archive, log: Log) -> None:
     *_, last = upload(archive, log, [5, 10, 15])
     damage(store_of(archive), str(last))
     held = archive.held()
@@ -359,7 +359,7 @@ def test_a_gap_in_the_log_is_a_problem_and_does_not_count(archive: Archive, log:
     assert any("has a gap after" in one for one in held.problems)
 
 
-def test_an_archive_whose_snapshots_are_all_damaged_is_not_taken_for_an_empty_one(archive: Archive) -> None:
+def test_an_archive_whose_snapshots_are_all_corrupt_is_not_taken_for_an_empty_one(archive: Archive) -> None:
     store = store_of(archive)
     for name, _ in archive.snapshots():
         damage(store, str(name))
@@ -367,7 +367,7 @@ def test_an_archive_whose_snapshots_are_all_damaged_is_not_taken_for_an_empty_on
         archive.held()
 
 
-def test_what_is_damaged_under_a_segment_s_name_is_replaced(archive: Archive, log: Log) -> None:
+def test_what_is_corrupt_under_a_segment_s_name_is_replaced(archive: Archive, log: Log) -> None:
     (name,) = upload(archive, log, [5])
     damage(store_of(archive), str(name))
     upload(archive, log, [5])
@@ -417,7 +417,9 @@ def life(store: MemoryStore, log: Log, done: list[str]) -> None:
         done.append(f"snapshot {end - 2}")
 
 
-def test_cut_after_any_write_all_that_counted_as_held_can_be_restored(log: Log, tmp_path: Path) -> None:
+def test_interrupted_after_any_write_all_that_counted_as_archived_can_be_restored(
+    log: Log, tmp_path: Path
+) -> None:
     whole = MemoryStore()
     life(whole, log, [])
     for at in range(1, whole.writes + 1):
@@ -462,7 +464,7 @@ def test_an_upload_is_not_done_before_it_was_read_back(archive: Archive, log: Lo
 
 
 @pytest.mark.parametrize("part", ["log", "chunks", "snapshots"])
-def test_what_the_store_keeps_damaged_is_noticed_before_it_counts(
+def test_what_the_store_keeps_corrupt_is_noticed_before_it_counts(
     archive: Archive, log: Log, part: str
 ) -> None:
     """The store takes the object and loses a bit of it; the first read shows that."""

@@ -127,7 +127,7 @@ def test_a_chain_leads_to_an_entry_exactly_if_there_is_a_way(world: tuple[Pool, 
                 assert chain.end == goal
 
 
-def test_segments_that_are_cut_without_overlap_are_not_looked_into() -> None:
+def test_segments_split_without_overlap_are_not_looked_into() -> None:
     log = line(ORIGIN, [(0, True)] * 3000, 1)
     pool = dict(segment(log, at, at + 3) for at in range(0, 3000, 3))
 

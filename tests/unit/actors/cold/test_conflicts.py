@@ -88,7 +88,7 @@ def test_rescued_segment_is_kept_if_its_copy_is_missing(rescued):
     assert store.list(names.rescue_folder(DATABASE))
 
 
-def test_rescued_segment_replaces_a_damaged_object_of_the_same_name(rescued):
+def test_rescued_segment_replaces_a_corrupt_object_of_the_same_name(rescued):
     store, segment = rescued
     store.put(str(segment), b"damaged")
     RescueStore(store, DATABASE).publish()

@@ -38,7 +38,7 @@ def original(log: Log) -> MemoryStore:
     return store
 
 
-def test_cut_after_any_write_a_backup_gives_back_what_it_gave_and_the_next_call_goes_on(
+def test_interrupted_after_any_write_a_backup_gives_back_what_it_gave_and_the_next_call_goes_on(
     log: Log, tmp_path: Path
 ) -> None:
     source, before = original(log), MemoryStore()
@@ -76,7 +76,7 @@ def test_a_backup_that_misses_a_part_is_not_proven(log: Log, tmp_path: Path) -> 
     )
 
 
-def test_a_first_backup_that_was_cut_is_none(log: Log) -> None:
+def test_a_first_backup_that_was_interrupted_is_none(log: Log) -> None:
     source, target = original(log), MemoryStore()
     target.crash_at = 3
     with pytest.raises(Crash):
@@ -110,7 +110,7 @@ def test_a_system_copies_over_no_other_one_not_even_its_successor(log: Log) -> N
     assert marker.read(target).system_id == "second"
 
 
-def test_a_damaged_backup_and_an_empty_one_are_noticed(log: Log, tmp_path: Path) -> None:
+def test_a_corrupt_backup_and_an_empty_one_are_noticed(log: Log, tmp_path: Path) -> None:
     store = original(log)
     for name, (data, _) in list(store.objects.items()):
         if "/chunks/" in name or "/log/" in name:

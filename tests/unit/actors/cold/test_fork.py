@@ -106,7 +106,7 @@ def test_making_a_fork_again_gives_the_same(parent: Archive, log: Log) -> None:
     assert fork(parent, FORK, log.position(9), clock) == fork(parent, FORK, log.position(9), clock)
 
 
-def test_what_is_not_held_cannot_be_forked(parent: Archive, log: Log) -> None:
+def test_what_is_not_archived_cannot_be_forked(parent: Archive, log: Log) -> None:
     before = objects(parent)
     with pytest.raises(BookmarkError):
         fork(parent, FORK, Bookmark(1, 99, log.start.history, bytes(12)), clock)
@@ -135,7 +135,7 @@ def test_a_fork_whose_parent_s_snapshot_goes_meanwhile_is_refused(parent: Archiv
     assert Archive(parent.store, FORK).held() is None
 
 
-def test_cut_after_any_write_a_fork_is_there_whole_or_not_at_all(
+def test_interrupted_after_any_write_a_fork_is_there_whole_or_not_at_all(
     parent: Archive, log: Log, tmp_path: Path
 ) -> None:
     store = parent.store

@@ -86,7 +86,7 @@ def test_a_manifest_is_read_as_it_was_written() -> None:
     assert (FORKED.snapshot_chunk_bytes, FORKED.tail_bytes) == (5900, 4000)
 
 
-def test_of_two_manifests_of_one_place_the_first_stays() -> None:
+def test_of_two_manifests_of_one_position_the_first_stays() -> None:
     store = MemoryStore()
     other = msgspec.structs.replace(FORKED, parent_bookmark="another run")
     write_manifest(store, other)
@@ -109,7 +109,7 @@ def test_no_flipped_bit_and_no_other_length_passes() -> None:
 
 
 @given(st.data())
-def test_a_forged_manifest_is_damage_or_one_that_can_be(data: st.DataObject) -> None:
+def test_a_forged_manifest_is_corruption_or_one_that_can_be(data: st.DataObject) -> None:
     store = MemoryStore()
     store.put(str(FORKED.state.name), forged(FORKED, MAGIC, data))
     try:
@@ -122,7 +122,7 @@ def test_a_forged_manifest_is_damage_or_one_that_can_be(data: st.DataObject) -> 
 
 
 @given(st.data())
-def test_forged_contents_of_a_segment_are_damage_or_ones_that_can_be(data: st.DataObject) -> None:
+def test_forged_contents_of_a_segment_are_corruption_or_ones_that_can_be(data: st.DataObject) -> None:
     real = encode_segment(
         DATABASE, START, [CHUNK, encode(ChunkHeader(Kind.EMPTY, True, 1, 2, 0, 6, 0, 0), ChunkPages((), ()))]
     )
@@ -135,7 +135,7 @@ def test_forged_contents_of_a_segment_are_damage_or_ones_that_can_be(data: st.Da
 
 
 @pytest.mark.parametrize("database_id", ["", "a/b", "..", "x" * 200])
-def test_an_id_that_is_none_is_damage_wherever_it_stands(database_id: str) -> None:
+def test_an_id_that_is_none_is_corruption_wherever_it_stands(database_id: str) -> None:
     position = origin(database_id)
     state = msgspec.structs.replace(FORKED.state, database_id=database_id)
     owned = msgspec.structs.replace(FORKED.chunks[0], database_id=database_id)
@@ -152,7 +152,7 @@ def test_an_id_that_is_none_is_damage_wherever_it_stands(database_id: str) -> No
 
 
 @given(st.binary(max_size=300))
-def test_any_body_is_damage_and_nothing_worse(body: bytes) -> None:
+def test_any_body_is_corruption_and_nothing_worse(body: bytes) -> None:
     for magic, kind in ((MAGIC, Manifest), (SEGMENT_MAGIC, SegmentIndex)):
         for data in (body, magic + body, sealed(magic, body)):
             with pytest.raises(Corrupt):
@@ -163,7 +163,7 @@ def unsealed(magic: bytes, data: bytes, kind: type[T]) -> T:
     return codec.decode_object(magic, data, kind, "here")
 
 
-def test_a_manifest_under_another_s_name_is_damage() -> None:
+def test_a_manifest_under_another_s_name_is_corruption() -> None:
     store = MemoryStore()
     made = Archive(store, "07e2").found(new_run())
     store.put(str(FORKED.state.name), made.encode())

@@ -49,7 +49,7 @@ def test_lanes_take_turns():
     assert "".join(order) == "ababa"
 
 
-def test_at_most_two_drills_run_at_once():
+def test_at_most_two_restore_checks_run_at_once():
     running, most = [], []
 
     async def drill():

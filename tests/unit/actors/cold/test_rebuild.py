@@ -51,7 +51,7 @@ def position_of(rebuilt: Rebuilt) -> Bookmark:
 
 
 @pytest.mark.parametrize("snapshot", [0, 3])
-def test_it_goes_on_behind_the_newest_entry_that_is_held_far_above_all_epochs(
+def test_it_goes_on_after_the_newest_entry_that_is_archived_far_above_all_epochs(
     log: Log, tmp_path: Path, snapshot: int
 ) -> None:
     archive = begun()
@@ -145,7 +145,7 @@ def test_what_a_rebuild_rescued_is_no_part_of_the_log_before_it_is_kept(log: Log
     assert not store.list(rescue_folder(DATABASE))
 
 
-def test_cut_after_any_write_the_next_attempt_holds_the_same(log: Log) -> None:
+def test_interrupted_after_any_write_the_next_attempt_holds_the_same(log: Log) -> None:
     for beginning in (False, True):
         lived = begun() if beginning else Archive(MemoryStore(), DATABASE)
         if beginning:
@@ -185,7 +185,7 @@ def test_what_was_never_uploaded_begins_empty_and_says_so(tmp_path: Path) -> Non
     assert held.newest.bookmark == position_of(found)
 
 
-def test_a_log_without_the_snapshot_before_it_is_damage_and_no_empty_database(log: Log) -> None:
+def test_a_log_without_the_snapshot_before_it_is_corruption_and_no_empty_database(log: Log) -> None:
     archive = begun()
     upload(archive, log, [4])
     for name, _ in archive.snapshots():

@@ -196,7 +196,7 @@ def test_a_database_that_cannot_be_read_itself_goes(store: MemoryStore) -> None:
 
 
 @pytest.mark.parametrize("gone", [(OTHER,), (GRANDCHILD,), (CHILD,), (DATABASE,), (DATABASE, GRANDCHILD)])
-def test_cut_after_any_write_nothing_that_others_need_is_gone_and_the_next_attempt_does_the_rest(
+def test_interrupted_after_any_write_nothing_that_others_need_is_gone_and_the_next_attempt_does_the_rest(
     family: Family, tmp_path: Path, gone: tuple[str, ...]
 ) -> None:
     whole = family.store.copy()

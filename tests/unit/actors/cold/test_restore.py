@@ -117,7 +117,7 @@ def test_a_restored_file_is_synced_whole_and_replaces_what_was_there(
 
 
 @pytest.mark.parametrize(("name", "at"), [("pwrite", 0), ("pwrite", 5), ("fdatasync", 0)])
-def test_without_room_a_restore_says_so(
+def test_without_free_space_a_restore_says_so(
     archive: Archive, log: Log, tmp_path: Path, name: str, at: int
 ) -> None:
     with pytest.raises(StorageFull, match="No space left"):
@@ -154,7 +154,7 @@ def test_a_restore_outlasts_a_store_that_is_away_for_a_moment(
     assert len(slept) == 3
 
 
-def test_a_restore_that_is_cut_leaves_no_file_that_looks_damaged(
+def test_a_restore_that_is_interrupted_leaves_no_file_that_looks_corrupt(
     archive: Archive, log: Log, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its copy is opened all the same, and goes on from its beginning."""
@@ -181,7 +181,7 @@ def test_a_restored_file_is_read_by_sqlite_as_it_was(archive: Archive, log: Log,
     connection.close()
 
 
-def test_pages_beyond_the_database_are_damage(tmp_path: Path) -> None:
+def test_pages_beyond_the_database_are_corruption(tmp_path: Path) -> None:
     """What verifies and still cannot be: the digest proves who wrote it, not that it makes sense."""
     archive = Archive(MemoryStore(), DATABASE)
     start = archive.found(new_run()).state.bookmark
@@ -271,7 +271,7 @@ def test_a_cache_of_pasts_removes_what_was_not_used_for_longest(
     assert os.listdir(tmp_path / "past") == []
 
 
-def test_states_that_nobody_reads_make_room_for_the_one_that_is_asked_for(
+def test_states_that_nobody_reads_free_space_for_the_one_that_is_asked_for(
     archive: Archive, log: Log, tmp_path: Path
 ) -> None:
     class Disk(SmallDisk):

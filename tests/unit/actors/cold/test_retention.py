@@ -107,7 +107,7 @@ def test_what_is_below_the_newest_snapshot_that_is_old_enough_goes(
         archive.plan(log.position(20))
 
 
-def test_a_second_sweep_finds_nothing_and_reads_no_chunk_again(store: MemoryStore) -> None:
+def test_a_second_retention_pass_finds_nothing_and_reads_no_chunk_again(store: MemoryStore) -> None:
     keeper = retention(store)
     assert keeper.delete_expired().snapshots == 3
     reads: list[str] = []
@@ -293,7 +293,7 @@ def test_while_a_fork_is_made_nothing_that_it_may_need_goes(store: MemoryStore) 
 
 @pytest.mark.parametrize("outer", ["sweep", "fork"])
 @pytest.mark.parametrize("goal", [24, 29])
-def test_a_sweep_and_a_fork_at_once_leave_a_whole_fork_or_none(
+def test_a_retention_pass_and_a_fork_at_once_leave_a_whole_fork_or_none(
     lived: MemoryStore, log: Log, tmp_path: Path, outer: str, goal: int
 ) -> None:
     """One runs in one piece before every single call to the store that the other one makes."""
@@ -328,7 +328,7 @@ def fork_now(goal: Bookmark, made: list[bool], store: MemoryStore) -> None:
         made.append(True)
 
 
-def test_a_fork_of_a_fork_that_is_made_during_a_sweep_keeps_what_its_parent_gives_up(
+def test_a_fork_of_a_fork_that_is_made_during_a_retention_pass_keeps_what_its_parent_gives_up(
     store: MemoryStore, log: Log, tmp_path: Path
 ) -> None:
     """Between the sweep's look at the pins and its look at the fork's manifests, that fork is forked and moves on."""
@@ -354,7 +354,7 @@ def test_a_fork_of_a_fork_that_is_made_during_a_sweep_keeps_what_its_parent_give
 # Crash points
 
 
-def test_cut_after_any_delete_all_that_is_kept_can_be_restored(
+def test_interrupted_after_any_delete_all_that_is_kept_can_be_restored(
     lived: MemoryStore, log: Log, tmp_path: Path
 ) -> None:
     whole = lived.copy()

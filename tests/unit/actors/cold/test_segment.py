@@ -72,7 +72,7 @@ def small(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[EncodedSeg
 
 
 @given(stretches())
-def test_what_is_cut_is_read_back_and_verified(stretch: tuple[Bookmark, list[bytes]]) -> None:
+def test_what_is_encoded_is_read_back_and_verified(stretch: tuple[Bookmark, list[bytes]]) -> None:
     after, chunks = stretch
     segment = encode_segment(DATABASE, after, chunks)
     contents, found = decode_segment(segment.data, "here")
@@ -161,7 +161,7 @@ def read_all(name: SegmentName, data: bytes) -> list[bytes] | None:
         return None
 
 
-def test_a_segment_under_another_name_is_damage(small: tuple[EncodedSegment, list[bytes]]) -> None:
+def test_a_segment_under_another_name_is_corruption(small: tuple[EncodedSegment, list[bytes]]) -> None:
     segment, _ = small
     other = SegmentName(DATABASE, segment.name.after, segment.name.last, segment.name.last_us + 1, True)
     store = MemoryStore()
@@ -194,7 +194,7 @@ def test_contents_that_lie_are_found_out_although_their_checksums_fit(
 
 
 @given(st.binary(max_size=200))
-def test_any_bytes_are_damage_and_nothing_worse(data: bytes) -> None:
+def test_any_bytes_are_corruption_and_nothing_worse(data: bytes) -> None:
     for attempt in (data, data + codec.checksum(data)):
         with pytest.raises(Corrupt):
             decode_segment(attempt, "here")
@@ -217,7 +217,7 @@ def test_an_envelope_of_a_later_version_is_refused(small: tuple[EncodedSegment, 
         codec.decode_envelope(MAGIC, bytes(flipped), SegmentIndex, "here")
 
 
-def test_chunk_of_a_later_version_is_not_taken_for_damage():
+def test_chunk_of_a_later_version_is_not_taken_for_corruption():
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("raylite.actors.core.chunk.VERSION", 9)
         later = encode_segment(

@@ -93,7 +93,7 @@ def test_the_store_has_a_clock_which_is_that_of_its_objects(store: Store) -> Non
     assert store.list("clock") == [], "what it was read by is gone again"
 
 
-def test_what_must_be_there_and_is_not_is_damage(store: Store) -> None:
+def test_what_must_be_there_and_is_not_is_corruption(store: Store) -> None:
     store.put("a/one", b"12345")
     assert fetch_range(store, "a/one", 1, 3) == b"234"
     with pytest.raises(Corrupt, match="read 3 bytes at offset 2, expected 9"):

@@ -48,7 +48,7 @@ def looked() -> UploadSchedule:
 # The rules
 
 
-def test_first_it_finds_out_what_is_held() -> None:
+def test_first_it_finds_out_what_is_archived() -> None:
     core = UploadSchedule()
     core.committed(10, 0.0)
     assert core.begin(0.0) == InspectArchive()
@@ -303,7 +303,7 @@ def test_a_new_database_s_entries_are_uploaded_within_their_time(log: Log, tmp_p
     run(work)
 
 
-def test_what_is_said_to_be_held_only_grows_and_is_held(log: Log, tmp_path: Path) -> None:
+def test_what_is_said_to_be_archived_only_grows_and_is_archived(log: Log, tmp_path: Path) -> None:
     async def work() -> None:
         world = World(log, most=5000)
         for count in range(1, len(log.entries) + 1):
@@ -363,7 +363,7 @@ def test_an_attempt_ends_though_writers_go_on(log: Log) -> None:
     run(work)
 
 
-def test_a_damaged_newest_segment_is_replaced_though_nobody_writes(log: Log, tmp_path: Path) -> None:
+def test_a_corrupt_newest_segment_is_replaced_though_nobody_writes(log: Log, tmp_path: Path) -> None:
     async def work() -> None:
         world = World(log)
         world.confirm(3)
@@ -407,7 +407,7 @@ def test_a_part_of_a_large_entry_that_nobody_has_any_more_is_noticed(log: Log) -
     run(work)
 
 
-def test_the_newest_segment_is_made_durable_before_it_is_said_to_be_held(log: Log) -> None:
+def test_the_newest_segment_is_made_durable_before_it_is_said_to_be_archived(log: Log) -> None:
     """Its writer may have ended between giving it a name and syncing the folder."""
 
     async def work() -> None:

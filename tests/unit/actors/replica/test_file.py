@@ -70,7 +70,7 @@ def test_an_entry_that_arrives_in_chunks_shows_as_one(copy: Copy, primary: Prima
     copy.check(whole=True)
 
 
-def test_a_place_inside_an_entry_cannot_be_published(copy: Copy, primary: Primary) -> None:
+def test_a_position_inside_an_entry_cannot_be_published(copy: Copy, primary: Primary) -> None:
     copy.apply(*primary.entries[:2])
     large = primary.entries[2]
     copy.append(large)
@@ -79,7 +79,7 @@ def test_a_place_inside_an_entry_cannot_be_published(copy: Copy, primary: Primar
     copy.check(whole=True)
 
 
-def test_entries_without_pages_move_the_place_alone(copy: Copy, primary: Primary) -> None:
+def test_entries_without_pages_move_the_position_alone(copy: Copy, primary: Primary) -> None:
     copy.apply(*primary.entries, primary.empty())
     assert copy.file.published == primary.tail
     copy.check()
@@ -92,7 +92,7 @@ def test_entries_without_pages_move_the_place_alone(copy: Copy, primary: Primary
     assert copy.file.record.certain == primary.tail
 
 
-def test_entries_that_were_cut_away_leave_nothing(copy: Copy, primary: Primary) -> None:
+def test_entries_that_were_truncated_leave_nothing(copy: Copy, primary: Primary) -> None:
     for number, entry in enumerate(primary.entries):
         position = copy.file.tail
         wrong = doomed(position, 10 + number)
@@ -108,7 +108,7 @@ def test_entries_that_were_cut_away_leave_nothing(copy: Copy, primary: Primary) 
     copy.check(whole=True)
 
 
-def test_a_cut_may_keep_a_part_of_what_waits(copy: Copy, primary: Primary) -> None:
+def test_a_truncation_may_keep_a_part_of_what_waits(copy: Copy, primary: Primary) -> None:
     copy.append(*primary.entries[:2])
     large = primary.entries[2]
     copy.file.append(large.chunks[:2], large.encoded[:2])
@@ -120,7 +120,7 @@ def test_a_cut_may_keep_a_part_of_what_waits(copy: Copy, primary: Primary) -> No
     copy.check(whole=True)
 
 
-def test_what_is_published_cannot_be_cut_nor_what_is_unknown_be_published(
+def test_what_is_published_cannot_be_truncated_nor_what_is_unknown_be_published(
     copy: Copy, primary: Primary
 ) -> None:
     copy.apply(*primary.entries[:3])

@@ -79,7 +79,7 @@ def test_a_full_disk_leaves_the_copy_as_it_was(full: tuple[Copy, Full], primary:
     copy.check(whole=True)
 
 
-def test_a_start_without_room_keeps_the_next_one_from_nothing(full: tuple[Copy, Full]) -> None:
+def test_a_start_without_free_space_keeps_the_next_one_from_nothing(full: tuple[Copy, Full]) -> None:
     """Who kept its error kept its lock, too."""
     copy, disk = full
     copy.close()
@@ -132,7 +132,7 @@ def test_a_disk_that_fills_in_a_checkpoint_ends_the_copy_and_not_its_readers(
     copy.check(whole=True)
 
 
-def test_without_room_to_set_aside_what_is_not_committed_a_checkpoint_says_so(
+def test_without_free_space_to_set_aside_what_is_not_committed_a_checkpoint_says_so(
     copy: Copy, primary: Primary
 ) -> None:
     copy.apply(*primary.entries[:3])
@@ -211,7 +211,7 @@ def half_copied(copy: Copy, primary: Primary) -> None:
     copy.open()
 
 
-def test_what_a_checkpoint_left_half_done_is_whole_before_it_is_shown(copy: Copy, primary: Primary) -> None:
+def test_what_a_checkpoint_left_half_done_is_whole_before_it_is_visible(copy: Copy, primary: Primary) -> None:
     half_copied(copy, primary)
     assert not copy.file.is_consistent
     Engine.reader(str(copy.file.database)).close()
@@ -246,7 +246,7 @@ def test_a_goal_that_is_not_in_the_log_makes_the_copy_unusable(copy: Copy, prima
     copy.check(whole=True)
 
 
-def test_what_a_checkpoint_hid_cannot_be_cut(copy: Copy, primary: Primary) -> None:
+def test_what_a_checkpoint_hid_cannot_be_truncated(copy: Copy, primary: Primary) -> None:
     half_copied(copy, primary)
     copy.append(*primary.entries[2:4])
     copy.file.publish(primary.entries[2].position)

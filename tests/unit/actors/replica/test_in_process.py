@@ -93,7 +93,7 @@ def test_a_session_that_has_seen_more_asks_the_replica(
     assert count(reader, primary.entries[3].position) == (3, primary.entries[3].position)
 
 
-def test_what_a_bookmark_of_another_reign_or_database_is_worth_only_the_replica_knows(
+def test_what_a_bookmark_of_another_epoch_or_database_is_worth_only_the_replica_knows(
     reader: InProcessReplica, primary: Primary
 ) -> None:
     seen = primary.entries[1].position

@@ -83,7 +83,7 @@ class Indexed:
         st.one_of(st.lists(st.integers(1, 12), min_size=1, max_size=6), st.integers(1, 9)), max_size=8
     ),
 )
-def test_frames_are_found_after_any_appends_and_cuts_at_block_boundaries(
+def test_frames_are_found_after_any_appends_and_truncations_at_block_boundaries(
     before: int, steps: list[list[int] | int]
 ) -> None:
     with TemporaryDirectory() as directory:
@@ -99,7 +99,7 @@ def test_frames_are_found_after_any_appends_and_cuts_at_block_boundaries(
         indexed.index.close()
 
 
-def test_a_hash_table_survives_being_filled_and_cut_for_ever(tmp_path: Path) -> None:
+def test_a_hash_table_survives_being_filled_and_truncated_repeatedly(tmp_path: Path) -> None:
     indexed = Indexed(tmp_path / "shm")
     indexed.add([1, 2, 3])
     for _ in range(5):
@@ -109,7 +109,7 @@ def test_a_hash_table_survives_being_filled_and_cut_for_ever(tmp_path: Path) -> 
     indexed.index.close()
 
 
-def test_a_cut_changes_nothing_of_the_frames_that_stay(tmp_path: Path) -> None:
+def test_a_truncation_changes_nothing_of_the_frames_that_stay(tmp_path: Path) -> None:
     indexed = Indexed(tmp_path / "shm")
     indexed.add([page % 97 + 1 for page in range(200)])
     before = indexed.path.read_bytes()

@@ -129,7 +129,7 @@ def test_a_silent_stranger_is_dropped_at_the_deadline(run: Run, monkeypatch: pyt
     run(body)
 
 
-def test_a_member_outlives_the_hellos_deadline(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_member_outlives_the_handshake_deadline(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "HELLO_SECONDS", 0.02)
 
     async def body() -> None:

@@ -125,7 +125,7 @@ def slow_parse(data: bytes, limit: int) -> tuple[Taken, bool]:
 
 
 @given(FRAMES, st.lists(st.integers(1, 40), min_size=1))
-def test_frames_come_out_as_they_went_in_however_they_are_cut(sent: Taken, cuts: list[int]) -> None:
+def test_frames_come_out_as_they_went_in_however_they_are_split(sent: Taken, cuts: list[int]) -> None:
     frames, data, found, step = FrameParser(1000), encoded(sent), Taken(), 0
     while data:
         size = cuts[step % len(cuts)]
@@ -135,7 +135,7 @@ def test_frames_come_out_as_they_went_in_however_they_are_cut(sent: Taken, cuts:
     assert found == sent
 
 
-def test_frames_survive_a_cut_at_every_byte() -> None:
+def test_frames_survive_a_split_at_every_byte() -> None:
     sent = [(1, 1, b""), (2, 2**63, b"abc"), (4, 3, bytes(20)), (1, 4, b"z")]
     data = encoded(sent)
     for cut in range(len(data) + 1):
@@ -147,7 +147,7 @@ def test_frames_survive_a_cut_at_every_byte() -> None:
 
 
 @given(st.binary(max_size=200), st.integers(9, 40), st.integers(1, 30))
-def test_random_bytes_are_cut_as_the_obvious_parser_does(data: bytes, limit: int, size: int) -> None:
+def test_random_bytes_are_split_as_the_obvious_parser_does(data: bytes, limit: int, size: int) -> None:
     expected, violated = slow_parse(data, limit)
     frames, found, refused = FrameParser(limit), Taken(), False
     for at in range(0, len(data), size):
@@ -209,7 +209,7 @@ def test_random_bytes_are_no_payload_or_one_that_encodes_again(data: bytes) -> N
 
 
 @given(PAYLOADS, st.data())
-def test_damaged_payloads_are_refused_or_read_as_some_payload(payload: Payload, data: st.DataObject) -> None:
+def test_corrupt_payloads_are_refused_or_read_as_some_payload(payload: Payload, data: st.DataObject) -> None:
     whole = bytearray(encode_payload(payload))
     at = data.draw(st.integers(0, len(whole) - 1))
     whole[at] = data.draw(st.integers(0, 255))

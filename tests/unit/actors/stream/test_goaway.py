@@ -77,7 +77,7 @@ def test_reply_that_was_held_back_for_a_slow_reader_is_delivered(run):
             other = await accepted(server)
             connection._transport.pause_reading()
             first, second = connection.start_request(append(1)), connection.start_request(append(2))
-            await until(lambda: other._unsent)
+            await until(lambda: other._held_replies)
             other.fence("actor", "stopped")
             other.shut_down()
             connection._transport.resume_reading()

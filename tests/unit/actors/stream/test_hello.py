@@ -155,7 +155,7 @@ def test_another_version_is_refused_by_either_side_with_words() -> None:
         dialling.receive(frame(with_version(welcome, PROTOCOL + 1)))
 
 
-def test_a_change_of_any_byte_of_the_hello_is_noticed() -> None:
+def test_a_change_of_any_byte_of_the_handshake_is_noticed() -> None:
     dialling = DiallerHandshake(DIALLER, ENDPOINT)
     hello = dialling.hello()
     for at in range(4, len(hello)):
