@@ -58,7 +58,7 @@ def _restart_actors(own_id: str) -> None:
 
 
 def _report(actor: str, cause: Cause, message: str) -> None:
-    plan = nodes.recall()  # None until the system's first start has chosen the registry's followers
+    plan = nodes.load_plan()  # None until the system's first start has chosen the registry's followers
     if plan is not None:
         log.keep(node_directory(plan.settings.data_dir, plan.settings.virtual) / "logs", ROUTING)
     restarts.report(actor, cause, message)

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from raylite.actors.cluster import drain_requests, handles, nodes, ray_actors, ray_private, system
-from raylite.actors.cluster.head import asked
+from raylite.actors.cluster.head import via_head
 from raylite.actors.ports.client import StartOptions
 from raylite.actors.startup import cold_location, data_format
 from raylite.actors.startup.data_directory import DataDirectory
@@ -57,7 +57,7 @@ class RayConnection:
         recorded = system.read_cluster_file(path)
         if recorded is None:
             return False
-        if recorded.lives:
+        if recorded.is_joinable:
             return True
         recorded.check_stopped(path)
         return False
@@ -72,7 +72,7 @@ class RayConnection:
         system.check_not_ray_client(address or "")
         self._owns_connection = True
         recorded = system.read_cluster_file(path)
-        if recorded is not None and (address is None or recorded.is_at(address)) and recorded.lives:
+        if recorded is not None and (address is None or recorded.is_at(address)) and recorded.is_joinable:
             system.join(recorded)  # with its token
             return
         if address is not None and address != "local":
@@ -81,7 +81,7 @@ class RayConnection:
         data_format.check(path, cold_location.absolute(cold))
         if address is None:
             directory = DataDirectory(path)
-            directory.own()
+            directory.lock()
             self._locked = directory
             if (recorded := system.read_cluster_file(path)) is not None:  # read again, now under the lock
                 recorded.check_stopped(path)
@@ -114,7 +114,7 @@ class RayConnection:
             data_format.check(path, cold_location.absolute(options.cold))
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
         if self._locked is None:
-            with nodes.only_one("the start of the system", limits.FOUNDING_SECONDS):
+            with nodes.cluster_lock("the start of the system", limits.FOUNDING_SECONDS):
                 return system.running_settings() or start(DataDirectory(path))
         settings = start(self._locked)
         assert self._node is not None, "the owner of a directory has started a node"
@@ -147,24 +147,24 @@ class RayConnection:
         if self._locked is not None:
             if node is not None:
                 system.forget_cluster_file(self._locked.path, node)
-            self._locked.disown()
+            self._locked.unlock()
             self._locked = None
 
     async def node_names(self) -> list[NodeNames]:
         """Return the names of all nodes that Ray remembers."""
-        return await asked(drain_requests.node_names)
+        return await via_head(drain_requests.node_names)
 
     async def node_regions(self) -> list[str]:
         """Return the regions of the live nodes."""
-        return sorted({node.region for node in await asked(nodes.live_nodes)})
+        return sorted({node.region for node in await via_head(nodes.live_nodes)})
 
     async def node_report(self) -> NodeReport:
         """Return the nodes that raylite holds, with the reasons."""
-        return await asked(nodes.report)
+        return await via_head(nodes.report)
 
     async def followers(self) -> list[str]:
         """Return the names of the followers in the system's plan."""
-        plan = await asked(nodes.recall)
+        plan = await via_head(nodes.load_plan)
         return [site.follower for site in plan.sites] if plan else []
 
 

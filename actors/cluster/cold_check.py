@@ -13,14 +13,16 @@ from raylite.policies.system import Settings
 
 def problems(settings: Settings) -> list[str]:
     """Describe each node with a follower that cannot read, write, list and delete in cold storage. Blocks."""
-    plan = nodes.recall() if settings.cold else None
+    plan = nodes.load_plan() if settings.cold else None
     if plan is None:
         return []
     node_ids = {site.node for site in plan.sites}
-    asked, failed = [node for node in nodes.live_nodes() if node.id in node_ids], dict[str, str]()
-    passed = nodes.on_nodes(asked, partial(probe, settings.cold, settings.system_id), failed)
+    storage, failed = [node for node in nodes.live_nodes() if node.id in node_ids], dict[str, str]()
+    passed = nodes.run_on_nodes(storage, partial(probe, settings.cold, settings.system_id), failed)
     silent = f"the check did not finish within {limits.NODE_SECONDS:g} s"
-    return survey.in_words({node.id: failed.get(node.id, silent) for node in asked if node.id not in passed})
+    return survey.describe_failures(
+        {node.id: failed.get(node.id, silent) for node in storage if node.id not in passed}
+    )
 
 
 def probe(address: str, system_id: str) -> bool:

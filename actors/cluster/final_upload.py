@@ -113,7 +113,7 @@ def _join_and_upload(cluster: ClusterFile, *, closing: bool) -> Report:
     signal.alarm(JOIN_SECONDS)
     try:
         system.join(cluster)
-        plan = nodes.recall()
+        plan = nodes.load_plan()
     except UnsupportedVersion as error:
         return Report(Outcome.OTHER_VERSION, f"the cluster has {error.found}, but {error.supported}")
     except Error as error:

@@ -8,7 +8,8 @@ from typing import Final
 import msgspec
 
 from raylite.actors.cluster.handles import call
-from raylite.actors.cluster.ray_actors import NamedActor, asked, kill_named, named, on_node
+from raylite.actors.cluster.head import via_head
+from raylite.actors.cluster.ray_actors import NamedActor, kill_named, named, on_node
 from raylite.policies import limits
 from raylite.policies.errors import Unreachable
 from raylite.policies.system import Settings
@@ -50,11 +51,11 @@ async def start(kind: type, node: str, listen: Listen, settings: Settings) -> st
     """
     name = gateway_name(node, listen.port)
     actor = NamedActor(kind, name, on_node(node))
-    await asked(actor.remote, name, listen, settings)
+    await via_head(actor.remote, name, listen, settings)
     try:
         url: str = await call(name, "up", listen, seconds=limits.START_SECONDS)
     except Unreachable:
-        await asked(kill_named, name)
+        await via_head(kill_named, name)
         raise
     return url
 
@@ -62,9 +63,9 @@ async def start(kind: type, node: str, listen: Listen, settings: Settings) -> st
 async def stop(name: str) -> None:
     """Kill a gateway once it has responded to the requests in progress."""
     await call(name, "drain", seconds=limits.DRAIN_SECONDS + limits.CALL_SECONDS)
-    await asked(kill_named, name)
+    await via_head(kill_named, name)
 
 
 async def all_names() -> Sequence[str]:
     """Return the actor names of all gateways."""
-    return await asked(named, f"{_PREFIX}:")
+    return await via_head(named, f"{_PREFIX}:")

@@ -11,7 +11,7 @@ import ray as _ray
 from ray.exceptions import RayActorError, RayError
 
 from raylite.actors.cluster import handle_cache, head, launch, nodes, restart_history
-from raylite.actors.cluster.head import asked
+from raylite.actors.cluster.head import via_head
 from raylite.actors.cluster.ray_actors import cause_of
 from raylite.actors.cluster.surroundings import ray_peers
 from raylite.actors.core import messages as m
@@ -78,7 +78,7 @@ def _look_up(actor: str) -> Any:
     try:
         return ray.get_actor(actor, namespace=NAMESPACE)
     except ValueError:
-        plan = nodes.recall() if actor == REGISTRY else None
+        plan = nodes.load_plan() if actor == REGISTRY else None
         if plan is None:
             raise Unreachable(actor_in_words(actor), NOT_RUNNING) from None
         return launch.start_registry(plan, call_process)
@@ -118,7 +118,7 @@ async def _check_registry(registry: Any) -> bool:
 
 
 async def _replace_if_hung(registry: Any) -> bool:
-    plan = await asked(nodes.recall)
+    plan = await via_head(nodes.load_plan)
     if plan is None:
         return False
     # Most processes never need the supervisor. Importing it takes too long for an event loop.
@@ -146,5 +146,5 @@ async def _replace_if_hung(registry: Any) -> bool:
     detector = FailureDetector(launch.RayCluster(plan.settings, call_process), lambda: plan.sites)
     failure = await registry_failure(detector, responds, plan.members, inspect)
     if failure is not None:
-        await asked(replace, failure)
+        await via_head(replace, failure)
     return failure is not None

@@ -93,7 +93,7 @@ def _probe() -> None:
 watch: Final = HeadWatch(_probe)
 
 
-async def asked(work: Callable[..., T], *arguments: object) -> T:
+async def via_head(work: Callable[..., T], *arguments: object) -> T:
     """Run a function that needs Ray's head on a thread. Raise `Unreachable` if the head does not respond."""
     try:
         with watch.request():

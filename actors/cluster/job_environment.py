@@ -90,7 +90,7 @@ def _current() -> dict[str, Any]:
 def _needs_job_files() -> bool:
     """Ask a worker, because a driver imports from other paths than the workers of its job do."""
     variables = tuple(_current().get("env_vars", {}).values())
-    found = nodes.on_nodes([Node(nodes.own_node(), "")], partial(_uses_job_files, variables), {})
+    found = nodes.run_on_nodes([Node(nodes.own_node(), "")], partial(_uses_job_files, variables), {})
     return next(iter(found.values()), True)
 
 

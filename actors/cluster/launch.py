@@ -14,11 +14,11 @@ from functools import partial
 from typing import Any, TypeVar
 
 from raylite.actors.cluster import compatibility, drain_requests, nodes, ray_actors, restarter
-from raylite.actors.cluster.head import asked
+from raylite.actors.cluster.head import via_head
 from raylite.actors.cluster.ray_actors import find, forwarder, kill_named, named, named_or_restarting, on_node
 from raylite.actors.cluster.scheduling import on_held_nodes
 from raylite.actors.cluster.surroundings import RaySurroundings
-from raylite.actors.cluster.survey import followers_of
+from raylite.actors.cluster.survey import run_survey
 from raylite.actors.ports.cluster import Survey, Whereabouts
 from raylite.actors.ports.rpc import Call, is_not_running, remote, through_host
 from raylite.actors.startup.configs import follower_directory, registry_config, replica_config
@@ -61,7 +61,7 @@ class RayCluster:
         """Start a host on a node that raylite holds."""
         from raylite.actors.host.host import Host
 
-        options = await asked(partial(on_held_nodes, region, avoid, strictly=strictly, node=node))
+        options = await via_head(partial(on_held_nodes, region, avoid, strictly=strictly, node=node))
         await self._start(Host, name, options, name, region)
 
     async def start_primary(
@@ -70,7 +70,7 @@ class RayCluster:
         """Start a dedicated primary on a node that raylite holds."""
         from raylite.actors.primary.primary import Primary
 
-        options = await asked(partial(on_held_nodes, config.region, avoid, strictly=strictly, node=node))
+        options = await via_head(partial(on_held_nodes, config.region, avoid, strictly=strictly, node=node))
         await self._start(Primary, primary_name(config.database), options, config)
 
     async def start_replica(
@@ -79,32 +79,32 @@ class RayCluster:
         """Start a dedicated replica. It may run on the head, where drivers can read its file in-process."""
         from raylite.actors.replica.replica import Replica
 
-        options = await asked(partial(on_held_nodes, region, avoid, strictly=strictly, off_head=False))
+        options = await via_head(partial(on_held_nodes, region, avoid, strictly=strictly, off_head=False))
         await self._start(Replica, replica_name(entry.name, region), options, replica_config(entry, region))
 
     async def _start(self, service: type, name: str, options: dict[str, Any], *arguments: object) -> None:
         actor = ray_actors.NamedActor(forwarder(service), name, options)
-        await asked(actor.remote, *arguments, self._settings, RaySurroundings(self._call))
+        await via_head(actor.remote, *arguments, self._settings, RaySurroundings(self._call))
 
     async def start_followers(self, sites: Sequence[Site]) -> None:
         """Start those of the followers that have no actor."""
-        running = await asked(named, "follower:")
+        running = await via_head(named, "follower:")
         for site in sites:
             if site.follower not in running:
-                await asked(start_follower, site, self._settings, self._call)
+                await via_head(start_follower, site, self._settings, self._call)
 
     async def kill(self, actor: str) -> None:
         """Kill the named actor permanently, and delete its recipe."""
-        await asked(kill_named, actor)
+        await via_head(kill_named, actor)
 
     async def hosts(self) -> Sequence[str]:
         """Return the names of the hosts that run or have a recipe."""
-        return await asked(named_or_restarting, HOST_PREFIX)
+        return await via_head(named_or_restarting, HOST_PREFIX)
 
     async def copies(self) -> Sequence[str]:
         """Return the names of the dedicated primaries and replicas that run or have a recipe."""
         kinds = "primary:", "replica:"
-        return [name for kind in kinds for name in await asked(named_or_restarting, kind)]
+        return [name for kind in kinds for name in await via_head(named_or_restarting, kind)]
 
     async def whereabouts(self, actor: str) -> Whereabouts:
         """Return the named actor's state in Ray. A dead actor that has a recipe counts as starting."""
@@ -114,7 +114,7 @@ class RayCluster:
                 return nodes.whereabouts(handle)
             return Whereabouts(starting=restarter.has_recipe(actor))
 
-        return await asked(look_up)
+        return await via_head(look_up)
 
     async def publish(self, table: RoutingTable) -> None:
         """Send a routing table to the routing actor. Start that actor if it does not exist."""
@@ -123,7 +123,7 @@ class RayCluster:
         except Unreachable as error:
             if not is_not_running(error):
                 raise
-            await asked(start_routing, self._call)
+            await via_head(start_routing, self._call)
             await self._call(ROUTING, "publish", table)
 
     async def published(self) -> int:
@@ -134,34 +134,34 @@ class RayCluster:
         """Kill the routing actor and start another, on another node if there is one."""
         node = (await self.whereabouts(ROUTING)).node
         await self.kill(ROUTING)
-        await asked(start_routing, self._call, node)
+        await via_head(start_routing, self._call, node)
 
     async def nodes(self) -> list[Node]:
         """Return the nodes that Ray regards as alive."""
-        return await asked(nodes.live_nodes)
+        return await via_head(nodes.live_nodes)
 
     async def survey(self, sites: Sequence[Site], *, spare: bool, scope: SurveyScope = HELD_NODES) -> Survey:
         """Scan the nodes' disks with Ray tasks, and start the followers that are needed."""
         start = partial(start_follower, settings=self._settings, call_process=self._call)
-        return await asked(
-            partial(followers_of, spare=spare, scope=scope), tuple(sites), self._settings, start
+        return await via_head(
+            partial(run_survey, spare=spare, scope=scope), tuple(sites), self._settings, start
         )
 
     async def note_registry_members(self, members: Members) -> None:
         """Store the catalogue's members in the GCS."""
-        await asked(nodes.remember_members, members)
+        await via_head(nodes.store_registry_members, members)
 
     async def draining(self) -> Mapping[str, bool]:
         """Return the ids of the draining nodes, each with whether Ray itself drains it."""
-        return await asked(drain_requests.draining)
+        return await via_head(drain_requests.draining)
 
     async def request_drain(self, node: str, is_requested: bool) -> None:
         """Record or withdraw, in the GCS, a request to drain a node."""
-        await asked(drain_requests.set_requested, node, is_requested)
+        await via_head(drain_requests.set_requested, node, is_requested)
 
     async def gateways(self) -> Sequence[str]:
         """Return the names of all HTTP gateways."""
-        return await asked(named, "gateway:")
+        return await via_head(named, "gateway:")
 
     async def move_gateway(self, name: str, node: str) -> None:
         """Have a gateway hand its work over to a successor on `node`, and kill it."""
@@ -177,20 +177,20 @@ class RayRoutingSurroundings(RaySurroundings):
         """Move the registry off a node. If this process dies midway, the registry's next caller starts it."""
 
         def replace() -> None:
-            plan, handle = nodes.recall(), find(REGISTRY)
+            plan, handle = nodes.load_plan(), find(REGISTRY)
             if plan is not None and handle is not None and nodes.node_of(handle) == node:
                 ray_actors.kill(handle)
                 start_registry(plan, self._call_process, node)
 
-        await asked(replace)
+        await via_head(replace)
 
-    async def keep_policy(self, policy: bytes) -> None:
+    async def store_policy(self, policy: bytes) -> None:
         """Store a pickled routing policy in the GCS."""
-        await asked(nodes.keep_policy, policy)
+        await via_head(nodes.store_policy, policy)
 
-    async def kept_policy(self) -> bytes:
+    async def load_policy(self) -> bytes:
         """Return the routing policy in the GCS, or b""."""
-        return await asked(nodes.kept_policy)
+        return await via_head(nodes.load_policy)
 
 
 def start_follower(site: Site, settings: Settings, call_process: Call) -> Any:

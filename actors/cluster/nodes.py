@@ -25,7 +25,7 @@ from raylite.actors.cluster import (
 )
 from raylite.actors.platform.paths import node_directory
 from raylite.actors.ports.cluster import Whereabouts
-from raylite.actors.startup.data_directory import DataDirectory, Holding
+from raylite.actors.startup.data_directory import DataDirectory, DirectoryContents
 from raylite.policies import limits
 from raylite.policies.errors import Corrupt, Error, Unreachable, UnsupportedVersion
 from raylite.policies.placement.node_report import NodeReport, describe_nodes
@@ -106,18 +106,18 @@ def own_node() -> str:
 # The nodes' disks
 
 
-def holdings(
+def scan_disks(
     nodes: Sequence[Node],
     data_dir: str,
     failed: dict[str, str] | None = None,
     *,
     fatal: tuple[type[Error], ...] = (),
-) -> dict[str, Holding]:
-    """Return the contents of each node's data directory, by node id. See `on_nodes` for nodes that fail."""
-    return on_nodes(nodes, partial(_holding, data_dir), failed, fatal=fatal)
+) -> dict[str, DirectoryContents]:
+    """Return the contents of each node's data directory, by node id. See `run_on_nodes` for nodes that fail."""
+    return run_on_nodes(nodes, partial(_holding, data_dir), failed, fatal=fatal)
 
 
-def keep(
+def store_metadata(
     nodes: Sequence[Node],
     data_dir: str,
     record: SystemRecord,
@@ -129,10 +129,10 @@ def keep(
 
     The reasons for failures are added to `failed`, by node id.
     """
-    return len(on_nodes(nodes, partial(_keep, data_dir, record, members, next_follower), failed))
+    return len(run_on_nodes(nodes, partial(_keep, data_dir, record, members, next_follower), failed))
 
 
-def keep_through(
+def store_metadata_in_followers(
     followers: Sequence[Any], data_dir: str, record: SystemRecord, members: Members | None, next_follower: int
 ) -> None:
     """Store the system's metadata through follower actors, as Ray runs no task on a draining node. Ignore failures."""
@@ -148,7 +148,7 @@ def keep_through(
 
 def set_aside(nodes: Sequence[Node], data_dir: str, system_id: str) -> None:
     """Move a system's files aside on each of these nodes. Raise `Unreachable` if a node does not respond in time."""
-    done = on_nodes(nodes, partial(_set_aside, data_dir, system_id))
+    done = run_on_nodes(nodes, partial(_set_aside, data_dir, system_id))
     if len(done) < len(nodes):
         raise Unreachable(
             "the Ray cluster",
@@ -163,16 +163,17 @@ def _set_aside(data_dir: str, system_id: str) -> bool:
     return True
 
 
-def _holding(data_dir: str) -> Holding:
-    return DataDirectory(node_directory(data_dir)).holding()
+def _holding(data_dir: str) -> DirectoryContents:
+    """Read this node's data directory. raylite 0.1.0 pickles this name as the argument of `_call`."""
+    return DataDirectory(node_directory(data_dir)).contents()
 
 
 def _keep(data_dir: str, record: SystemRecord, members: Members | None, next_follower: int) -> bool:
-    DataDirectory(node_directory(data_dir)).keep(record, members, next_follower)
+    DataDirectory(node_directory(data_dir)).store_metadata(record, members, next_follower)
     return True
 
 
-def on_nodes(
+def run_on_nodes(
     nodes: Sequence[Node],
     work: Callable[[], T],
     failed: dict[str, str] | None = None,
@@ -187,19 +188,19 @@ def on_nodes(
     """
     if not nodes:
         return {}
-    carry = _task(compatibility.checked_task())
-    there = {
-        carry.options(scheduling_strategy=NodeAffinitySchedulingStrategy(node.id, soft=False)).remote(
+    task = _task(compatibility.checked_task())
+    calls = {
+        task.options(scheduling_strategy=NodeAffinitySchedulingStrategy(node.id, soft=False)).remote(
             compatibility.VERSION, cloudpickle.dumps(work)
         ): node
         for node in nodes
     }
-    done, late = ray.wait(list(there), num_returns=len(there), timeout=limits.NODE_SECONDS)
+    done, late = ray.wait(list(calls), num_returns=len(calls), timeout=limits.NODE_SECONDS)
     for call in late:
         ray.cancel(call, force=True)
     found: dict[str, T] = {}
     for call in done:
-        node = there[call].id
+        node = calls[call].id
         try:
             version, result = ray.get(call)
             _check_node(node, version)
@@ -261,21 +262,21 @@ def _own_pid() -> int:
     return os.getpid()
 
 
-class _Turn:
+class _LockActor:
     """An actor whose name serves as a cluster-wide lock. The actor dies with the process that holds the lock."""
 
 
 @contextmanager
-def only_one(name: str, seconds: float) -> Generator[None]:
+def cluster_lock(name: str, seconds: float) -> Generator[None]:
     """Hold the cluster-wide lock with this name. Raise `Unreachable` if the lock is not free within `seconds`."""
     deadline = time.monotonic() + seconds
     beside_caller = NodeAffinitySchedulingStrategy(own_node(), soft=True)
     while True:
         try:
-            named = ray.remote(num_cpus=0)(_Turn).options(
+            named = ray.remote(num_cpus=0)(_LockActor).options(
                 name=name, namespace=NAMESPACE, lifetime="non_detached", scheduling_strategy=beside_caller
             )
-            turn = named.remote()
+            holder = named.remote()
             break
         except ValueError:  # another process has it
             if time.monotonic() >= deadline:
@@ -288,36 +289,36 @@ def only_one(name: str, seconds: float) -> Generator[None]:
     try:
         yield
     finally:
-        ray.kill(turn)
+        ray.kill(holder)
 
 
 # State in the GCS
 
 
-def remember(plan: RegistryPlan) -> None:
+def store_plan(plan: RegistryPlan) -> None:
     """Store the system's plan in the GCS, where every process that can start an actor can read it."""
     ray_private.kv_put(_VERSION, compatibility.VERSION.encode())
     ray_private.kv_put(_PLAN, msgspec.msgpack.encode(plan))
 
 
-def remember_members(members: Members) -> None:
+def store_registry_members(members: Members) -> None:
     """Change the catalogue's members in the plan. The nodes' disks keep the first members."""
     _change_plan(members=members)
 
 
-def remember_sites(sites: Sequence[Site], goal: NodeGoal) -> None:
+def store_sites(sites: Sequence[Site], goal: NodeGoal) -> None:
     """Change the sites and the goal in the plan."""
     _change_plan(sites=tuple(sites), goal=goal)
 
 
 def _change_plan(**changes: object) -> None:
     with _plan_lock:
-        plan = recall()
+        plan = load_plan()
         assert plan is not None, "a registry is started with a plan"
-        remember(msgspec.structs.replace(plan, **changes))
+        store_plan(msgspec.structs.replace(plan, **changes))
 
 
-def recall() -> RegistryPlan | None:
+def load_plan() -> RegistryPlan | None:
     """Return the plan that is stored in the GCS, or None. Raise `UnsupportedVersion` if another version stored it."""
     found = ray_private.kv_get(_PLAN)
     if not found:
@@ -342,12 +343,12 @@ def _check_node(node: str, version: str) -> None:
     ray_private.kv_delete(key)
 
 
-def keep_policy(policy: bytes) -> None:
+def store_policy(policy: bytes) -> None:
     """Store a pickled routing policy in the GCS, for as long as the cluster lives."""
     ray_private.kv_put(_POLICY, policy)
 
 
-def kept_policy() -> bytes:
+def load_policy() -> bytes:
     """Return the routing policy that is stored in the GCS, or b""."""
     found = ray_private.kv_get(_POLICY)
     return found or b""
@@ -365,19 +366,19 @@ def node_of(handle: Any) -> str:
     return whereabouts(handle).node
 
 
-class Home(msgspec.Struct, frozen=True):
+class ActorLocation(msgspec.Struct, frozen=True):
     """The host name of an actor's node, and the start time of the actor's process in seconds since 1970."""
 
     node: str
     since: float
 
 
-def homes() -> dict[str, Home]:
+def actor_locations() -> dict[str, ActorLocation]:
     """Return the node and start time of every live actor, by name."""
     machines = {one["NodeID"]: str(one["NodeManagerHostname"]) for one in ray.nodes()}
     alive = [one for one in ray_private.actor_records() if one["State"] == "ALIVE"]
     return {
-        one["Name"]: Home(machines.get(one["Address"]["NodeID"], ""), one["StartTime"] / 1000)
+        one["Name"]: ActorLocation(machines.get(one["Address"]["NodeID"], ""), one["StartTime"] / 1000)
         for one in alive
     }
 
@@ -395,7 +396,7 @@ def actors_by_node() -> dict[str, list[str]]:
 
 def report() -> NodeReport:
     """Return the report of the Ray cluster that this process is connected to. Needs no raylite actor, and blocks."""
-    plan = recall()
+    plan = load_plan()
     if plan is None:
         return NodeReport()
     storage = {site.node for site in plan.sites}

@@ -22,7 +22,9 @@ def check_nodes(storage: Sequence[Node], settings: Settings) -> None:
         check_process(settings, ray.util.get_node_ip_address())
         return
     affected: defaultdict[tuple[str, str], list[str]] = defaultdict(list)
-    for node, (directory, kind) in sorted(nodes.on_nodes(storage, partial(_inspect_node, settings)).items()):
+    for node, (directory, kind) in sorted(
+        nodes.run_on_nodes(storage, partial(_inspect_node, settings)).items()
+    ):
         if kind:
             affected[directory, kind].append(node[:8])
     for (directory, kind), ids in affected.items():

@@ -18,7 +18,7 @@ from ray.util.metrics import Gauge
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from raylite.actors.cluster import actor_process, handle_cache, restarter
-from raylite.actors.cluster.head import asked as asked  # noqa: PLC0414 - most callers also start or find actors
+from raylite.actors.cluster.head import via_head
 from raylite.actors.cluster.restarter import Recipe
 from raylite.actors.ports.rpc import NOT_RUNNING, actor_in_words
 from raylite.actors.stream.codec import Payload, decode_payload, encode_payload
@@ -77,7 +77,7 @@ def wait_for(calls: Sequence[Any], what: str) -> list[Any]:
         raise cause_of(error, what) from error
 
 
-def answered(calls: Sequence[Any]) -> list[Any]:
+def successful_results(calls: Sequence[Any]) -> list[Any]:
     """Return the results of those Ray calls that succeed within the time for an actor's start. Never raises."""
     done, _ = ray.wait(list(calls), num_returns=len(calls), timeout=limits.PROCESS_START_SECONDS)
     found: list[Any] = []
@@ -92,7 +92,7 @@ async def send(actor: str, payload: Payload, seconds: float) -> Payload | None:
     if (handle := handle_cache.cache.get(actor)) is None:
         try:
             async with asyncio.timeout(seconds):
-                handle = await asked(find, actor)
+                handle = await via_head(find, actor)
         except TimeoutError as error:
             reason = f"Ray did not find the actor within {seconds:.1f} s"
             raise Unreachable(actor_in_words(actor), reason) from error
@@ -216,7 +216,7 @@ _BUSY_LOAD = 3
 """Load average per CPU above which a spare process would only delay the actors that callers wait for."""
 
 
-async def keep_spare(mark: Path, run_task: Callable[[], Awaitable[bool]]) -> None:
+async def keep_spare(marker: Path, run_task: Callable[[], Awaitable[bool]]) -> None:
     """Have Ray start a spare worker process on this node, unless another actor does so at the same time. Never raises.
 
     Ray needs longer to start a process than raylite needs for a failover. When Ray starts a worker for a task, it
@@ -229,13 +229,13 @@ async def keep_spare(mark: Path, run_task: Callable[[], Awaitable[bool]]) -> Non
     """
     if os.getloadavg()[0] > _BUSY_LOAD * (os.cpu_count() or 1):
         return
-    asked = time.time()
-    touched = _touched(mark)
-    await asyncio.sleep(max(0.0, touched + SPARE_PROCESS_SECONDS - asked))
-    if _touched(mark) != touched:
+    now = time.time()
+    touched = _modified_at(marker)
+    await asyncio.sleep(max(0.0, touched + SPARE_PROCESS_SECONDS - now))
+    if _modified_at(marker) != touched:
         return
     try:
-        _touch(mark)
+        _touch(marker)
         for _ in range(_ATTEMPTS):
             if await run_task():  # otherwise the previous spare process ran the task
                 return
@@ -243,14 +243,14 @@ async def keep_spare(mark: Path, run_task: Callable[[], Awaitable[bool]]) -> Non
         return
 
 
-def _touch(mark: Path) -> None:
-    mark.parent.mkdir(parents=True, exist_ok=True)
-    mark.touch()
+def _touch(marker: Path) -> None:
+    marker.parent.mkdir(parents=True, exist_ok=True)
+    marker.touch()
 
 
-def _touched(mark: Path) -> float:
+def _modified_at(marker: Path) -> float:
     """Return the file's modification time in seconds since 1970, or 0.0 if it cannot be read."""
     try:
-        return mark.stat().st_mtime
+        return marker.stat().st_mtime
     except OSError:
         return 0.0

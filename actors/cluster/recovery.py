@@ -17,29 +17,29 @@ from raylite.actors.cold.marker import Marker
 from raylite.actors.cold.rebuild import begin_again, rebuilt_of
 from raylite.actors.cold.snapshot import Run
 from raylite.actors.platform.machine import boottime, token_hex
-from raylite.actors.startup.data_directory import DataDirectory, Holding
+from raylite.actors.startup.data_directory import DataDirectory, DirectoryContents
 from raylite.policies.bookmark import origin
 from raylite.policies.errors import Corrupt, NotAllowed
 from raylite.policies.system import RECORD_VERSION, SystemRecord
 
 
-def begin(directory: DataDirectory, address: str, holdings: Iterable[Holding]) -> SystemRecord:
+def begin(directory: DataDirectory, address: str, disks: Iterable[DirectoryContents]) -> SystemRecord:
     """Store in `directory`, and return, the record of a system that continues from the cold storage at `address`.
 
-    A record that an earlier attempt left here or in `holdings` is reused. After an error, nothing was changed. The
+    A record that an earlier attempt left here or in `disks` is reused. After an error, nothing was changed. The
     store's errors propagate.
 
     Raises:
         NotAllowed: A data directory has any other file of a system.
         Corrupt: The store has no catalogue.
     """
-    held = (directory.holding(), *holdings)
+    held = (directory.contents(), *disks)
     begun = next((one.record for one in held if one.record and one.record.rebuilt), None)
-    _check_nothing_else(held, begun)
+    _check_no_other_system(held, begun)
     if begun is None:
-        begun = _decided(address)
+        begun = _successor_record(address)
         directory.set_cold(address)
-    directory.keep(begun, None, 0)
+    directory.store_metadata(begun, None, 0)
     return begun
 
 
@@ -55,13 +55,13 @@ def take_over(record: SystemRecord, address: str) -> None:
     begin_again(archive, record.rebuilt, Run(token_hex(8), boottime))
 
 
-def unnamed(address: str, known: Iterable[str]) -> list[str]:
+def unlisted_databases(address: str, known: Iterable[str]) -> list[str]:
     """Return the ids of the databases that have objects in cold storage and are not in `known`."""
     found = {one.name.split("/")[1] for one in open_store(address).list(names.DATABASES)}
     return sorted(found.difference(known))
 
 
-def _decided(address: str) -> SystemRecord:
+def _successor_record(address: str) -> SystemRecord:
     store = open_store(address)
     owner = marker.read(store)
     if not owner.registry_id:
@@ -88,7 +88,7 @@ def _decided(address: str) -> SystemRecord:
     )
 
 
-def _check_nothing_else(held: Iterable[Holding], begun: SystemRecord | None) -> None:
+def _check_no_other_system(held: Iterable[DirectoryContents], begun: SystemRecord | None) -> None:
     """Raise `NotAllowed` if a disk has files of a system other than `begun`. They may be newer than cold storage."""
     own = begun.system_id if begun else ""
     for one in held:

@@ -38,7 +38,7 @@ def on_held_nodes(
     Raises:
         Unreachable: The cluster has no node that raylite may use.
     """
-    plan, alive, incompatible = nodes.recall(), nodes.live_nodes(), nodes.incompatible_nodes()
+    plan, alive, incompatible = nodes.load_plan(), nodes.live_nodes(), nodes.incompatible_nodes()
     held = {site.node for site in sites or (plan.sites if plan else ())}
     alive = [one for one in alive if one.id not in incompatible] or alive
     serving = serving_nodes(alive, held, labelled=plan is not None and plan.goal.labelled)
@@ -55,7 +55,7 @@ def on_held_nodes(
 
 def storage_nodes() -> list[Node]:
     """Return the live nodes that have a follower, without those that raylite should leave. Blocks."""
-    plan, alive = nodes.recall(), nodes.live_nodes()
+    plan, alive = nodes.load_plan(), nodes.live_nodes()
     held = {site.node for site in plan.sites} if plan else set[str]()
     kept = [one for one in alive if one.id in held and one.suitability < Suitability.EXCLUDED]
     return kept or serving_nodes(alive, held)

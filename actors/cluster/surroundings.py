@@ -12,7 +12,7 @@ from typing import Any
 import ray as _ray
 
 from raylite.actors.cluster import handle_cache, head, nodes, ray_actors
-from raylite.actors.cluster.head import asked
+from raylite.actors.cluster.head import via_head
 from raylite.actors.platform import log
 from raylite.actors.ports.peers import Peers
 from raylite.actors.ports.rpc import Call
@@ -50,7 +50,7 @@ class RaySurroundings:
 
     async def keep_spare(self, marker: Path) -> None:
         """Have Ray keep an idle worker process on this node."""
-        await ray_actors.keep_spare(marker, partial(asked, nodes.run_in_new_worker))
+        await ray_actors.keep_spare(marker, partial(via_head, nodes.run_in_new_worker))
 
     def gauge(self, name: str, value: float, **tags: str) -> None:
         """Set a metric that Ray exports."""

@@ -14,7 +14,7 @@ import msgspec
 from raylite.actors.cluster import nodes, ray_actors
 from raylite.actors.cluster.scheduling import no_usable_node
 from raylite.actors.ports.cluster import Survey
-from raylite.actors.startup.data_directory import Holding, Journal
+from raylite.actors.startup.data_directory import DirectoryContents, JournalDirectory
 from raylite.policies.errors import Corrupt, UnsupportedVersion
 from raylite.policies.limits import FOLLOWERS
 from raylite.policies.placement.followers import place_followers
@@ -39,7 +39,7 @@ from raylite.policies.system import (
     follower_number,
 )
 
-Holdings = Mapping[str, Holding]
+Disks = Mapping[str, DirectoryContents]
 """The contents of each node's data directory, by node id. Nodes that could not be scanned are missing."""
 _LEFT_WORKERS = (
     "raylite did not take the workers that Ray's autoscaler manages, so it may tolerate the loss of fewer nodes. "
@@ -47,9 +47,9 @@ _LEFT_WORKERS = (
 )
 
 
-def place(
+def choose_sites(
     nodes: Sequence[Node],
-    holdings: Holdings,
+    disks: Disks,
     known: Iterable[Site],
     virtual: Sequence[str],
     *,
@@ -59,12 +59,12 @@ def place(
 ) -> tuple[Site, ...]:
     """Return where followers run: beside each journal, on each node that raylite takes, and at least five in all.
 
-    A known follower whose journal is on none of these disks stays where it was started, if that node is in `holdings`.
+    A known follower whose journal is on none of these disks stays where it was started, if that node is in `disks`.
     Otherwise it is not placed, and its number is not used again.
 
     Args:
         nodes: All live nodes.
-        holdings: The disks that can be used.
+        disks: The disks that can be used.
         known: Where the followers were before.
         virtual: The regions that share one node.
         spare: Whether to make up for followers that are not placed. Otherwise they count, since they may return.
@@ -75,26 +75,26 @@ def place(
         Corrupt: Two disks have the journal of one follower, and it is not known which of them the follower uses.
     """
     before, alive = tuple(known), {node.id for node in nodes}
-    unavailable = alive - holdings.keys()
+    unavailable = alive - disks.keys()
     usable = {node.id for node in usable_nodes(nodes, labelled=goal.labelled)}
-    homes = _homes(holdings, {site.follower: site.node for site in before}, usable)
-    starting = {follower_number(site.follower): site.node for site in before if site.node in holdings}
+    homes = _journal_nodes(disks, {site.follower: site.node for site in before}, usable)
+    starting = {follower_number(site.follower): site.node for site in before if site.node in disks}
     draining = {node.id for node in nodes if node.draining} & unavailable
     running = {follower_number(site.follower) for site in before if site.node in draining}
     homes = {number: node for number, node in (starting | homes).items() if number not in running}
     held = {*homes.values(), *(site.node for site in before if site.node in alive)}
     held |= {node.id for node in nodes_to_take(nodes, held, goal, growth, unavailable)}
-    first_new = next_number(holdings, before)
+    first_new = next_follower_number(disks, before)
     absent = 0 if spare else first_new - len(homes)
     chosen = [node for node in nodes if node.id in held - unavailable]
     sites = place_followers(chosen, homes, first_new, FOLLOWERS - absent)
     return tuple(_in_virtual_region(site, virtual) for site in sites) if virtual else sites
 
 
-def at_start(
-    nodes: Sequence[Node], holdings: Holdings, virtual: Sequence[str], *, spare: bool, take_autoscaled: bool
+def sites_at_start(
+    nodes: Sequence[Node], disks: Disks, virtual: Sequence[str], *, spare: bool, take_autoscaled: bool
 ) -> tuple[tuple[Site, ...], NodeGoal]:
-    """Return the sites and the goal of a system that starts. See `place`.
+    """Return the sites and the goal of a system that starts. See `choose_sites`.
 
     A program may start raylite at any moment, when the autoscaler's workers are there for its tasks. Such a start takes
     them only if there is no other usable node. An operator's start sets `take_autoscaled`.
@@ -102,14 +102,14 @@ def at_start(
     Raises:
         Unreachable: raylite may use no node.
     """
-    sites = place(nodes, holdings, (), virtual, spare=spare)
+    sites = choose_sites(nodes, disks, (), virtual, spare=spare)
     optional = {
-        node.id for node in nodes if node.autoscaled and not node.storage and not holdings[node.id].journals
+        node.id for node in nodes if node.autoscaled and not node.storage and not disks[node.id].journals
     }
     has_others = any(node.id not in optional for node in usable_nodes(nodes))
     if not take_autoscaled and has_others and any(site.node in optional for site in sites):
-        others = {node: one for node, one in holdings.items() if node not in optional}
-        sites = place(nodes, others, (), virtual, spare=spare)
+        others = {node: one for node, one in disks.items() if node not in optional}
+        sites = choose_sites(nodes, others, (), virtual, spare=spare)
         warnings.warn(_LEFT_WORKERS, RuntimeWarning, stacklevel=2)
     if not sites:
         raise no_usable_node()
@@ -119,8 +119,8 @@ def at_start(
     return sites, msgspec.structs.replace(goal, count=goal.count + absent)
 
 
-def scan_at_start(data_dir: str, failed: dict[str, str]) -> tuple[list[Node], dict[str, Holding]]:
-    """Return the nodes that count for a start, and the contents of their disks. See `nodes.on_nodes` for `failed`.
+def scan_at_start(data_dir: str, failed: dict[str, str]) -> tuple[list[Node], dict[str, DirectoryContents]]:
+    """Return the nodes that count for a start, and the contents of their disks. See `nodes.run_on_nodes` for `failed`.
 
     Any node may have a journal. But a node that raylite would not take cannot prevent the start, because raylite need
     not be installed there.
@@ -130,20 +130,20 @@ def scan_at_start(data_dir: str, failed: dict[str, str]) -> tuple[list[Node], di
     """
     alive = nodes.live_nodes()
     usable = usable_nodes(alive)
-    found = nodes.holdings(usable, data_dir, failed, fatal=(UnsupportedVersion,))
-    found |= nodes.holdings([one for one in alive if one not in usable and not one.draining], data_dir, {})
+    found = nodes.scan_disks(usable, data_dir, failed, fatal=(UnsupportedVersion,))
+    found |= nodes.scan_disks([one for one in alive if one not in usable and not one.draining], data_dir, {})
     return [one for one in alive if one in usable or one.id in found], found
 
 
-def without_foreign(holdings: Holdings, record: SystemRecord) -> tuple[Holdings, tuple[str, ...]]:
+def without_foreign(disks: Disks, record: SystemRecord) -> tuple[Disks, tuple[str, ...]]:
     """Return the data directories that are empty or belong to this system, and a problem for each of the others."""
-    ours: dict[str, Holding] = {}
+    ours: dict[str, DirectoryContents] = {}
     problems: list[str] = []
-    for node, holding in holdings.items():
-        systems = {journal.system_id for journal in holding.journals}
-        systems |= {holding.record.system_id} if holding.record else set()
+    for node, contents in disks.items():
+        systems = {journal.system_id for journal in contents.journals}
+        systems |= {contents.record.system_id} if contents.record else set()
         if systems <= {record.system_id}:
-            ours[node] = holding
+            ours[node] = contents
         else:
             problems.append(
                 f"node {node[:8]} is not used, because its data directory holds files of another raylite system "
@@ -152,26 +152,26 @@ def without_foreign(holdings: Holdings, record: SystemRecord) -> tuple[Holdings,
     return ours, tuple(problems)
 
 
-def next_number(holdings: Holdings, known: Iterable[Site]) -> int:
+def next_follower_number(disks: Disks, known: Iterable[Site]) -> int:
     """Return the lowest number above those of all current and former followers."""
-    used = [holding.next_follower - 1 for holding in holdings.values()]
-    used += [journal.number for holding in holdings.values() for journal in holding.journals]
-    for holding in holdings.values():
-        if holding.members is not None:
-            used += [follower_number(one.follower) for one in holding.members.everyone]
+    used = [contents.next_follower - 1 for contents in disks.values()]
+    used += [journal.number for contents in disks.values() for journal in contents.journals]
+    for contents in disks.values():
+        if contents.members is not None:
+            used += [follower_number(one.follower) for one in contents.members.everyone]
     used += [follower_number(site.follower) for site in known]
     return max(used, default=-1) + 1
 
 
-def _homes(holdings: Holdings, before: Mapping[str, str], usable: Collection[str]) -> dict[int, str]:
+def _journal_nodes(disks: Disks, before: Mapping[str, str], usable: Collection[str]) -> dict[int, str]:
     """Return the node of each journal, by follower number.
 
     Several nodes of one machine may share a directory. A journal then stays with its previous node, or else goes to the
     node with the fewest followers.
     """
     homes: dict[int, str] = {}
-    twice = {error.where: error for error in doubles(holdings)}
-    for number, found in sorted(_holders(holdings).items()):
+    twice = {error.where: error for error in duplicate_journals(disks)}
+    for number, found in sorted(_journal_locations(disks).items()):
         loads, there = Counter(homes.values()), [node for node, _ in found]
         had, problem = before.get(follower_name(number), ""), twice.get(follower_name(number))
         if had not in there and problem is not None:
@@ -182,10 +182,10 @@ def _homes(holdings: Holdings, before: Mapping[str, str], usable: Collection[str
     return homes
 
 
-def doubles(holdings: Holdings) -> list[Corrupt]:
+def duplicate_journals(disks: Disks) -> list[Corrupt]:
     """Return an error for each follower whose journal exists on two disks."""
     found: list[Corrupt] = []
-    for number, holders in sorted(_holders(holdings).items()):
+    for number, holders in sorted(_journal_locations(disks).items()):
         if len({journal.inode for _, journal in holders}) > 1:
             places = " and ".join(f"{journal.path} on node {node[:8]}" for node, journal in holders)
             reason = f"the journal exists more than once, in {places}"
@@ -195,11 +195,11 @@ def doubles(holdings: Holdings) -> list[Corrupt]:
     return found
 
 
-def _holders(holdings: Holdings) -> dict[int, list[tuple[str, Journal]]]:
+def _journal_locations(disks: Disks) -> dict[int, list[tuple[str, JournalDirectory]]]:
     """Return the nodes and directories that have each follower's journal, by follower number."""
-    holders: dict[int, list[tuple[str, Journal]]] = {}
-    for node, holding in holdings.items():
-        for journal in holding.journals:
+    holders: dict[int, list[tuple[str, JournalDirectory]]] = {}
+    for node, contents in disks.items():
+        for journal in contents.journals:
             holders.setdefault(journal.number, []).append((node, journal))
     return holders
 
@@ -212,7 +212,7 @@ Start = Callable[[Site], object]
 """Starts a follower on the node that has, or gets, its directory."""
 
 
-def followers_of(
+def run_survey(
     sites: Sequence[Site], settings: Settings, start: Start, *, spare: bool, scope: SurveyScope = HELD_NODES
 ) -> Survey:
     """Start the followers that are on the nodes' disks and not among `sites`, and new ones where raylite needs them.
@@ -220,7 +220,7 @@ def followers_of(
     A scan runs a task on the node, which resets the autoscaler's idle timer. A survey therefore scans as few nodes as
     it can. A registry restarts with the arguments of its first process, so the plan may know further sites.
     """
-    plan = nodes.recall()
+    plan = nodes.load_plan()
     assert plan is not None, "a registry is started with a plan"
     sites = tuple({site.follower: site for site in (*sites, *plan.sites)}.values())
     alive, held, failed = nodes.live_nodes(), {site.node for site in sites}, dict[str, str]()
@@ -231,39 +231,37 @@ def followers_of(
     candidates = {node.id for node in usable_nodes(alive, labelled=goal.labelled)} if wanted else set[str]()
     due = held | {*scope.new} | (candidates - {*scope.skipped})
     scanned = [node for node in alive if node.id in due and not node.draining]
-    holdings = nodes.holdings(scanned, settings.data_dir, failed)
-    ours, _ = without_foreign(holdings, plan.record)
+    disks = nodes.scan_disks(scanned, settings.data_dir, failed)
+    ours, _ = without_foreign(disks, plan.record)
     # If all held nodes drain, no scanned disk has the system's metadata.
-    found = {**ours, "": Holding(members=plan.first_members, next_follower=plan.next_follower)}
-    placed = place(alive, found, sites, settings.virtual, spare=spare, goal=goal, growth=scope.growth)
+    found = {**ours, "": DirectoryContents(members=plan.first_members, next_follower=plan.next_follower)}
+    placed = choose_sites(alive, found, sites, settings.virtual, spare=spare, goal=goal, growth=scope.growth)
     there = [node for node in alive if any(site.node == node.id for site in placed)]
-    following = next_number(found, (*sites, *placed))
-    known = next_number(found, sites)
+    next_follower = next_follower_number(found, (*sites, *placed))
+    known = next_follower_number(found, sites)
     first = next((one.members for one in found.values() if one.members is not None), None)
-    kept = nodes.keep(there, settings.data_dir, plan.record, first, following, failed)
-    if following > known:  # the draining nodes may be the only ones at the next start
+    kept = nodes.store_metadata(there, settings.data_dir, plan.record, first, next_follower, failed)
+    if next_follower > known:  # the draining nodes may be the only ones at the next start
         draining = {node.id for node in alive if node.draining}
         leaving = {site.node: ray_actors.find(site.follower) for site in sites if site.node in draining}
         running = [handle for handle in leaving.values() if handle is not None]
-        nodes.keep_through(running, settings.data_dir, plan.record, first, following)
+        nodes.store_metadata_in_followers(running, settings.data_dir, plan.record, first, next_follower)
     if 2 * kept < len(there):  # a new follower's number could be reused
         placed = tuple(site for site in placed if follower_number(site.follower) < known)
     for site in placed:
         if site not in sites:
-            _move(site, start)
+            _start_at_site(site, start)
     names = {site.follower for site in placed}
     everybody = (*placed, *(site for site in sites if site.follower not in names))
-    nodes.remember_sites(everybody, next_goal(alive, {site.node for site in everybody}, goal))
+    nodes.store_sites(everybody, next_goal(alive, {site.node for site in everybody}, goal))
 
     # A node that raylite does not need is no problem, unless it may have a missing journal.
     relevant = due if len(placed) < FOLLOWERS else held | wanted | {site.node for site in placed}
-    _, foreign = without_foreign(
-        {node: one for node, one in holdings.items() if node in relevant}, plan.record
-    )
+    _, foreign = without_foreign({node: one for node, one in disks.items() if node in relevant}, plan.record)
     problems = (
         *foreign,
-        *in_words({node: why for node, why in failed.items() if node in relevant}),
-        *(f"{one.summary}. {one.advice}" for one in doubles(found)),
+        *describe_failures({node: why for node, why in failed.items() if node in relevant}),
+        *(f"{one.summary}. {one.advice}" for one in duplicate_journals(found)),
     )
     # A node with a journal that was not placed may be a draining node that has restarted, before Ray has noticed.
     numbers = {follower_number(site.follower) for site in placed}
@@ -271,12 +269,12 @@ def followers_of(
     return Survey(everybody, problems, tuple(node.id for node in scanned if node.id not in done))
 
 
-def in_words(failed: Mapping[str, str]) -> list[str]:
+def describe_failures(failed: Mapping[str, str]) -> list[str]:
     """Return a line for each node that failed, with its short id and the reason."""
     return [f"node {node[:8]}: {why}" for node, why in sorted(failed.items())]
 
 
-def _move(site: Site, start: Start) -> None:
+def _start_at_site(site: Site, start: Start) -> None:
     """Start a follower at its site. First kill an actor that Ray still lists under the node's previous id."""
     running = ray_actors.find(site.follower)
     if running is not None and nodes.node_of(running) not in ("", site.node):

@@ -31,7 +31,7 @@ from raylite.actors.cluster import (
 from raylite.actors.cold.rebuild import rebuilt_base
 from raylite.actors.core import messages as m
 from raylite.actors.startup import cold_location, data_format
-from raylite.actors.startup.data_directory import DataDirectory, Holding
+from raylite.actors.startup.data_directory import DataDirectory, DirectoryContents
 from raylite.actors.stream.codec import decode_payload, encode_payload
 from raylite.actors.stream.hello import derive_key
 from raylite.policies import limits
@@ -86,7 +86,7 @@ class ClusterFile(msgspec.Struct, frozen=True):
     python_prefix: str = ""
 
     @property
-    def lives(self) -> bool:
+    def is_joinable(self) -> bool:
         """Whether the system has started, and the cluster's head accepts connections."""
         return not self.starting and is_listening(self.address)
 
@@ -237,7 +237,7 @@ def leave() -> None:
 
 def running_settings() -> Settings | None:
     """Return the settings of the system in the connected Ray cluster, or None if no system runs there."""
-    plan = nodes.recall()
+    plan = nodes.load_plan()
     return plan.settings if plan else None
 
 
@@ -250,7 +250,7 @@ def start_system(
     cold: str = "",
     hibernate_seconds: float = limits.HIBERNATE_SECONDS,
     retention_seconds: float = 0.0,
-    patience: float = 0.0,
+    retry_seconds: float = 0.0,
     overrides: Mapping[str, float | str] | None = None,
     take_autoscaled: bool = False,
 ) -> Settings:
@@ -263,12 +263,12 @@ def start_system(
         virtual: The regions to simulate on this process's node. If there are none, the nodes' labels are the regions.
         regions: The coordinates of the regions.
         wan: Whether to delay messages between simulated regions.
-        cold: See `cold_address`.
+        cold: See `claim_cold_storage`.
         hibernate_seconds: The idle time after which a database hibernates.
-        retention_seconds: See `DataDirectory.retention`.
-        patience: The number of seconds for which to repeat the wait for the registry after a failure.
+        retention_seconds: See `DataDirectory.update_retention`.
+        retry_seconds: The number of seconds for which to repeat the wait for the registry after a failure.
         overrides: See `DataDirectory.update_config`.
-        take_autoscaled: See `survey.at_start`.
+        take_autoscaled: See `survey.sites_at_start`.
 
     Raises:
         Unreachable: The registry did not open in time.
@@ -276,49 +276,51 @@ def start_system(
         Corrupt: Two disks have the journal of one follower.
     """
     checked_config(overrides, directory.read_config())  # fail before anything is changed
-    if nodes.recall() is None:  # an earlier start may have been interrupted, even one of another system
+    if nodes.load_plan() is None:  # an earlier start may have been interrupted, even one of another system
         for left_over in (*ray_actors.named_or_restarting("follower:"), REGISTRY, ROUTING):
             ray_actors.kill_named(left_over)
     directory.await_journals()
-    there, held = disks_of(directory, virtual)
-    if all(one.record is None for one in (directory.holding(), *held.values())):
-        cold_location.check_unclaimed(cold_location.place_of_cold(directory, cold))
-    record = directory.record(held.values())
+    live, held = read_disks(directory, virtual)
+    if all(one.record is None for one in (directory.contents(), *held.values())):
+        cold_location.check_unclaimed(cold_location.choose_address(directory, cold))
+    record = directory.ensure_record(held.values())
     key = derive_key((ray_private.cluster_token() or record.secret).encode(), record.system_id)
-    address = cold_location.cold_address(directory, record, cold)
+    address = cold_location.claim_cold_storage(directory, record, cold)
     settings = Settings(
         record.system_id, str(directory.path), key, regions, wan, tuple(virtual), address, hibernate_seconds,
-        directory.retention(retention_seconds), directory.update_config(overrides),
+        directory.update_retention(retention_seconds), directory.update_config(overrides),
     )  # fmt: skip
     members = directory.registry_members()
     # Until the registry has members, absent followers hold no data: they are left from an interrupted start.
-    sites, goal = survey.at_start(
-        there, held, virtual, spare=members is None, take_autoscaled=take_autoscaled
+    sites, goal = survey.sites_at_start(
+        live, held, virtual, spare=members is None, take_autoscaled=take_autoscaled
     )
-    others = [] if virtual else [node for node in there if any(site.node == node.id for site in sites)]
+    others = [] if virtual else [node for node in live if any(site.node == node.id for site in sites)]
     # Only the first start needs every disk.
-    least = len(others) if members is None else (len(others) + 1) // 2
-    _keep(others, directory, record, members, survey.next_number(held, sites), least)
+    required = len(others) if members is None else (len(others) + 1) // 2
+    _store_metadata(others, directory, record, members, survey.next_follower_number(held, sites), required)
     job_environment.choose()
-    preflight.check_nodes([one for one in there if one.id in {site.node for site in sites}], settings)
+    preflight.check_nodes([one for one in live if one.id in {site.node for site in sites}], settings)
     started = {site.follower: launch.start_follower(site, settings, handles.call_process) for site in sites}
     routing = launch.start_routing(handles.call_process, sites=sites)
-    ray_actors.answered([actor.endpoint.remote() for actor in started.values()])
+    ray_actors.successful_results([actor.endpoint.remote() for actor in started.values()])
     if members is None:
         if record.rebuilt is not None:
             recovery.take_over(record, address)
         members = _join_registry(others, directory, record, settings, sites, started)
-    _found_registry(record, members, started)
-    plan = RegistryPlan(record, members, sites, settings, goal, members, survey.next_number(held, sites))
-    nodes.remember(plan)
-    _wait_until_open(plan, patience + 2 * extra_takeover_seconds(settings.config))
+    _bootstrap_registry(record, members, started)
+    plan = RegistryPlan(
+        record, members, sites, settings, goal, members, survey.next_follower_number(held, sites)
+    )
+    nodes.store_plan(plan)
+    _wait_until_open(plan, retry_seconds + 2 * extra_takeover_seconds(settings.config))
     ray_actors.wait_for([routing.pid.remote(protocol=PROTOCOL)], "the routing actor")
     return settings
 
 
-def _wait_until_open(plan: RegistryPlan, patience: float) -> None:
+def _wait_until_open(plan: RegistryPlan, retry_seconds: float) -> None:
     """Start the registry, and wait until it is open."""
-    end = time.monotonic() + patience
+    end = time.monotonic() + retry_seconds
     while True:
         registry = launch.start_registry(plan, handles.call_process)  # a restarted actor has a new handle
         try:
@@ -345,12 +347,12 @@ def recover_system(
     If `discarded` is a system's id, that system's files on the nodes are moved aside first. Raises `NotAllowed` if the
     nodes have any other system's files, and the errors of `start_system` and `recovery.begin`.
     """
-    there, held = disks_of(directory, virtual, all_of_them=bool(discarded))
+    live, held = read_disks(directory, virtual, needs_all=bool(discarded))
     if discarded:
         directory.set_aside(discarded)
-        nodes.set_aside([] if virtual else there, str(directory.path), discarded)
-        there, held = disks_of(directory, virtual)
-    recovery.begin(directory, cold_location.place_of_cold(directory, cold), held.values())
+        nodes.set_aside([] if virtual else live, str(directory.path), discarded)
+        live, held = read_disks(directory, virtual)
+    recovery.begin(directory, cold_location.choose_address(directory, cold), held.values())
     return start_system(
         directory,
         virtual,
@@ -358,7 +360,7 @@ def recover_system(
         wan=wan,
         cold=cold,
         retention_seconds=retention_seconds,
-        patience=limits.RECOVERY_SECONDS,
+        retry_seconds=limits.RECOVERY_SECONDS,
         take_autoscaled=True,
     )
 
@@ -369,21 +371,21 @@ def recovered(settings: Settings) -> tuple[Recovery, list[str]]:
     found: list[Recovery] = ray_actors.wait_for(
         [registry.recovered.remote(protocol=PROTOCOL)], "the registry"
     )
-    return found[0], recovery.unnamed(settings.cold, found[0].known)
+    return found[0], recovery.unlisted_databases(settings.cold, found[0].known)
 
 
-def disks_of(
-    directory: DataDirectory, virtual: Sequence[str], *, all_of_them: bool = False
-) -> tuple[list[Node], dict[str, Holding]]:
+def read_disks(
+    directory: DataDirectory, virtual: Sequence[str], *, needs_all: bool = False
+) -> tuple[list[Node], dict[str, DirectoryContents]]:
     """Return the nodes that reported their data directories, and the contents by node id.
 
     With virtual regions, the result has this node only.
 
     Raises:
-        Unreachable: A disk failed or a node did not respond, and either no disk has a system or `all_of_them` is set.
+        Unreachable: A disk failed or a node did not respond, and either no disk has a system or `needs_all` is set.
         UnsupportedVersion: A usable node has another version of raylite, or data of an unknown format.
     """
-    own = directory.holding()
+    own = directory.contents()
     failed: dict[str, str] = {}
     alive, held = survey.scan_at_start(str(directory.path), failed)
     if virtual:
@@ -391,8 +393,8 @@ def disks_of(
     is_new = all(one.members is None for one in (own, *held.values()))
     for silent in {one.id for one in alive} - held.keys() - failed.keys():
         failed[silent] = f"the node did not list its data directory within {limits.NODE_SECONDS:g} s"
-    if failed and (is_new or all_of_them):  # an unread disk may have the system's data
-        reasons = "; ".join(survey.in_words(failed))
+    if failed and (is_new or needs_all):  # an unread disk may have the system's data
+        reasons = "; ".join(survey.describe_failures(failed))
         raise Unreachable(
             "the Ray cluster", f"the data directory of some nodes could not be read ({reasons})", _CHECK_NODES
         )
@@ -400,25 +402,27 @@ def disks_of(
     return [one for one in alive if one.id in held], held | {"": msgspec.structs.replace(own, journals=())}
 
 
-def _keep(
-    there: Sequence[Node],
+def _store_metadata(
+    live: Sequence[Node],
     directory: DataDirectory,
     record: SystemRecord,
     members: Members | None,
-    following: int,
-    least: int,
+    next_follower: int,
+    required: int,
 ) -> None:
-    """Store the system's metadata on every node. Raise `Unreachable` if fewer than `least` nodes have stored it."""
-    directory.keep(record, members, following)
+    """Store the system's metadata on every node. Raise `Unreachable` if fewer than `required` nodes have stored it."""
+    directory.store_metadata(record, members, next_follower)
     failed: dict[str, str] = {}
-    kept = nodes.keep(there, str(directory.path), record, members, following, failed)
-    if kept < least:
-        found = f"only {kept} of {len(there)} nodes stored the system's metadata (needed: {least})"
-        raise Unreachable("the Ray cluster", "; ".join([found, *survey.in_words(failed)]), _CHECK_NODES)
+    kept = nodes.store_metadata(live, str(directory.path), record, members, next_follower, failed)
+    if kept < required:
+        found = f"only {kept} of {len(live)} nodes stored the system's metadata (needed: {required})"
+        raise Unreachable(
+            "the Ray cluster", "; ".join([found, *survey.describe_failures(failed)]), _CHECK_NODES
+        )
 
 
 def _join_registry(
-    there: Sequence[Node],
+    live: Sequence[Node],
     directory: DataDirectory,
     record: SystemRecord,
     settings: Settings,
@@ -443,37 +447,39 @@ def _join_registry(
         raise Unreachable("the registry", reason, _CHECK_NODES)
     members = Members(tuple(named))
     directory.set_registry_members(members)
-    _keep(there, directory, record, members, 0, len(there))
+    _store_metadata(live, directory, record, members, 0, len(live))
     return members
 
 
-def _found_registry(record: SystemRecord, members: Members, started: Mapping[str, Any]) -> None:
+def _bootstrap_registry(record: SystemRecord, members: Members, started: Mapping[str, Any]) -> None:
     """Bootstrap the catalogue's log on its first members.
 
     Every start does this, because an earlier start may have been interrupted. A follower that has the log already keeps
     its members. Raises `Unreachable` if no quorum accepts the request and no follower has any entry.
     """
     base = rebuilt_base(record.rebuilt, members) if record.rebuilt else None
-    founding = {
+    requests = {
         one.follower: m.Bootstrap(record.registry_id, one.incarnation, members, base)
         for one in members.current
     }
-    told = _answers({name: started[name] for name in founding if name in started}, founding)
-    founded = sum(isinstance(one, m.Bootstrapped) for one in told)
-    if founded >= majority(len(founding)):
+    responses = _ask_followers({name: started[name] for name in requests if name in started}, requests)
+    bootstrapped = sum(isinstance(one, m.Bootstrapped) for one in responses)
+    if bootstrapped >= majority(len(requests)):
         return
-    data_format.check_followers(told)
-    held = _answers(started, dict.fromkeys(started, m.InspectLog(record.registry_id)))
+    data_format.check_followers(responses)
+    held = _ask_followers(started, dict.fromkeys(started, m.InspectLog(record.registry_id)))
     if not any(isinstance(one, m.LogStatus) and one.tail.sequence for one in held):
         raise Unreachable(
             "the registry",
-            f"only {founded} of {len(founding)} followers can read the catalogue of databases, "
+            f"only {bootstrapped} of {len(requests)} followers can read the catalogue of databases, "
             f"which is not a quorum",
             "Start the nodes that hold the other followers' journals. If those journals are lost or corrupt, "
             "run `raylite recover` to rebuild the system from cold storage.",
         )
 
 
-def _answers(actors: Mapping[str, Any], messages: Mapping[str, m.Bootstrap | m.InspectLog]) -> list[object]:
+def _ask_followers(
+    actors: Mapping[str, Any], messages: Mapping[str, m.Bootstrap | m.InspectLog]
+) -> list[object]:
     calls = [actor.ask.remote(encode_payload(messages[name])) for name, actor in actors.items()]
-    return [decode_payload(answer) for answer in ray_actors.answered(calls)]
+    return [decode_payload(answer) for answer in ray_actors.successful_results(calls)]

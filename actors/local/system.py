@@ -34,7 +34,7 @@ from raylite.actors.replica.replica import Replica
 from raylite.actors.routing.routing import Routing
 from raylite.actors.service.service import Service
 from raylite.actors.startup import data_format
-from raylite.actors.startup.cold_location import cold_address
+from raylite.actors.startup.cold_location import claim_cold_storage
 from raylite.actors.startup.configs import follower_directory, registry_config, replica_config
 from raylite.actors.startup.data_directory import DataDirectory
 from raylite.actors.startup.machine_check import check_process
@@ -63,7 +63,7 @@ from raylite.policies.system import (
 
 T = TypeVar("T")
 
-HERE = "local"
+LOCAL_NODE = "local"
 """The id of a local system's only node, and the name of its region."""
 _LOOPBACK = "127.0.0.1"
 
@@ -73,10 +73,10 @@ class LocalSystem:
 
     def __init__(self, path: Path) -> None:
         self.path, self._directory = path, DataDirectory(path)
-        self._makers: dict[str, Callable[[_Around], Any]] = {}
-        self._arounds: dict[str, _Around] = {}
+        self._factories: dict[str, Callable[[_Surroundings], Any]] = {}
+        self._surroundings: dict[str, _Surroundings] = {}
         self._services: dict[str, Any] = {}
-        self._ending: set[asyncio.Task[None]] = set()
+        self._stopping: set[asyncio.Task[None]] = set()
         self._restarts = Restarts()
         self._is_stopping = False
 
@@ -84,23 +84,23 @@ class LocalSystem:
         """Create the system or reopen the stored one. See `start_system` for `overrides` and the errors."""
         self._loop = asyncio.get_running_loop()
         await asyncio.to_thread(data_format.check, self._directory.path)
-        self._directory.own()
+        self._directory.lock()
         await asyncio.to_thread(self._directory.await_journals)
         checked_config(overrides, self._directory.read_config())  # fail before anything is changed
-        record = self._directory.record((self._directory.holding(),))
+        record = self._directory.ensure_record((self._directory.contents(),))
         key, cold = (
             derive_key(record.secret.encode(), record.system_id),
-            cold_address(self._directory, record, ""),
+            claim_cold_storage(self._directory, record, ""),
         )
         path, regions = str(self._directory.path), Regions()
-        retention = self._directory.retention(0)
+        retention = self._directory.update_retention(0)
         settings = Settings(
             record.system_id,
             path,
             key,
             regions,
             False,
-            (HERE,),
+            (LOCAL_NODE,),
             cold,
             0.0,
             retention,
@@ -109,32 +109,36 @@ class LocalSystem:
         await asyncio.to_thread(check_process, settings, _LOOPBACK)
         names = [follower_name(number) for number in range(limits.FOLLOWERS)]
         for name in names:
-            self._begin_follower(name, settings)
+            self._start_follower(name, settings)
         await asyncio.gather(
             *(self.call_process(name, "endpoint") for name in names)
         )  # waits until their journals are open
         members = self._directory.registry_members() or await self._join(record, names)
         base = rebuilt_base(record.rebuilt, members) if record.rebuilt else None
         answers = [
-            await self._tell(one.follower, m.Bootstrap(record.registry_id, one.incarnation, members, base))
+            await self._ask_follower(
+                one.follower, m.Bootstrap(record.registry_id, one.incarnation, members, base)
+            )
             for one in members.current
         ]
         data_format.check_followers(answers)
-        sites = tuple(Site(name, HERE, HERE) for name in names)
+        sites = tuple(Site(name, LOCAL_NODE, LOCAL_NODE) for name in names)
         cluster = _Cluster(self, settings)
-        config = registry_config(record.registry_id, members, HERE)
-        self.begin_routing()
-        self.begin(
+        config = registry_config(record.registry_id, members, LOCAL_NODE)
+        self.start_routing()
+        self.start_actor(
             REGISTRY, lambda around: Registry(config, settings, around, cluster, sites, record.rebuilt)
         )
         await self.call_process(REGISTRY, "ready", seconds=limits.START_SECONDS)
         return settings
 
-    def _begin_follower(self, name: str, settings: Settings) -> None:
-        self.begin(name, lambda around: Follower(name, HERE, follower_directory(name), settings, around))
+    def _start_follower(self, name: str, settings: Settings) -> None:
+        self.start_actor(
+            name, lambda around: Follower(name, LOCAL_NODE, follower_directory(name), settings, around)
+        )
 
     async def _join(self, record: SystemRecord, names: Sequence[str]) -> Members:
-        joined = [await self._tell(name, m.Join(record.registry_id)) for name in names]
+        joined = [await self._ask_follower(name, m.Join(record.registry_id)) for name in names]
         named = zip(names, joined, strict=True)
         members = Members(
             tuple(Member(name, one.incarnation) for name, one in named if isinstance(one, m.Joined))
@@ -142,56 +146,56 @@ class LocalSystem:
         self._directory.set_registry_members(members)
         return members
 
-    async def _tell(self, follower: str, message: m.ToFollower) -> object:
+    async def _ask_follower(self, follower: str, message: m.ToFollower) -> object:
         """Send a message to a follower, and return its response."""
         answer: bytes = await self.call_process(follower, "ask", encode_payload(message))
         return decode_payload(answer)
 
-    def begin(self, name: str, make: Callable[[_Around], Any]) -> None:
+    def start_actor(self, name: str, make: Callable[[_Surroundings], Any]) -> None:
         """Start an actor, unless one has the name."""
         if name not in self._services:
             self._restarts.cancel(name)
-            self._makers[name], self._arounds[name] = make, _Around(self, name)
-            self._services[name] = make(self._arounds[name])
+            self._factories[name], self._surroundings[name] = make, _Surroundings(self, name)
+            self._services[name] = make(self._surroundings[name])
 
-    def begin_routing(self) -> None:
+    def start_routing(self) -> None:
         """Start the routing actor, unless it is running."""
-        self.begin(ROUTING, Routing)
+        self.start_actor(ROUTING, Routing)
 
-    async def end(self, name: str) -> None:
+    async def stop_actor(self, name: str) -> None:
         """Stop an actor, without a restart."""
         self._restarts.cancel(name)
         if name in self._services:
             await self._fence(name).stop()
 
-    def leave(self, name: str, around: _Around) -> None:
+    def leave(self, name: str, around: _Surroundings) -> None:
         """Stop the actor that has these surroundings. A successor with the same name is left alone."""
-        if self._arounds.get(name) is around:
-            self._hold(self._fence(name).stop())
+        if self._surroundings.get(name) is around:
+            self._spawn(self._fence(name).stop())
 
-    def crash(self, name: str, around: _Around, error: BaseException) -> None:
+    def crash(self, name: str, around: _Surroundings, error: BaseException) -> None:
         """Fence the actor that has these surroundings at once, as the end of its process would, and restart it."""
-        if self._arounds.get(name) is around:
+        if self._surroundings.get(name) is around:
             traceback.print_exception(error)
-            make = self._makers[name]
-            self._hold(self._restart(name, self._fence(name), make))
+            make = self._factories[name]
+            self._spawn(self._restart(name, self._fence(name), make))
 
     def _fence(self, name: str) -> Any:
         service = self._services.pop(name)
-        del self._makers[name], self._arounds[name]
+        del self._factories[name], self._surroundings[name]
         if isinstance(service, Service | Registry):
             service.fence()
         return service
 
-    async def _restart(self, name: str, service: Any, make: Callable[[_Around], Any]) -> None:
+    async def _restart(self, name: str, service: Any, make: Callable[[_Surroundings], Any]) -> None:
         await service.stop()
         if not self._is_stopping:
-            self._restarts.schedule(name, lambda: self.begin(name, make))
+            self._restarts.schedule(name, lambda: self.start_actor(name, make))
 
-    def _hold(self, work: Any) -> None:
+    def _spawn(self, work: Any) -> None:
         task = self._loop.create_task(work)
-        self._ending.add(task)
-        task.add_done_callback(self._ending.discard)
+        self._stopping.add(task)
+        task.add_done_callback(self._stopping.discard)
 
     @property
     def copies(self) -> list[str]:
@@ -203,7 +207,7 @@ class LocalSystem:
         """The names of all hosts."""
         return [name for name in self._services if name.startswith(HOST_PREFIX)]
 
-    def has(self, name: str) -> bool:
+    def is_running(self, name: str) -> bool:
         """Return whether the named actor is running."""
         return name in self._services
 
@@ -211,7 +215,7 @@ class LocalSystem:
         self, actor: str, method: str, *arguments: object, seconds: float = limits.CALL_SECONDS
     ) -> Any:
         """Call a method of an actor that is not a guest, from any event loop. Implements `Call`."""
-        work = self._answer(actor, method, arguments)
+        work = self._invoke(actor, method, arguments)
         try:
             async with asyncio.timeout(seconds):
                 if asyncio.get_running_loop() is self._loop:
@@ -222,7 +226,7 @@ class LocalSystem:
                 actor_in_words(actor), f"no response to the {method!r} request within {seconds:g} s"
             ) from None
 
-    async def _answer(self, actor: str, method: str, arguments: Sequence[object]) -> Any:
+    async def _invoke(self, actor: str, method: str, arguments: Sequence[object]) -> Any:
         service = self._services.get(actor)
         if service is None:
             raise Unreachable(actor_in_words(actor), NOT_RUNNING)
@@ -240,12 +244,12 @@ class LocalSystem:
         self._is_stopping = True
         self._restarts.cancel_all()
         for name in [REGISTRY, *self.copies, *self.hosts, ROUTING, *self._services]:
-            await self.end(name)
-        await asyncio.gather(*self._ending, return_exceptions=True)
-        self._directory.disown()
+            await self.stop_actor(name)
+        await asyncio.gather(*self._stopping, return_exceptions=True)
+        self._directory.unlock()
 
 
-class _Around:
+class _Surroundings:
     """Implements `Surroundings` and `RoutingSurroundings` for one run of an actor."""
 
     def __init__(self, system: LocalSystem, name: str) -> None:
@@ -255,7 +259,7 @@ class _Around:
     def host(self) -> str:
         return _LOOPBACK
 
-    async def keep_spare(self, mark: Path) -> None:
+    async def keep_spare(self, marker: Path) -> None:
         """Do nothing, because an actor needs no process of its own."""
 
     def keep_log(self, folder: Path, actor: str) -> None:
@@ -276,10 +280,10 @@ class _Around:
     async def replace_registry(self, node: str) -> None:
         """Do nothing, because there is no other node."""
 
-    async def keep_policy(self, policy: bytes) -> None:
+    async def store_policy(self, policy: bytes) -> None:
         """Do nothing, because the routing actor keeps the policy in memory and lives as long as the system."""
 
-    async def kept_policy(self) -> bytes:
+    async def load_policy(self) -> bytes:
         return b""
 
 
@@ -299,7 +303,7 @@ class _Cluster:
     ) -> None:
         # The hosts share half of the process's file descriptors. The rest is for the program and the other actors.
         descriptors = machine.here.descriptors() // 2 // self._settings.config.hosts_per_node
-        self._system.begin(name, lambda around: Host(name, region, self._settings, around, descriptors))
+        self._system.start_actor(name, lambda around: Host(name, region, self._settings, around, descriptors))
 
     async def hosts(self) -> Sequence[str]:
         return self._system.hosts
@@ -307,7 +311,7 @@ class _Cluster:
     async def start_primary(
         self, config: PrimaryConfig, avoid: str = "", *, strictly: bool = False, node: str = ""
     ) -> None:
-        self._system.begin(
+        self._system.start_actor(
             primary_name(config.database), lambda around: Primary(config, self._settings, around)
         )
 
@@ -315,18 +319,18 @@ class _Cluster:
         self, entry: DatabaseEntry, region: str, avoid: str = "", *, strictly: bool = False
     ) -> None:
         config = replica_config(entry, region)
-        self._system.begin(
+        self._system.start_actor(
             replica_name(entry.name, region), lambda around: Replica(config, self._settings, around)
         )
 
     async def kill(self, actor: str) -> None:
-        await self._system.end(actor)
+        await self._system.stop_actor(actor)
 
     async def copies(self) -> Sequence[str]:
         return self._system.copies
 
     async def whereabouts(self, actor: str) -> Whereabouts:
-        return Whereabouts(HERE, pid=os.getpid()) if self._system.has(actor) else Whereabouts()
+        return Whereabouts(LOCAL_NODE, pid=os.getpid()) if self._system.is_running(actor) else Whereabouts()
 
     async def publish(self, table: RoutingTable) -> None:
         await self.actor(Routing, ROUTING).publish(table)
@@ -336,10 +340,10 @@ class _Cluster:
 
     async def replace_routing(self) -> None:
         await self.kill(ROUTING)
-        self._system.begin_routing()
+        self._system.start_routing()
 
     async def nodes(self) -> list[Node]:
-        return [Node(HERE, HERE)]
+        return [Node(LOCAL_NODE, LOCAL_NODE)]
 
     async def draining(self) -> Mapping[str, bool]:
         return {}

@@ -164,10 +164,10 @@ class RoutingSurroundings(Protocol):
     async def replace_registry(self, node: str) -> None:
         """If the registry runs on this node, kill it and start another elsewhere. Raises `Unreachable`."""
 
-    async def keep_policy(self, policy: bytes) -> None:
+    async def store_policy(self, policy: bytes) -> None:
         """Store a pickled routing policy for this actor's next process. Raises `Unreachable`."""
 
-    async def kept_policy(self) -> bytes:
+    async def load_policy(self) -> bytes:
         """Return the stored routing policy, or b"". Raises `Unreachable`."""
 
     def crash(self, error: BaseException) -> None:

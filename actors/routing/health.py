@@ -38,13 +38,13 @@ class _Host:
     Attributes:
         guests: The database of each guest that has a route.
         bookmarks: The last reported bookmark of each guest that serves.
-        unsettled: The guests to evaluate in the next round even if they do not change: new ones and lagging ones.
+        to_check: The guests to evaluate in the next round even if they do not change: new ones and lagging ones.
         has_new_replica: Ends the pause between two rounds early.
     """
 
     guests: dict[str, _Database] = field(default_factory=dict)
     bookmarks: dict[str, str] = field(default_factory=dict)
-    unsettled: dict[str, None] = field(default_factory=dict)
+    to_check: dict[str, None] = field(default_factory=dict)
     has_new_replica: asyncio.Event = field(default_factory=asyncio.Event)
     source: str = ""
     version: int = 0
@@ -91,7 +91,7 @@ class HealthWatch:
                 self._hosts[copy.host] = _Host()
                 self._unwatched.put_nowait(copy.host)
             host = self._hosts[copy.host]
-            host.guests[copy.actor], host.unsettled[copy.actor] = database, None
+            host.guests[copy.actor], host.to_check[copy.actor] = database, None
             if copy != route.primary and copy not in kept:
                 host.has_new_replica.set()
 
@@ -102,7 +102,7 @@ class HealthWatch:
         for copy in copies_of(database.route) if database else ():
             if copy.host:
                 self._hosts[copy.host].guests.pop(copy.actor, None)
-                self._hosts[copy.host].unsettled.pop(copy.actor, None)
+                self._hosts[copy.host].to_check.pop(copy.actor, None)
             if copy not in keep:
                 self.health.pop(copy.actor, None)
                 self._silences.pop(copy.actor, None)
@@ -145,14 +145,14 @@ class HealthWatch:
     def _apply(self, host: _Host, report: GuestBookmarks) -> None:
         if (report.source, report.version) != (host.source, host.version + 1):  # it lists every guest
             host.bookmarks.clear()
-            host.unsettled = dict.fromkeys(host.guests)
+            host.to_check = dict.fromkeys(host.guests)
         host.source, host.version = report.source, report.version
         for actor, bookmark in report.bookmarks.items():
             if bookmark:
                 host.bookmarks[actor] = bookmark
             else:
                 host.bookmarks.pop(actor, None)
-        due, host.unsettled = host.unsettled | dict.fromkeys(report.bookmarks), {}
+        due, host.to_check = host.to_check | dict.fromkeys(report.bookmarks), {}
         now = asyncio.get_running_loop().time()
         for actor in due:
             database = host.guests.get(actor)
@@ -167,7 +167,7 @@ class HealthWatch:
             else:
                 self._record(database, actor, Health(True, database.trail.lag_ms(bookmark, now)))
                 if database.trail.is_beyond(bookmark):
-                    host.unsettled[actor] = None
+                    host.to_check[actor] = None
 
     def _saw_primary(self, database: _Database, bookmark: str, now: float) -> None:
         """Note the primary's bookmark. A hosted replica that stops following reports nothing, so mark it here."""
@@ -175,7 +175,7 @@ class HealthWatch:
             database.trail.saw(bookmark, now)
             for replica in database.route.replicas:
                 if replica.host:
-                    self._hosts[replica.host].unsettled[replica.actor] = None
+                    self._hosts[replica.host].to_check[replica.actor] = None
 
     def _record(self, database: _Database, actor: str, health: Health) -> None:
         route = database.route
@@ -191,11 +191,11 @@ class HealthWatch:
             await asyncio.gather(self._poll_all_dedicated(), asyncio.sleep(limits.HEALTH_SECONDS))
 
     async def _poll_all_dedicated(self) -> None:
-        room = asyncio.Semaphore(limits.HEALTH_ASKED_AT_ONCE)
+        slots = asyncio.Semaphore(limits.HEALTH_ASKED_AT_ONCE)
         async with asyncio.TaskGroup() as group:
             for name in [*self._dedicated]:
-                await room.acquire()
-                group.create_task(self._poll_dedicated(name)).add_done_callback(lambda _: room.release())
+                await slots.acquire()
+                group.create_task(self._poll_dedicated(name)).add_done_callback(lambda _: slots.release())
                 database = self._dedicated.get(name)
                 copies = len(copies_of(database.route)) if database else 0
                 await asyncio.sleep(limits.HEALTH_PAUSE_SECONDS * copies)

@@ -61,7 +61,7 @@ class Routing:
     async def set_policy(self, policy: bytes) -> None:
         """Store a pickled routing policy and send it to every client. b"" selects the default."""
         await asyncio.shield(self._loading)
-        await self._around.keep_policy(policy)
+        await self._around.store_policy(policy)
         self._policy = policy
         self._subscriptions.notify_all(policy=True)
 
@@ -89,15 +89,17 @@ class Routing:
         An unknown subscription is replaced by an empty one, and the response is immediate.
         """
         await asyncio.shield(self._loading)
-        found = self._subscriptions.polled(subscription)
-        await found.wait(version)
-        names = found.take(version)
+        subscriber = self._subscriptions.polled(subscription)
+        await subscriber.wait(version)
+        names = subscriber.take(version)
         # Before the first table, a missing route says nothing about the database.
         routes = {name: self._routes.get(name) for name in names} if self._version else {}
         actors = (copy.actor for route in routes.values() if route for copy in copies_of(route))
         health = {actor: self._health.health[actor] for actor in actors if actor in self._health.health}
-        policy, found.needs_policy = self._policy if found.needs_policy else None, False
-        return RouteChanges(found.id, found.version, policy, routes, health, self._health.silent_hosts)
+        policy, subscriber.needs_policy = self._policy if subscriber.needs_policy else None, False
+        return RouteChanges(
+            subscriber.id, subscriber.version, policy, routes, health, self._health.silent_hosts
+        )
 
     async def stop(self) -> None:
         """Stop the background tasks."""
@@ -106,7 +108,7 @@ class Routing:
         await asyncio.gather(self._watch, self._loading, return_exceptions=True)
 
     async def _load_policy(self) -> None:
-        self._policy = await self._around.kept_policy()
+        self._policy = await self._around.load_policy()
 
     def _crash_on_error(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled() and (error := task.exception()) is not None:

@@ -70,26 +70,26 @@ class Subscriptions:
     def polled(self, subscription_id: str) -> Subscription:
         """Return the subscription with this id, or a new one. Drop those that have expired."""
         now = asyncio.get_running_loop().time()
-        found = self._by_id.pop(subscription_id, None) or Subscription()
-        found.polled_at, self._by_id[found.id] = now, found
+        subscriber = self._by_id.pop(subscription_id, None) or Subscription()
+        subscriber.polled_at, self._by_id[subscriber.id] = now, subscriber
         while True:
             oldest = next(iter(self._by_id.values()))
             if len(self._by_id) <= SUBSCRIPTIONS and now - oldest.polled_at < EXPIRY_SECONDS:
-                return found
+                return subscriber
             self._remove(self._by_id.pop(oldest.id), [*oldest.names])
 
     def change(self, subscription_id: str, sequence: int, add: Iterable[str], remove: Iterable[str]) -> None:
         """Add and remove names. Ignore an unknown subscription, and a request that a later one has overtaken."""
-        found = self._by_id.get(subscription_id)
-        if found is None or sequence <= found.sequence:
+        subscriber = self._by_id.get(subscription_id)
+        if subscriber is None or sequence <= subscriber.sequence:
             return
-        found.sequence = sequence
-        self._remove(found, remove)
+        subscriber.sequence = sequence
+        self._remove(subscriber, remove)
         for name in add:
-            if name in found.names or len(found.names) < CLIENT_ROUTES:
-                found.names[name] = found.pending[name] = None
-                self._by_name.setdefault(name, {})[found.id] = found
-                found.due.set()
+            if name in subscriber.names or len(subscriber.names) < CLIENT_ROUTES:
+                subscriber.names[name] = subscriber.pending[name] = None
+                self._by_name.setdefault(name, {})[subscriber.id] = subscriber
+                subscriber.due.set()
 
     def notify(self, names: Iterable[str]) -> None:
         """Wake the clients that use these databases."""

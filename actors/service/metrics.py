@@ -13,7 +13,7 @@ Metric = tuple[str, float, dict[str, str]]
 """One sample of a metric: its name, value and tags. A metric always has the same tag names."""
 
 
-def measured(status: ActorStatus, responder: Responder) -> Iterator[Metric]:
+def actor_metrics(status: ActorStatus, responder: Responder) -> Iterator[Metric]:
     """Yield all metrics of an actor. Their number does not depend on the number of a host's guests."""
     tags = {"actor": status.actor, "region": status.region, "role": status.role}
     yield "raylite_problems", len(status.problems), tags
@@ -39,5 +39,5 @@ def measured(status: ActorStatus, responder: Responder) -> Iterator[Metric]:
         yield "raylite_followers_missing", max(0, status.needed - status.answering), tags
     if status.verified_seconds is not None:
         yield "raylite_cold_verified_age_seconds", status.verified_seconds, tags
-    for name, value, bound in responder.measured():
+    for name, value, bound in responder.metrics():
         yield name, value, {**tags, "le": bound} if name.endswith("_bucket") else tags

@@ -155,7 +155,7 @@ class Responder:
         else:
             self.work.refused += 1
 
-    def measured(self) -> Iterator[tuple[str, float, str]]:
+    def metrics(self) -> Iterator[tuple[str, float, str]]:
         """Yield each metric's name, value and histogram bucket bound, which is empty for other metrics."""
         for name in ("queries", "errors", "refused", "rows_read", "rows_written", "writes", "quorum_seconds"):
             yield f"raylite_{name}_total", getattr(self.work, name), ""

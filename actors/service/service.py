@@ -15,7 +15,7 @@ from raylite.actors.platform.machine import boottime
 from raylite.actors.platform.paths import node_directory as node_directory  # noqa: PLC0414
 from raylite.actors.ports.cluster import Surroundings as Surroundings  # noqa: PLC0414
 from raylite.actors.ports.rpc import actor_in_words as actor_in_words  # noqa: PLC0414
-from raylite.actors.service.metrics import Metric, measured
+from raylite.actors.service.metrics import Metric, actor_metrics
 from raylite.actors.service.responses import Responder
 from raylite.actors.stream.codec import Payload, decode_payload, encode_payload
 from raylite.actors.stream.connection import Connection, Cork, Handler, stopped_before_reply
@@ -190,7 +190,7 @@ class Service:
 
     async def metrics(self) -> list[Metric]:
         """Return the actor's current metrics."""
-        return [*measured(await self.status(), self.served)]
+        return [*actor_metrics(await self.status(), self.served)]
 
     def under_way(self) -> Collection[tuple[Query, float]]:
         """Return the queries in progress with their arrival times."""
@@ -214,7 +214,7 @@ class Service:
             now = await self.status()
             for event in log.changes(before, now):
                 log.note(event)
-            for name, value, tags in measured(now, self.served):
+            for name, value, tags in actor_metrics(now, self.served):
                 self.around.gauge(name, value, **tags)
             before = now
 

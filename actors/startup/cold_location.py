@@ -15,7 +15,7 @@ COLD_OFF = "off"
 """The address that turns cold storage off."""
 
 
-def cold_address(directory: DataDirectory, record: SystemRecord, given: str) -> str:
+def claim_cold_storage(directory: DataDirectory, record: SystemRecord, given: str) -> str:
     """Choose the system's cold storage, record it, and mark a new store as this system's. Return "" if it is off.
 
     `given` is a folder that every node sees, an `s3://`, `gs://` or `az://` URL, "off", or "" for the default. The
@@ -26,7 +26,7 @@ def cold_address(directory: DataDirectory, record: SystemRecord, given: str) -> 
         NotAllowed: The data directory is a copy, and would use the original's cold storage by default.
         ForeignDirectory: The store belongs to another system.
     """
-    address = place_of_cold(directory, given)
+    address = choose_address(directory, given)
     is_elsewhere = address != COLD_OFF and not Path(address).is_relative_to(directory.path)
     if is_elsewhere and not given and directory.is_copy:
         raise NotAllowed(
@@ -51,7 +51,7 @@ def check_unclaimed(address: str) -> None:
         )
 
 
-def place_of_cold(directory: DataDirectory, given: str) -> str:
+def choose_address(directory: DataDirectory, given: str) -> str:
     """Return the address of cold storage: the given one, else the stored one, else a folder in the data directory."""
     return absolute(given) or directory.cold() or str(directory.path / "cold")
 

@@ -29,7 +29,7 @@ from raylite.policies.versions import check_stored
 T = TypeVar("T")
 
 
-class Journal(msgspec.Struct, frozen=True):
+class JournalDirectory(msgspec.Struct, frozen=True):
     """A follower's journal directory on a disk.
 
     Attributes:
@@ -44,7 +44,7 @@ class Journal(msgspec.Struct, frozen=True):
     inode: str
 
 
-class Holding(msgspec.Struct, frozen=True):
+class DirectoryContents(msgspec.Struct, frozen=True):
     """The metadata and journals that one node's data directory contains.
 
     Attributes:
@@ -56,7 +56,7 @@ class Holding(msgspec.Struct, frozen=True):
     record: SystemRecord | None = None
     members: Members | None = None
     next_follower: int = 0
-    journals: tuple[Journal, ...] = ()
+    journals: tuple[JournalDirectory, ...] = ()
 
 
 class _Versioned(msgspec.Struct, frozen=True):
@@ -76,7 +76,7 @@ class DataDirectory:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self._lock: int | None = None
+        self._lock_descriptor: int | None = None
 
     def make(self) -> None:
         """Create the directory if it does not exist. Raise `ParameterError` if that fails."""
@@ -88,7 +88,7 @@ class DataDirectory:
                 "Choose a path where this user can create a directory.",
             ) from error
 
-    def own(self) -> None:
+    def lock(self) -> None:
         """Create the directory, and lock it until this process ends. Raise `Unreachable` if it is locked."""
         self.check_format()
         self.make()
@@ -102,19 +102,19 @@ class DataDirectory:
                 "another process has locked this data directory, and raylite cannot connect to that process",
                 "Stop that process, or use another data directory. If the process is still starting, try again.",
             ) from None
-        self._lock = descriptor
+        self._lock_descriptor = descriptor
 
-    def disown(self) -> None:
+    def unlock(self) -> None:
         """Release the directory's lock, if this object holds it."""
-        if self._lock is not None:
-            os.close(self._lock)
-            self._lock = None
+        if self._lock_descriptor is not None:
+            os.close(self._lock_descriptor)
+            self._lock_descriptor = None
 
     def await_journals(self) -> None:
         """Wait until no process has locked a follower's journal here. Raise `Unreachable` if one keeps its lock."""
         # The processes of a cluster that was just killed keep their locks for a while.
         seconds = 3 * limits.DIRECTORY_LOCK_SECONDS
-        for journal in self.holding().journals:
+        for journal in self.contents().journals:
             try:
                 lock = RealFiles().lock(Path(journal.path) / LOCK, seconds)
             except BlockingIOError:
@@ -125,27 +125,27 @@ class DataDirectory:
                 ) from None
             os.close(lock)
 
-    def record(self, elsewhere: Iterable[Holding] = ()) -> SystemRecord:
+    def ensure_record(self, elsewhere: Iterable[DirectoryContents] = ()) -> SystemRecord:
         """Store and return the system's record: this directory's, else that of another node, else a new one.
 
         `elsewhere` has the contents of the other nodes. Raises `ForeignDirectory` if any belongs to another system.
         """
-        holdings = tuple(elsewhere)
-        copies = [one.record for one in (self.holding(), *holdings) if one.record is not None]
+        disks = tuple(elsewhere)
+        copies = [one.record for one in (self.contents(), *disks) if one.record is not None]
         record = copies[0] if copies else _new_record()
         for copy in copies:
             if copy != record:
                 ours, theirs = f"system {record.system_id}", f"system {copy.system_id}"
                 raise ForeignDirectory(f"{self.path} on one of the nodes", theirs, ours)
-        for journal in (one for holding in holdings for one in holding.journals):
+        for journal in (one for contents in disks for one in contents.journals):
             if journal.system_id != record.system_id:
                 theirs = f"follower {journal.number} of system {journal.system_id}"
                 raise ForeignDirectory(journal.path, theirs, f"system {record.system_id}")
-        members = next((one.members for one in holdings if one.members is not None), None)
-        self.keep(record, members, max((one.next_follower for one in holdings), default=0))
+        members = next((one.members for one in disks if one.members is not None), None)
+        self.store_metadata(record, members, max((one.next_follower for one in disks), default=0))
         return record
 
-    def keep(self, record: SystemRecord, members: Members | None, next_follower: int) -> None:
+    def store_metadata(self, record: SystemRecord, members: Members | None, next_follower: int) -> None:
         """Store the record, the catalogue's first members if given, and the next unused follower number.
 
         Raises `ForeignDirectory` or `Corrupt` if the directory has another record or other members.
@@ -175,13 +175,15 @@ class DataDirectory:
         if next_follower > self._next_follower():
             self._replace("followers.json", msgspec.json.encode(_Numbers(next_follower)))
 
-    def holding(self) -> Holding:
+    def contents(self) -> DirectoryContents:
         """Return the directory's metadata and journals. Raises `Corrupt`."""
-        return Holding(self._read_record(), self.registry_members(), self._next_follower(), self._journals())
+        return DirectoryContents(
+            self._read_record(), self.registry_members(), self._next_follower(), self._journals()
+        )
 
     def check_format(self) -> None:
         """Raise `UnsupportedVersion` if the directory has a format that this release does not read."""
-        with suppress(Corrupt):  # `holding` reports corruption
+        with suppress(Corrupt):  # `contents` reports corruption
             self._format()
 
     def _format(self) -> int | None:
@@ -220,13 +222,13 @@ class DataDirectory:
     def set_cold(self, address: str) -> None:
         """Store the address of cold storage. A folder inside this directory gets a relative path."""
         inside = Path(address).is_relative_to(self.path)
-        noted = f"./{Path(address).relative_to(self.path)}" if inside else address
-        if noted != self._read("cold.json", str):
-            self._replace("cold.json", msgspec.json.encode(noted))
+        stored = f"./{Path(address).relative_to(self.path)}" if inside else address
+        if stored != self._read("cold.json", str):
+            self._replace("cold.json", msgspec.json.encode(stored))
         if self._read("home.json", int) != self.path.stat().st_ino:
             self._replace("home.json", msgspec.json.encode(self.path.stat().st_ino))
 
-    def retention(self, given: float) -> float:
+    def update_retention(self, given: float) -> float:
         """Store and return cold storage's retention period in seconds. With 0, keep the previous period."""
         before = self._read("retention.json", float) or limits.COLD_RETENTION_SECONDS
         if given not in (0, before):
@@ -268,7 +270,7 @@ class DataDirectory:
 
         After an interruption, the next call moves the rest, because the files that name the system move last.
         """
-        found = self.holding()
+        found = self.contents()
         if system_id not in {one.system_id for one in (found.record, *found.journals) if one is not None}:
             return
         folder = self.path / f"aside-{system_id}-{token_hex(4)}"
@@ -282,7 +284,7 @@ class DataDirectory:
         found = self._read("followers.json", _Numbers)
         return found.next if found else 0
 
-    def _journals(self) -> tuple[Journal, ...]:
+    def _journals(self) -> tuple[JournalDirectory, ...]:
         """Return the journals in this directory. One that was never opened has no owner and no data, and is omitted."""
         folder = self.path / "followers"
         names = sorted(one.name for one in folder.iterdir()) if folder.is_dir() else []
@@ -334,7 +336,7 @@ def _new_record() -> SystemRecord:
     return SystemRecord(RECORD_VERSION, token_hex(16), token_hex(16), token_hex(32))
 
 
-def _journal(path: Path, number: int) -> Journal | None:
+def _journal(path: Path, number: int) -> JournalDirectory | None:
     """Return the journal in a follower's directory, or None if it has no owner yet. Raises `Corrupt`."""
     try:
         owner = msgspec.json.decode((path / OWNER).read_bytes(), type=JournalOwner)
@@ -348,4 +350,4 @@ def _journal(path: Path, number: int) -> Journal | None:
         ) from error
     stat = path.stat()
     boot = machine.here.boot()
-    return Journal(number, owner.system_id, str(path), f"{boot}/{stat.st_dev}/{stat.st_ino}")
+    return JournalDirectory(number, owner.system_id, str(path), f"{boot}/{stat.st_dev}/{stat.st_ino}")

@@ -16,11 +16,11 @@ from raylite.router import backends
 from raylite.router.client.process import process
 from raylite.router.execution.background import background
 
-Done = Callable[[int, int], None]
+Progress = Callable[[int, int], None]
 """A progress callback. It is called with the number of finished databases and the total."""
 
 
-def replace_follower(follower: str, other: str = "", done: Done | None = None) -> dict[str, str]:
+def replace_follower(follower: str, other: str = "", progress: Progress | None = None) -> dict[str, str]:
     """Replace a follower in every database, one database at a time. Return the new member by database name.
 
     The result omits the databases of which the follower was no member. Writes continue meanwhile, and a new member that
@@ -30,7 +30,7 @@ def replace_follower(follower: str, other: str = "", done: Done | None = None) -
     Args:
         follower: The follower to replace.
         other: Its replacement, or "" to let the placement policy choose.
-        done: Called after each database.
+        progress: Called after each database.
 
     Raises:
         InvalidName: The system has no such follower.
@@ -38,12 +38,12 @@ def replace_follower(follower: str, other: str = "", done: Done | None = None) -
         Unreachable: No follower can serve as the replacement, or a primary did not respond.
     """
     for name in (follower, other or follower):
-        _check(name)
+        _check_follower_name(name)
     databases = background.run(_databases(follower))
-    return _replace_all([(name, follower) for name in databases], other, done)
+    return _replace_all([(name, follower) for name in databases], other, progress)
 
 
-def rebalance(done: Done | None = None) -> dict[str, str]:
+def rebalance(progress: Progress | None = None) -> dict[str, str]:
     """Take the nodes that raylite can use, and spread each database's followers over them, one move at a time.
 
     Return the new members by database name. Raises as `replace_follower` does.
@@ -51,10 +51,12 @@ def rebalance(done: Done | None = None) -> dict[str, str]:
     for follower in background.run(process.peers.registry(limits.START_SECONDS).take_nodes(), seconds=None):
         background.run(process.peers.call(follower, "endpoint", seconds=limits.START_SECONDS), seconds=None)
     crowded = background.run(process.peers.registry(limits.START_SECONDS).crowded())
-    return _replace_all([(name, one) for name, followers in crowded.items() for one in followers], "", done)
+    return _replace_all(
+        [(name, one) for name, followers in crowded.items() for one in followers], "", progress
+    )
 
 
-def _replace_all(work: Sequence[tuple[str, str]], other: str, done: Done | None) -> dict[str, str]:
+def _replace_all(work: Sequence[tuple[str, str]], other: str, progress: Progress | None) -> dict[str, str]:
     """Replace the follower of each (database, follower) pair. Return the new members, or raise the first error."""
     replaced: dict[str, str] = {}
     failures: list[Error] = []
@@ -68,8 +70,8 @@ def _replace_all(work: Sequence[tuple[str, str]], other: str, done: Done | None)
         else:
             before = f"{replaced[name]}, " if name in replaced else ""
             replaced |= {name: f"{before}{newcomer}"} if newcomer else {}
-        if done is not None:
-            done(index, len(work))
+        if progress is not None:
+            progress(index, len(work))
     if failures:
         raise failures[0]
     return replaced
@@ -92,7 +94,7 @@ def recover(name: str, gone: Sequence[str] = ()) -> RebuiltDatabase:
         Unreachable: Cold storage did not respond.
     """
     for one in gone:
-        _check(one)
+        _check_follower_name(one)
     return background.run(
         process.peers.registry(limits.RECOVERY_SECONDS).recover(name, tuple(gone)), seconds=None
     )
@@ -105,14 +107,14 @@ async def _databases(follower: str) -> list[str]:
     if follower not in overview.actors and follower not in await backends.ray().followers():
         raise InvalidName(follower, "there is no such follower (`raylite status` lists the followers)")
     entries = await list_databases(process.peers.call, seconds=limits.START_SECONDS)
-    asked = [one for one in entries if not one.asleep or _has(one, follower)]
+    affected = [one for one in entries if not one.asleep or _is_member(one, follower)]
     return [
         REGISTRY_DATABASE,
-        *(one.name for one in asked if one.members),
+        *(one.name for one in affected if one.members),
     ]  # the others are still being created
 
 
-def _has(entry: DatabaseEntry, follower: str) -> bool:
+def _is_member(entry: DatabaseEntry, follower: str) -> bool:
     return entry.members is not None and any(one.follower == follower for one in entry.members.everyone)
 
 
@@ -126,7 +128,7 @@ async def _replace(name: str, follower: str, other: str) -> str:
     )
 
 
-def _check(name: str) -> None:
+def _check_follower_name(name: str) -> None:
     try:
         known = name.startswith("follower:") and follower_number(name) >= 0
     except ValueError:

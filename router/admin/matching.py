@@ -19,8 +19,6 @@ from raylite.router.execution.background import background
 
 T = TypeVar("T")
 
-CONCURRENCY: Final = limits.FAN_OUT_DATABASES
-MAX_CONCURRENCY: Final = limits.FAN_OUT_MAX_DATABASES
 RETRY_SECONDS: Final = 60.0
 """No attempt starts later than this after the first. It outlasts a failover and the restart of a full host."""
 BACKOFF: Final = Backoff(0.1, 5.0)

@@ -139,7 +139,7 @@ def restore(
             "Use --data to give an empty directory.",
         )
     directory = DataDirectory(path)
-    own, held = cold_location.place_of_cold(directory, cold), directory.holding()
+    own, held = cold_location.choose_address(directory, cold), directory.contents()
     if held.record is None and not held.journals:  # else `recover` goes on, or says why it does not
         source = _other(place, own)
         marker.read(source)

@@ -242,12 +242,12 @@ def down(data_dir: Path | None) -> dict[str, object]:
     with steps("Stopping raylite") as step, ExitStack() as cleanup:
         if recorded is not None and not recorded.pids:
             directory = DataDirectory(path)
-            directory.own()
-            cleanup.callback(directory.disown)
+            directory.lock()
+            cleanup.callback(directory.unlock)
         step("uploading to cold storage")
         report = _upload(recorded)
         ended: list[int] = []
-        if recorded is not None and (recorded.pids or not recorded.lives):
+        if recorded is not None and (recorded.pids or not recorded.is_joinable):
             step("stopping the Ray head node and its processes")
             ended = _stop_and_forget(path, recorded)
     if report.outcome is Outcome.OTHER_VERSION and ended:  # the usual first step of an upgrade
@@ -260,13 +260,13 @@ def down(data_dir: Path | None) -> dict[str, object]:
 def _upload(recorded: ClusterFile | None) -> Report:
     """Upload from the head node that `up` started, else from RAY_ADDRESS, else from the cluster that `up` joined."""
     if recorded is not None and not recorded.starting and recorded.live_processes():
-        if not recorded.lives:
+        if not recorded.is_joinable:
             return Report(Outcome.FAILED, f"Ray does not respond at {recorded.address}")
         return final_upload.run(recorded, closing=True)
     address = os.environ.get("RAY_ADDRESS")
     if address and address != "local":  # "local" would start a new cluster
         return final_upload.run(ClusterFile(address, "", ()), closing=False)
-    if recorded is not None and not recorded.pids and recorded.lives:
+    if recorded is not None and not recorded.pids and recorded.is_joinable:
         return final_upload.run(recorded, closing=False)
     return Report(Outcome.NOT_RUNNING)
 
@@ -275,7 +275,7 @@ def running(path: Path) -> system.ClusterFile | None:
     """The cluster that is recorded for a data directory, which is made, if it lives."""
     DataDirectory(path).make()
     recorded = system.read_cluster_file(path)
-    return recorded if recorded is not None and recorded.lives else None
+    return recorded if recorded is not None and recorded.is_joinable else None
 
 
 def _started(path: Path, regions: str, what: str, start: Start[T]) -> tuple[str, T]:
@@ -304,7 +304,7 @@ def _started(path: Path, regions: str, what: str, start: Start[T]) -> tuple[str,
             step("starting the followers, the registry and the routing actor")
             if existing is None:
                 return start(directory, names, places)
-            with nodes.only_one("the start of the system", limits.FOUNDING_SECONDS):
+            with nodes.cluster_lock("the start of the system", limits.FOUNDING_SECONDS):
                 return start(directory, names if regions else (), places)
 
         done = _within(path, enter, work)
@@ -347,7 +347,7 @@ def _within(
     Returns where others can join it, which is not what was given if that was "auto".
     """
     directory = DataDirectory(path)
-    directory.own()
+    directory.lock()
     try:
         found = enter()
         system.join(found)
@@ -356,7 +356,7 @@ def _within(
         system.write_cluster_file(path, msgspec.structs.replace(found, address=address))
     finally:
         system.leave()
-        directory.disown()
+        directory.unlock()
     return address, done
 
 

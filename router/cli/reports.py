@@ -14,7 +14,7 @@ from rich.filesize import decimal
 from rich.table import Column, Table
 from rich.text import Text
 
-from raylite.actors.cluster.nodes import Home
+from raylite.actors.cluster.nodes import ActorLocation
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.config import format_setting
@@ -220,7 +220,9 @@ def rebuilt(found: RebuiltDatabase, *, as_json: bool) -> None:
 
 
 def actors(
-    statuses: Sequence[ActorStatus], homes: Mapping[str, Home] = MappingProxyType({}), width: int = 80
+    statuses: Sequence[ActorStatus],
+    homes: Mapping[str, ActorLocation] = MappingProxyType({}),
+    width: int = 80,
 ) -> RenderableType:
     """What is wrong, in whole sentences, and all actors, one line each in 80 columns unless names are long.
 

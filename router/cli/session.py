@@ -11,8 +11,8 @@ from pathlib import Path
 import msgspec
 
 from raylite.actors.cluster import gateways, handles, head_status, nodes, restart_history, system
-from raylite.actors.cluster.head import asked as asked_of_head
-from raylite.actors.cluster.nodes import Home
+from raylite.actors.cluster.head import via_head
+from raylite.actors.cluster.nodes import ActorLocation
 from raylite.actors.host.host import Host
 from raylite.actors.ports.listing import fetch_page, list_databases
 from raylite.actors.ports.rpc import remote
@@ -54,7 +54,7 @@ class SystemStatus(msgspec.Struct, frozen=True):
     missing: tuple[str, ...]
     tolerated_nodes: int
     asleep: int = 0
-    homes: dict[str, Home] = {}
+    homes: dict[str, ActorLocation] = {}
     crowded: bool = False
     settings: dict[str, float | str] = {}
     hosted: int = 0
@@ -151,7 +151,11 @@ class CliSession:
     def starting(self, info: DatabaseInfo) -> tuple[str, ...]:
         """Return the dedicated replicas of a database whose process has not started."""
         missing = set(running_actors(info)) - {one.actor for one in info.actors}
-        return _starting(missing, nodes.homes()) if missing and not info.host and not api.is_local() else ()
+        return (
+            _starting(missing, nodes.actor_locations())
+            if missing and not info.host and not api.is_local()
+            else ()
+        )
 
     def exists(self, name: str) -> bool:
         """Return whether a database has this name."""
@@ -263,8 +267,8 @@ class CliSession:
         statuses = await statuses_of(actors, handles.call)
         answered = {one.actor for one in statuses}
         missing = tuple(one for one in actors if one not in answered)
-        homes = await asked_of_head(nodes.homes)
-        running = await asked_of_head(system.running_settings)
+        homes = await via_head(nodes.actor_locations)
+        running = await via_head(system.running_settings)
         on_ray = nodes.is_connected()
         changed = changed_settings(running.config) if running else {}
         return SystemStatus(
@@ -276,11 +280,11 @@ class CliSession:
             overview.crowded,
             changed,
             overview.hosted,
-            nodes=await asked_of_head(nodes.report) if on_ray else NodeReport(),
+            nodes=await via_head(nodes.report) if on_ray else NodeReport(),
             starting=_starting(missing, homes),
             drains=overview.drains,
-            head=await asked_of_head(head_status.read) if on_ray else None,
-            restarts=await asked_of_head(restart_history.read) if on_ray else (),
+            head=await via_head(head_status.read) if on_ray else None,
+            restarts=await via_head(restart_history.read) if on_ray else (),
         )
 
     async def _activity(self, pattern: str, names: tuple[str, ...]) -> SystemStatus:

@@ -117,16 +117,16 @@ def _reconnect() -> None:
 def _connect(options: Options, address: str | None) -> None:
     """Join or start a system in the Ray cluster at `address`."""
     path, seconds = data_directory(options.data_dir), checked_hibernation(options.hibernate)
-    kept = checked_retention(options.retention)
-    names, places = parse(options.regions if options.regions is not None else DEFAULT)
+    retention_seconds = checked_retention(options.retention)
+    names, regions = parse(options.regions if options.regions is not None else DEFAULT)
     start_options = StartOptions(
         names,
         options.regions is not None,
-        places,
+        regions,
         options.wan,
         options.cold,
         seconds,
-        kept,
+        retention_seconds,
         options.overrides,
     )
     with ExitStack() as undo:

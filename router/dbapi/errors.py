@@ -10,7 +10,7 @@ from typing import Final, NoReturn
 import apsw
 
 from raylite.policies import errors as own
-from raylite.router.transport.caller import LEFT
+from raylite.router.transport.caller import CLOSED_HANDLE
 
 
 class Warning(sqlite3.Warning):
@@ -86,7 +86,7 @@ class OutcomeUnknown(OperationalError):
 def is_gone(error: BaseException) -> bool:
     """Whether only a new connection can go on: its system was left, its database made anew, or what it saw is lost."""
     cause = error.__cause__
-    left = isinstance(cause, own.NotAllowed) and cause.args == LEFT
+    left = isinstance(cause, own.NotAllowed) and cause.args == CLOSED_HANDLE
     return left or isinstance(cause, own.BookmarkError | own.DatabaseNotFound)
 
 

@@ -16,7 +16,7 @@ from starlette.types import ASGIApp
 
 from raylite.actors.cluster import gateways, nodes, scheduling
 from raylite.actors.cluster.gateways import Listen
-from raylite.actors.cluster.ray_actors import asked
+from raylite.actors.cluster.head import via_head
 from raylite.actors.platform import log
 from raylite.actors.platform.paths import node_directory
 from raylite.policies import limits
@@ -87,7 +87,7 @@ class Gateway:
         """Drain, because this node is being drained. Start a successor on `node` if no other gateway has the port."""
         draining = asyncio.create_task(self.drain())
         try:
-            staying = (one.id for one in await asked(nodes.live_nodes) if not one.draining)
+            staying = (one.id for one in await via_head(nodes.live_nodes) if not one.draining)
             others = {gateways.gateway_name(one, self.listen.port) for one in staying}
             if not _is_loopback(self.listen.host) and others.isdisjoint(await gateways.all_names()):
                 await gateways.start(Gateway, node, self.listen, self.settings)
@@ -177,7 +177,7 @@ async def serve(listen: Listen, *, every_node: bool = False) -> list[str]:
     settings = await asyncio.to_thread(api.settings)
     if listen.region:
         await check_region(settings, listen.region)
-    chosen = await asked(scheduling.storage_nodes) if every_node else await _nodes(every_node=False)
+    chosen = await via_head(scheduling.storage_nodes) if every_node else await _nodes(every_node=False)
     return [
         await gateways.start(Gateway, node.id, _listen_for_node(node, listen, settings), settings)
         for node in chosen
@@ -193,8 +193,8 @@ async def stop(port: int, *, every_node: bool = False) -> list[str]:
 
 
 async def _nodes(*, every_node: bool) -> Sequence[Node]:
-    alive = await asked(nodes.live_nodes)
-    own = await asked(nodes.own_node)
+    alive = await via_head(nodes.live_nodes)
+    own = await via_head(nodes.own_node)
     return alive if every_node else [one for one in alive if one.id == own]
 
 

@@ -30,7 +30,7 @@ FORKED = (
     'Connect only after the fork, or use a Ray task or the "spawn" start method of multiprocessing.',
 )
 """The arguments of `NotAllowed` in a forked child, which shares its parent's sockets and has none of its threads."""
-LEFT = (
+CLOSED_HANDLE = (
     "using a database handle that was closed by `raylite.shutdown()` or `ray.shutdown()`",
     "Connect again to get a new handle.",
 )
@@ -111,7 +111,7 @@ class Caller:
             NotAllowed: This process was forked, or the caller is closed.
         """
         if os.getpid() != self._process:
-            raise NotAllowed(*(FORKED if self._process else LEFT))
+            raise NotAllowed(*(FORKED if self._process else CLOSED_HANDLE))
         return self._routes.ranked.get(name) or self._routes.rank(name)
 
     async def route(self, name: str) -> Route:

@@ -12,7 +12,7 @@ from raylite.policies import limits
 from raylite.policies.backoff import Backoff
 from raylite.policies.errors import Error
 
-MEASURING = Backoff(0.1, limits.PEER_SILENCE_SECONDS)
+PING_PAUSES = Backoff(0.1, limits.PEER_SILENCE_SECONDS)
 """Pauses between pings. They start short, because a sample taken during startup is often too high."""
 MEASURED_ACTORS: Final = 1024
 """Actors whose samples are kept. A guest has none, because its host is measured instead."""
@@ -20,7 +20,7 @@ _LATE_SECONDS: Final = 0.5
 """Delay from which a timer counts as late."""
 
 
-class Watched(Protocol):
+class Pingable(Protocol):
     """The part of a connection that `watch` uses."""
 
     @property
@@ -68,14 +68,14 @@ class RoundTrips:
         return {actor: min(samples) for actor, samples in self._samples_ms.copy().items()}
 
 
-async def watch(connection: Watched, measured: Callable[[float], None]) -> None:
+async def watch(connection: Pingable, measured: Callable[[float], None]) -> None:
     """Ping until the connection closes, and report each round trip in milliseconds.
 
     A stopped process keeps its sockets open. Abort the connection if a ping fails while requests await a reply.
     A timeout that fires late shows that this process was stalled, and says nothing about the actor.
     """
     loop = asyncio.get_running_loop()
-    pauses = (MEASURING.delay(taken, machine.here.random()) for taken in count())
+    pauses = (PING_PAUSES.delay(taken, machine.here.random()) for taken in count())
     while connection.is_open:
         await asyncio.sleep(next(pauses))
         late = loop.time() + limits.MISSED_SECONDS + _LATE_SECONDS

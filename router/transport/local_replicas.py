@@ -25,7 +25,7 @@ _REMEMBERED_DATABASES: Final = 1024
 
 
 @dataclass(slots=True)
-class _Found:
+class _Lookup:
     """The cached result of looking for a database's replica on this node.
 
     Attributes:
@@ -34,7 +34,7 @@ class _Found:
     """
 
     actor: str
-    copy: ReplicaReader | None
+    reader: ReplicaReader | None
     until: float
     called_at: float
 
@@ -44,7 +44,7 @@ class LocalReplicas:
 
     def __init__(self, settings: Settings, routing: RoutingTableWatcher, region: str, call: Call) -> None:
         self._settings, self._routing, self._region = settings, routing, region
-        self._copies: SqlCache[_Found] = SqlCache(_REMEMBERED_DATABASES)
+        self._lookups: SqlCache[_Lookup] = SqlCache(_REMEMBERED_DATABASES)
         self._idle_seconds = settings.hibernate_seconds / 4 or math.inf
         self._reporter = ReadReporter(call)
 
@@ -56,22 +56,22 @@ class LocalReplicas:
         """
         if route.is_hosted:
             return None
-        actor, now, found = route.nearest[0], boottime(), self._copies.get(route.database_id)
-        if found is not None and now - found.called_at > self._idle_seconds:
-            found.called_at = now
+        actor, now, cached = route.nearest[0], boottime(), self._lookups.get(route.database_id)
+        if cached is not None and now - cached.called_at > self._idle_seconds:
+            cached.called_at = now
             return None
-        if found is not None and found.actor == actor:
-            if found.copy is not None and found.copy.is_alive:
-                if found.copy not in self._reporter.watched:
-                    self._reporter.watch(found.copy, actor, route.database_id)
-                return found.copy
-            if now < found.until:
+        if cached is not None and cached.actor == actor:
+            if cached.reader is not None and cached.reader.is_alive:
+                if cached.reader not in self._reporter.watched:
+                    self._reporter.watch(cached.reader, actor, route.database_id)
+                return cached.reader
+            if now < cached.until:
                 return None
-        copy, called_at = self._find(route.database_id, actor), found.called_at if found else now
-        self._copies.put(route.database_id, _Found(actor, copy, now + limits.NEAR_SECONDS, called_at))
-        if copy is not None:
-            self._reporter.watch(copy, actor, route.database_id)
-        return copy
+        reader, called_at = self._find(route.database_id, actor), cached.called_at if cached else now
+        self._lookups.put(route.database_id, _Lookup(actor, reader, now + limits.NEAR_SECONDS, called_at))
+        if reader is not None:
+            self._reporter.watch(reader, actor, route.database_id)
+        return reader
 
     def _find(self, database_id: str, actor: str) -> ReplicaReader | None:
         """Open the replica if it is in this region and its directory is on this node."""
@@ -88,5 +88,5 @@ class LocalReplicas:
         await self._reporter.close()
         with contextlib.suppress(KeyError):
             while True:
-                if (copy := self._copies.popitem()[1].copy) is not None:
-                    copy.close()
+                if (reader := self._lookups.popitem()[1].reader) is not None:
+                    reader.close()

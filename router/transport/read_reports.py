@@ -27,30 +27,30 @@ class ReadReporter:
         self._tasks: dict[ReplicaReader, asyncio.Task[None]] = {}
         self._closing = asyncio.Event()
 
-    def watch(self, copy: ReplicaReader, actor: str, database_id: str) -> None:
+    def watch(self, reader: ReplicaReader, actor: str, database_id: str) -> None:
         """Report the reads of this file until they stop. Any thread may call this."""
-        self.watched[copy] = actor, database_id
+        self.watched[reader] = actor, database_id
         with contextlib.suppress(RuntimeError):  # the event loop has closed
-            self._loop.call_soon_threadsafe(self._start, copy)
+            self._loop.call_soon_threadsafe(self._start, reader)
 
-    def _start(self, copy: ReplicaReader) -> None:
-        if copy in self.watched and copy not in self._tasks and not self._closing.is_set():
-            self._tasks[copy] = self._loop.create_task(self._report_while_read(copy))
+    def _start(self, reader: ReplicaReader) -> None:
+        if reader in self.watched and reader not in self._tasks and not self._closing.is_set():
+            self._tasks[reader] = self._loop.create_task(self._report_while_read(reader))
 
-    async def _report_while_read(self, copy: ReplicaReader) -> None:
+    async def _report_while_read(self, reader: ReplicaReader) -> None:
         try:
             while not self._closing.is_set():
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(REPORT_SECONDS):
                         await self._closing.wait()
-                if not await self._report(copy):
+                if not await self._report(reader):
                     return
         finally:
-            del self._tasks[copy], self.watched[copy]
+            del self._tasks[reader], self.watched[reader]
 
-    async def _report(self, copy: ReplicaReader) -> bool:
+    async def _report(self, reader: ReplicaReader) -> bool:
         """Send the counts of a file. Return whether there were any."""
-        (actor, database_id), counts = self.watched[copy], copy.counter.take()
+        (actor, database_id), counts = self.watched[reader], reader.counter.take()
         if counts.queries:
             with contextlib.suppress(Error):
                 await self._call(actor, "count_reads", database_id, counts, seconds=limits.CLOSE_SECONDS)
@@ -59,5 +59,5 @@ class ReadReporter:
     async def close(self) -> None:
         """Send the last reports, so that the reads of a short program count too."""
         self._closing.set()
-        last = [self._report(copy) for copy in [*self.watched]]
+        last = [self._report(reader) for reader in [*self.watched]]
         await asyncio.gather(*last, *self._tasks.values(), return_exceptions=True)

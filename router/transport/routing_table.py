@@ -48,7 +48,7 @@ class RouteRecord:
         is_used: Whether the route was ranked or looked up since it last came up for eviction.
         is_disputed: Whether `route` is waiting to be checked with the registry.
         published: The last route from the routing actor. `publications` counts these.
-        is_confirmed: Whether the routing actor has agreed with the registry's last response.
+        is_agreed: Whether the routing actor has agreed with the registry's last response.
         answered_at: The time of that response.
         lookup: The call of `Registry.wake` in flight.
         rechecked: The primary whose failure caused the last lookup, until the database responds.
@@ -62,7 +62,7 @@ class RouteRecord:
     is_used = is_disputed = False
     published: RouteEntry | None = None
     publications = 0
-    is_confirmed = True
+    is_agreed = True
     answered_at = recheck_at = retry_at = -math.inf
     lookup: asyncio.Task[RouteEntry] | None = None
     rechecked: Placement | None = None
@@ -91,12 +91,12 @@ class RoutingTableWatcher:
         self._aging: deque[str] = deque()
         self._disputes: OrderedDict[str, float] = OrderedDict()
         self._has_disputes = asyncio.Event()
-        self._budget, self._room = LookupBudget(), asyncio.Semaphore(LOOKUPS_IN_FLIGHT)
-        self._swept_at = -math.inf
+        self._budget, self._lookup_slots = LookupBudget(), asyncio.Semaphore(LOOKUPS_IN_FLIGHT)
+        self._closed_replicas_at = -math.inf
         self._feed = RouteFeed(peers.call, self.records.keys(), self._apply)
         self._tasks: dict[asyncio.Task[Any], None] = {
             self._loop.create_task(work): None
-            for work in (self._feed.poll(), self._feed.subscribe(), self._settle_disputes())
+            for work in (self._feed.poll(), self._feed.subscribe(), self._resolve_disputes())
         }
 
     @property
@@ -163,14 +163,14 @@ class RoutingTableWatcher:
     def _record(self, name: str) -> RouteRecord:
         record = self.records.get(name)
         if record is None:
-            self._make_room()
+            self._evict()
             record = self.records[name] = RouteRecord()
             self._recent.append(name)
             self._feed.changed(name)
         record.is_used = True
         return record
 
-    def _make_room(self) -> None:
+    def _evict(self) -> None:
         """Evict a record that was not used while it was in the older half. This approximates LRU."""
         while True:
             while len(self._recent) >= CLIENT_ROUTES // 2:
@@ -254,7 +254,7 @@ class RoutingTableWatcher:
 
     async def _wake(self, name: str, record: RouteRecord) -> RouteEntry:
         try:
-            async with asyncio.timeout(2 * limits.CALL_SECONDS), self._room:
+            async with asyncio.timeout(2 * limits.CALL_SECONDS), self._lookup_slots:
                 entry = await self._peers.registry().wake(name)
         except TimeoutError:
             raise Unreachable(
@@ -279,9 +279,9 @@ class RoutingTableWatcher:
         if self.records.get(name) is not record:  # it was evicted during the call
             return
         record.answered_at = self._loop.time()
-        record.is_confirmed = record.publications > 0 and record.published == route
+        record.is_agreed = record.publications > 0 and record.published == route
         record.is_disputed = False
-        if record.publications and not record.is_confirmed:  # the response may be the older of the two
+        if record.publications and not record.is_agreed:  # the response may be the older of the two
             self._check_later(name)
         self._install(name, record, route)
 
@@ -307,18 +307,18 @@ class RoutingTableWatcher:
                 self._check_later(name)
                 self._notify(name)
             else:
-                record.is_confirmed = True
+                record.is_agreed = True
                 self._disputes.pop(name, None)
                 self._install(name, record, route)
-        if now - self._swept_at >= limits.NEAR_SECONDS:
-            self._swept_at = now
+        if now - self._closed_replicas_at >= limits.NEAR_SECONDS:
+            self._closed_replicas_at = now
             backends.close_dead_replicas()
 
     def _check_later(self, name: str) -> None:
         self._disputes.setdefault(name, self._loop.time() + DISPUTE_SECONDS)
         self._has_disputes.set()
 
-    async def _settle_disputes(self) -> None:
+    async def _resolve_disputes(self) -> None:
         """Ask the registry about one database at a time, without waking it."""
         while True:
             if not self._disputes:
@@ -329,9 +329,9 @@ class RoutingTableWatcher:
             await asyncio.sleep(due - self._loop.time())
             if self._disputes.get(name) == due:
                 del self._disputes[name]
-                await self._settle(name, self.records[name])
+                await self._resolve(name, self.records[name])
 
-    async def _settle(self, name: str, record: RouteRecord) -> None:
+    async def _resolve(self, name: str, record: RouteRecord) -> None:
         before, route = (record.answered_at, record.publications), None
         try:
             with contextlib.suppress(DatabaseNotFound):
@@ -353,7 +353,7 @@ def _may_be_stale(published: RouteEntry | None, record: RouteRecord, now: float)
     route = record.route
     if route is None or published == route:
         return False
-    if not record.is_confirmed:
+    if not record.is_agreed:
         return True
     if published and (published.database_id, published.primary) == (route.database_id, route.primary):
         return False  # a later change of the replicas

@@ -98,7 +98,7 @@ def fill_the_node_of_the_registry(cluster: SeveralNodes, load: Load) -> tuple[st
 def kill_and_check(cluster: SeveralNodes, load: Load, name: str, followers: set[str]) -> None:
     for database in load.written:
         assert not followers & {*followers_of(registry("lookup", database).members)}
-    assert not followers & {*followers_of(nodes.recall().members)}
+    assert not followers & {*followers_of(nodes.load_plan().members)}
     cluster.lose(name)
     before = dict(load.written)
     until(lambda: all(load.written[one] > rows + 20 for one, rows in before.items() if "idle" not in one))

@@ -44,7 +44,7 @@ def look():
     raise Corrupt("a journal", "offset 0", "the checksum is wrong")
 
 
-print(nodes.on_nodes(nodes.live_nodes(), look, failed), *failed.values())
+print(nodes.run_on_nodes(nodes.live_nodes(), look, failed), *failed.values())
 for number in range(3):
     ray.kill(ray.get_actor(f"follower:{number}", namespace="raylite"))
 for _ in range(10):

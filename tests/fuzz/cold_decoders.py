@@ -130,7 +130,7 @@ def _holding(name: str, data: bytes) -> bytes:
     """What the directory holds, with these bytes in one of its files."""
     for one, sound in _FILES.items():
         (_PATH / one).write_bytes(data if one == name else sound)
-    found = DataDirectory(_PATH).holding()
+    found = DataDirectory(_PATH).contents()
     encoded = {
         "system.json": found.record,
         "registry.json": found.members,

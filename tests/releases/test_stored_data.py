@@ -99,7 +99,7 @@ def test_first_entry_after_a_recovery_is_recomputed_as_its_release_wrote_it(rele
             one for one in recovered if one.name in ("_registry", "shop")
         ]  # those that it has opened
         assert len(recovered) == 2
-        assert recovered[0].rebuilt == DataDirectory(tmp_path).holding().record.rebuilt
+        assert recovered[0].rebuilt == DataDirectory(tmp_path).contents().record.rebuilt
         for one in recovered:
             place = rebuilt_base(one.rebuilt, Members(())).position
             assert [*tmp_path.glob(f"cold/databases/{one.database_id}/log/{place}.*")], one.name

@@ -114,10 +114,10 @@ class World:
         before, self._told[host] = self._told.get(host, {}) if version else {}, now
         return GuestBookmarks("source", version + 1, {k: v for k, v in now.items() if before.get(k) != v})
 
-    async def keep_policy(self, policy: bytes) -> None:
+    async def store_policy(self, policy: bytes) -> None:
         self.kept = policy
 
-    async def kept_policy(self) -> bytes:
+    async def load_policy(self) -> bytes:
         return self.kept
 
     def crash(self, error: BaseException) -> None:

@@ -127,7 +127,7 @@ def test_pickle_holds_no_secret(shop):
     session = shop.with_session()
     session.execute("SELECT 1")
     data = cloudpickle.dumps((shop, session, session.prepare("SELECT 1"), shop.at(session.bookmark)))
-    record = process.local.system._directory.record()
+    record = process.local.system._directory.ensure_record()
     assert record.system_id.encode() in data
     assert api.settings().key not in data
     assert record.secret.encode() not in data

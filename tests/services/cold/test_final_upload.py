@@ -32,7 +32,7 @@ def upload(path, before=None, *, closing=False):
             await before(*(arguments[:2] if method == "call_guest" else (actor, method)))
         return await process.peers.call(actor, method, *arguments, **options)
 
-    registry_id = DataDirectory(path).holding().record.registry_id
+    registry_id = DataDirectory(path).contents().record.registry_id
     return background.run(final_upload.upload(call, registry_id, ["primary:a", "primary:b"], closing=closing))
 
 

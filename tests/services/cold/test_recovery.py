@@ -146,8 +146,8 @@ def second(tmp_path: Path, directory: str = "second") -> WholeSystem:
 def directory_of(path: Path) -> DataDirectory:
     """As the process has it that owns it."""
     made = DataDirectory(path)
-    made.own()
-    made.disown()
+    made.lock()
+    made.unlock()
     return made
 
 

@@ -16,7 +16,7 @@ import msgspec
 import pytest
 
 import raylite
-from raylite.actors.local.system import HERE, LocalSystem
+from raylite.actors.local.system import LOCAL_NODE, LocalSystem
 from raylite.actors.ports.peers import Peers
 from raylite.actors.registry.catalogue.catalogue import Catalogue
 from raylite.actors.storage.generation import Generation
@@ -121,8 +121,8 @@ def test_an_actor_that_fails_begins_anew_unless_the_system_ends(tmp_path: Path) 
         runtime = Runtime(
             msgspec.structs.replace(settings, data_dir=str(tmp_path / "elsewhere")), peers=around
         )
-        entry = await around.call(REGISTRY, "create", "shop", "", HERE, "auto")
-        database = open_handle(runtime, entry, HERE)
+        entry = await around.call(REGISTRY, "create", "shop", "", LOCAL_NODE, "auto")
+        database = open_handle(runtime, entry, LOCAL_NODE)
         await database.exec("CREATE TABLE t (n); INSERT INTO t VALUES (1)")
         system._services[primary_name("shop")].around.crash(RuntimeError("a fault"))
         await database.prepare("INSERT INTO t VALUES (2)").run()
@@ -148,7 +148,7 @@ class World:
 
     async def rows(self, entry: DatabaseEntry) -> set[Any]:
         """What the table of this database has."""
-        found = await (open_handle(self.runtime, entry, HERE)).prepare("SELECT n FROM t").raw()
+        found = await (open_handle(self.runtime, entry, LOCAL_NODE)).prepare("SELECT n FROM t").raw()
         return {number for (number,) in found}
 
 
@@ -172,7 +172,9 @@ def test_a_fork_of_now_opens_though_its_first_answer_was_lost(
         raise Unreachable("the fork's node", "it is another one")
 
     async def case(world: World) -> None:
-        database = open_handle(world.runtime, await world.ask("create", "shop", "", HERE, "auto"), HERE)
+        database = open_handle(
+            world.runtime, await world.ask("create", "shop", "", LOCAL_NODE, "auto"), LOCAL_NODE
+        )
         await database.exec("CREATE TABLE t (n)")
         call, numbers = world.around.call, itertools.count()
 
@@ -195,7 +197,9 @@ def test_a_fork_of_now_opens_though_its_first_answer_was_lost(
 
 def test_a_restore_that_cannot_begin_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def case(world: World) -> None:
-        database = open_handle(world.runtime, await world.ask("create", "shop", "", HERE, "auto"), HERE)
+        database = open_handle(
+            world.runtime, await world.ask("create", "shop", "", LOCAL_NODE, "auto"), LOCAL_NODE
+        )
         await database.exec("CREATE TABLE t (n)")
         span = await database.span()
         now = span.newest_us / 1e6
@@ -222,7 +226,7 @@ def test_a_deleted_database_leaves_no_connection_open(tmp_path: Path) -> None:
         counts = list[int]()
         for number in range(4):
             database = open_handle(
-                world.runtime, await world.ask("create", f"x{number}", "", HERE, "auto"), HERE
+                world.runtime, await world.ask("create", f"x{number}", "", LOCAL_NODE, "auto"), LOCAL_NODE
             )
             await database.exec("CREATE TABLE t (n)")
             await world.ask("delete", f"x{number}")
@@ -238,8 +242,8 @@ def test_a_deleted_database_comes_back_with_all_that_it_had(tmp_path: Path) -> N
 
     async def case(world: World) -> None:
         ask, rows, acknowledged = world.ask, world.rows, set[int]()
-        shop = await ask("create", "shop", "", HERE, "auto")
-        database = open_handle(world.runtime, shop, HERE)
+        shop = await ask("create", "shop", "", LOCAL_NODE, "auto")
+        database = open_handle(world.runtime, shop, LOCAL_NODE)
         await database.exec("CREATE TABLE t (n)")
 
         async def write(numbers: Iterable[int]) -> None:
@@ -275,7 +279,7 @@ def test_a_deleted_database_comes_back_with_all_that_it_had(tmp_path: Path) -> N
         assert (await rows(await ask("undelete", shop.database_id))) == kept, "by the id that it had first"
         back = await ask("lookup", shop.database_id)
         await ask("delete", "shop")
-        await ask("create", "shop", "", HERE, "auto")
+        await ask("create", "shop", "", LOCAL_NODE, "auto")
         with pytest.raises(DatabaseExists):
             await ask("undelete", back.database_id)
         old = await ask("undelete", back.database_id, "old")
@@ -284,7 +288,7 @@ def test_a_deleted_database_comes_back_with_all_that_it_had(tmp_path: Path) -> N
             await ask("undelete", old.database_id, "other")
         with pytest.raises(DatabaseNotFound):
             await ask("undelete", "never")
-        await ask("create", "empty", "", HERE, "auto")
+        await ask("create", "empty", "", LOCAL_NODE, "auto")
         await ask("delete", "empty")
         with pytest.raises(NotAllowed, match="which has no data in cold storage"):
             await ask("undelete", "empty")
@@ -299,8 +303,8 @@ def test_a_database_whose_deletion_fails_answers_again(
         raise Unreachable("the catalogue", "it has no quorum")
 
     async def case(world: World) -> None:
-        shop = await world.ask("create", "shop", "", HERE, "auto")
-        database = open_handle(world.runtime, shop, HERE)
+        shop = await world.ask("create", "shop", "", LOCAL_NODE, "auto")
+        database = open_handle(world.runtime, shop, LOCAL_NODE)
         await database.exec("CREATE TABLE t (n); INSERT INTO t VALUES (1)")
         with monkeypatch.context() as patched:
             patched.setattr(Catalogue, "delete", refuse)

@@ -436,10 +436,10 @@ class Around:
             self._system.end(REGISTRY)
             self._system.start_registry(node)
 
-    async def keep_policy(self, policy: bytes) -> None:
+    async def store_policy(self, policy: bytes) -> None:
         """There is none."""
 
-    async def kept_policy(self) -> bytes:
+    async def load_policy(self) -> bytes:
         return b""
 
 

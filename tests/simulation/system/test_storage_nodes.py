@@ -8,9 +8,9 @@ from tests.simulation.system.helpers import insert, played, rows, until
 from tests.simulation.system.system import Beneath, System
 from tests.simulation.system.workload import prepared
 
-from raylite.actors.cluster.survey import place
+from raylite.actors.cluster.survey import choose_sites
 from raylite.actors.ports.cluster import Survey
-from raylite.actors.startup.data_directory import Holding
+from raylite.actors.startup.data_directory import DirectoryContents
 from raylite.policies.system import REGISTRY, NodeGoal
 
 UNHELD = "node-5"
@@ -21,8 +21,8 @@ def test_sixth_node_is_taken_only_after_a_storage_node_is_lost(monkeypatch):
 
     async def survey(self, sites, *, spare, scope):
         alive = await self.nodes()
-        disks = {node.id: Holding() for node in alive}
-        for site in place(alive, disks, sites, (), goal=NodeGoal(5), growth=scope.growth):
+        disks = {node.id: DirectoryContents() for node in alive}
+        for site in choose_sites(alive, disks, sites, (), goal=NodeGoal(5), growth=scope.growth):
             if site.follower not in self._system.actors:
                 start_follower(self._system, site.node)
         return Survey(tuple(self._system.sites))

@@ -15,7 +15,7 @@ from ray.exceptions import RayTaskError
 import raylite
 from raylite.actors.cluster import compatibility, nodes, ray_private, scheduling, system
 from raylite.actors.registry.registry import Registry
-from raylite.actors.startup.data_directory import DataDirectory, Holding
+from raylite.actors.startup.data_directory import DataDirectory, DirectoryContents
 from raylite.policies.errors import NotAllowed, Unreachable, UnsupportedVersion
 from raylite.policies.quorum import Members
 from raylite.policies.system import Node, Site
@@ -54,7 +54,7 @@ def contents(path):
 
 @pytest.mark.parametrize("start", STARTS)
 def test_future_data_directory_is_refused_unchanged(tmp_path, start):
-    DataDirectory(tmp_path).record()
+    DataDirectory(tmp_path).ensure_record()
     record = tmp_path / "system.json"
     record.write_text(json.dumps(json.loads(record.read_text()) | {"version": DATA_FORMAT + 1}))
     system.write_cluster_file(tmp_path, system.ClusterFile("nowhere", "", ()))
@@ -145,7 +145,7 @@ def second_node_answers(monkeypatch, answer):
     ray = mock.Mock()
     ray.remote()().options().remote.side_effect = [GOOD, OTHER]
     ray.wait.return_value = [GOOD, OTHER], []
-    ray.get.side_effect = [(compatibility.VERSION, Holding(members=Members(()))), answer]
+    ray.get.side_effect = [(compatibility.VERSION, DirectoryContents(members=Members(()))), answer]
     monkeypatch.setattr(nodes, "ray", ray)
     monkeypatch.setattr(nodes, "live_nodes", lambda: [Node(GOOD, "enam"), Node(OTHER, "weur")])
 
@@ -157,15 +157,15 @@ def second_node_answers(monkeypatch, answer):
 def test_one_node_of_another_version_refuses_a_restart(tmp_path, monkeypatch, answer, virtual):
     second_node_answers(monkeypatch, answer)
     with pytest.raises(UnsupportedVersion, match=OTHER[:8]):
-        system.disks_of(DataDirectory(tmp_path), virtual)
+        system.read_disks(DataDirectory(tmp_path), virtual)
 
 
 def test_later_node_of_another_version_is_reported_and_gets_no_actors(monkeypatch):
     second_node_answers(monkeypatch, ("raylite 0.1.0", None))
     failed = {}
-    assert list(nodes.holdings(nodes.live_nodes(), "", failed)) == [GOOD]
+    assert list(nodes.scan_disks(nodes.live_nodes(), "", failed)) == [GOOD]
     assert "raylite 0.1.0" in failed[OTHER]
     assert OTHER not in str(scheduling.on_held_nodes(sites=SITES))
-    second_node_answers(monkeypatch, (compatibility.VERSION, Holding()))
-    nodes.holdings(nodes.live_nodes(), "", {})
+    second_node_answers(monkeypatch, (compatibility.VERSION, DirectoryContents()))
+    nodes.scan_disks(nodes.live_nodes(), "", {})
     assert OTHER in str(scheduling.on_held_nodes(sites=SITES))

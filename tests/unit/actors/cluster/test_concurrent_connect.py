@@ -18,7 +18,7 @@ def recall(barrier):
     barrier.wait()
     for _ in range(50):
         try:
-            nodes.recall()
+            nodes.load_plan()
         except msgspec.ValidationError:  # the decoder has run, which is all that matters here
             pass
 

@@ -33,16 +33,16 @@ def test_requests_fail_at_once_while_the_head_is_down(outage, monkeypatch):
     monkeypatch.setattr(limits, "HEAD_SLOW_SECONDS", 0.0)
 
     async def main():
-        blocked = [asyncio.create_task(head.asked(outage.returned.wait)) for _ in range(3)]
+        blocked = [asyncio.create_task(head.via_head(outage.returned.wait)) for _ in range(3)]
         await asyncio.to_thread(outage.probed.wait, 60)
         head.watch.suspect()
         outage.now += limits.HEAD_DOWN_SECONDS
         with pytest.raises(Unreachable, match="the head node has not responded for 10 s"):
-            await head.asked(pytest.fail, "the request was sent")
+            await head.via_head(pytest.fail, "the request was sent")
         (probe,) = outage.probes
         outage.returned.set()
         await asyncio.gather(*blocked, asyncio.to_thread(probe.join))
-        assert await head.asked(int, "7") == 7
+        assert await head.via_head(int, "7") == 7
 
     asyncio.run(main())
 

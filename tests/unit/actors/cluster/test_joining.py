@@ -17,7 +17,7 @@ from raylite.actors.cluster import nodes, system
 from raylite.actors.cluster.system import ClusterFile, is_listening
 from raylite.actors.follower.journal import Journal
 from raylite.actors.follower.ownership import JournalOwner
-from raylite.actors.startup.data_directory import DataDirectory, Holding
+from raylite.actors.startup.data_directory import DataDirectory, DirectoryContents
 from raylite.policies import limits
 from raylite.policies.errors import NotAllowed, Unreachable
 from raylite.policies.quorum import Member, Members
@@ -48,26 +48,26 @@ def test_who_could_not_own_a_data_directory_leaves_it_to_its_owner(
     """Its `shutdown` removed the file by which others find the system."""
     monkeypatch.delenv("RAY_ADDRESS", raising=False)
     owner = DataDirectory(tmp_path)
-    owner.own()
+    owner.lock()
     with pytest.raises(Unreachable, match="another process has locked this data directory"):
         raylite.init(data_dir=tmp_path)
     recorded = system.ClusterFile("127.0.0.1:1", "", ())
     system.write_cluster_file(tmp_path, recorded)
     raylite.shutdown()
     assert system.read_cluster_file(tmp_path) == recorded
-    owner.disown()
+    owner.unlock()
 
 
 def test_a_system_that_a_program_runs_in_itself_is_not_ended_from_outside(tmp_path: Path) -> None:
     """It went on, and nobody could join it any more."""
     owner = DataDirectory(tmp_path)
-    owner.own()
+    owner.lock()
     recorded = system.ClusterFile("127.0.0.1:1", "", ())
     system.write_cluster_file(tmp_path, recorded)
     with pytest.raises(Unreachable, match="another process has locked this data directory"):
         cluster.down(tmp_path)
     assert system.read_cluster_file(tmp_path) == recorded
-    owner.disown()
+    owner.unlock()
 
 
 def test_who_starts_a_system_whose_followers_run_elsewhere_takes_nothing_from_them(
@@ -77,7 +77,7 @@ def test_who_starts_a_system_whose_followers_run_elsewhere_takes_nothing_from_th
     monkeypatch.setattr(limits, "DIRECTORY_LOCK_SECONDS", 0.1)
     directory = DataDirectory(tmp_path)
     journal = Journal.open(
-        tmp_path / "followers" / "0", JournalOwner("follower:0", directory.record().system_id)
+        tmp_path / "followers" / "0", JournalOwner("follower:0", directory.ensure_record().system_id)
     )
     with pytest.raises(Unreachable, match="is running raylite in this data directory"):
         raylite.local(tmp_path)
@@ -105,16 +105,16 @@ def test_a_directory_that_takes_nothing_still_tells_whose_it_is(
 ) -> None:
     """Each look at the nodes wrote there, so that one full disk kept all followers from coming back."""
     directory = DataDirectory(tmp_path)
-    record = directory.record()
-    directory.keep(record, MEMBERS, 5)
+    record = directory.ensure_record()
+    directory.store_metadata(record, MEMBERS, 5)
 
     def full(_: int) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
     monkeypatch.setattr(os, "fsync", full)
-    directory.keep(record, MEMBERS, 5)
+    directory.store_metadata(record, MEMBERS, 5)
     with pytest.raises(OSError, match="No space"):
-        directory.keep(record, MEMBERS, 6)
+        directory.store_metadata(record, MEMBERS, 6)
     assert not [one for one in tmp_path.iterdir() if one.name.startswith(".")], "nothing is left half written"
 
 
@@ -130,17 +130,19 @@ def test_a_disk_that_fails_or_says_nothing_stops_a_first_start_alone(
 ) -> None:
     """A first one might found a second system beside what lies on that disk."""
 
-    def holdings(_there: object, _path: object, failed: dict[str, str], **_: object) -> dict[str, Holding]:
+    def holdings(
+        _there: object, _path: object, failed: dict[str, str], **_: object
+    ) -> dict[str, DirectoryContents]:
         failed |= failures
-        return {"node-0": Holding()}
+        return {"node-0": DirectoryContents()}
 
     monkeypatch.setattr(nodes, "live_nodes", lambda: [Node("node-0", "enam"), Node("node-1", "weur")])
-    monkeypatch.setattr(nodes, "holdings", holdings)
+    monkeypatch.setattr(nodes, "scan_disks", holdings)
     directory = DataDirectory(tmp_path)
     with pytest.raises(Unreachable, match=said):
-        system.disks_of(directory, ())
-    directory.keep(directory.record(), MEMBERS, 5)
-    assert [one.id for one in system.disks_of(directory, ())[0]] == ["node-0"]
+        system.read_disks(directory, ())
+    directory.store_metadata(directory.ensure_record(), MEMBERS, 5)
+    assert [one.id for one in system.read_disks(directory, ())[0]] == ["node-0"]
 
 
 def test_what_is_left_of_a_start_that_was_killed_is_ended_by_the_next_one(

@@ -9,13 +9,13 @@ import msgspec
 import pytest
 from tests.unit.cold_world import Log, new_run
 
-from raylite.actors.cluster.recovery import begin, take_over, unnamed
+from raylite.actors.cluster.recovery import begin, take_over, unlisted_databases
 from raylite.actors.cold import marker
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.folder import open_store
 from raylite.actors.cold.marker import Marker
 from raylite.actors.follower.ownership import JournalOwner
-from raylite.actors.startup.data_directory import DataDirectory, Holding
+from raylite.actors.startup.data_directory import DataDirectory, DirectoryContents
 from raylite.policies.errors import Corrupt, ForeignDirectory, NotAllowed, Unreachable
 from raylite.policies.quorum import Member, Members
 from raylite.policies.system import RECORD_VERSION, SystemRecord
@@ -47,7 +47,7 @@ def directory(path: Path) -> DataDirectory:
 def old_directory(path: Path) -> DataDirectory:
     """What a node had of system `old`."""
     made = directory(path)
-    made.keep(OLD, MEMBERS, 7)
+    made.store_metadata(OLD, MEMBERS, 7)
     for number in (1, 4):
         folder = path / "followers" / str(number)
         folder.mkdir(parents=True)
@@ -66,13 +66,13 @@ def test_another_system_comes_after_that_of_the_store_and_is_decided_once(tmp_pa
     assert data.cold() == cold
     assert begin(data, cold, ()) == record
     other = directory(tmp_path / "other")
-    assert begin(other, cold, (data.holding(),)) == record, "begun from another node"
-    assert data.record() == record, "any later start goes on with it"
+    assert begin(other, cold, (data.contents(),)) == record, "begun from another node"
+    assert data.ensure_record() == record, "any later start goes on with it"
     take_over(record, cold)
     take_over(record, cold)
     assert begin(data, cold, ()) == record
-    assert unnamed(cold, [REGISTRY]) == []
-    assert unnamed(cold, []) == [REGISTRY]
+    assert unlisted_databases(cold, [REGISTRY]) == []
+    assert unlisted_databases(cold, []) == [REGISTRY]
 
 
 def test_of_two_that_begin_at_once_one_gets_the_store(tmp_path: Path, cold: str) -> None:
@@ -87,15 +87,15 @@ def test_where_anything_of_a_system_is_left_it_is_refused_and_nothing_changes(
 ) -> None:
     data, node = directory(tmp_path / "data"), old_directory(tmp_path / "node")
     before = sorted(Path(cold).rglob("*"))
-    for here, elsewhere in ((data, [node.holding()]), (node, [])):
+    for here, elsewhere in ((data, [node.contents()]), (node, [])):
         with pytest.raises(NotAllowed, match=r"system old \(follower journals found: 2\)") as refused:
             begin(here, cold, elsewhere)
         assert "--discard-followers old" in str(refused.value)
     bare = directory(tmp_path / "bare")
-    bare.keep(OLD, None, 0)
+    bare.store_metadata(OLD, None, 0)
     with pytest.raises(NotAllowed):
         begin(bare, cold, ())
-    assert data.holding() == Holding()
+    assert data.contents() == DirectoryContents()
     assert sorted(Path(cold).rglob("*")) == before
 
 
@@ -111,21 +111,21 @@ def test_without_a_catalogue_there_is_nothing_to_rebuild(tmp_path: Path) -> None
     marker.claim(open_store(address), Marker("old", REGISTRY))
     with pytest.raises(Corrupt, match="catalogue of databases is missing, because it was never uploaded"):
         begin(data, address, ())
-    assert data.holding() == Holding()
+    assert data.contents() == DirectoryContents()
 
 
 def test_what_is_moved_aside_is_that_system_s_and_is_all_there_still(tmp_path: Path, cold: str) -> None:
     node = old_directory(tmp_path / "node")
     node.set_aside("another")
-    assert node.holding().record == OLD
+    assert node.contents().record == OLD
     node.set_aside(OLD.system_id)
-    assert node.holding() == Holding()
+    assert node.contents() == DirectoryContents()
     (aside,) = node.path.glob("aside-old-*")
     assert (aside / "followers" / "4" / "journal").read_text() == "what was acknowledged"
-    assert DataDirectory(aside).holding().record == OLD
+    assert DataDirectory(aside).contents().record == OLD
     record = begin(node, cold, ())
     node.set_aside(OLD.system_id)
-    assert node.holding().record == record, "what was begun stays"
+    assert node.contents().record == record, "what was begun stays"
 
 
 class Cut(Exception):

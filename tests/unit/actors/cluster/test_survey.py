@@ -10,8 +10,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raylite.actors.cluster import nodes, ray_actors
-from raylite.actors.cluster.survey import doubles, followers_of, next_number, place, without_foreign
-from raylite.actors.startup.data_directory import Holding, Journal
+from raylite.actors.cluster.survey import (
+    choose_sites,
+    duplicate_journals,
+    next_follower_number,
+    run_survey,
+    without_foreign,
+)
+from raylite.actors.startup.data_directory import DirectoryContents, JournalDirectory
 from raylite.policies.errors import Corrupt
 from raylite.policies.limits import FOLLOWERS
 from raylite.policies.placement.storage_nodes import SurveyScope
@@ -32,16 +38,16 @@ def _nodes(*regions: str) -> list[Node]:
     return [Node(f"node-{number}", region) for number, region in enumerate(regions)]
 
 
-def _held(nodes: Sequence[Node], *journals: Sequence[int]) -> dict[str, Holding]:
+def _held(nodes: Sequence[Node], *journals: Sequence[int]) -> dict[str, DirectoryContents]:
     """The journals on the disk of each node."""
     return {
-        node.id: Holding(journals=tuple(_journal(number, node.id) for number in numbers))
+        node.id: DirectoryContents(journals=tuple(_journal(number, node.id) for number in numbers))
         for node, numbers in zip(nodes, journals, strict=True)
     }
 
 
-def _journal(number: int, disk: str) -> Journal:
-    return Journal(number, "system", f"{disk}/followers/{number}", disk)
+def _journal(number: int, disk: str) -> JournalDirectory:
+    return JournalDirectory(number, "system", f"{disk}/followers/{number}", disk)
 
 
 def _homes(sites: Sequence[Site]) -> dict[int, str]:
@@ -50,7 +56,7 @@ def _homes(sites: Sequence[Site]) -> dict[int, str]:
 
 def test_a_new_system_takes_five_nodes_in_all_regions() -> None:
     nodes = _nodes("enam", "enam", "enam", "enam", "weur", "weur", "apac")
-    sites = place(nodes, _held(nodes, *[()] * 7), (), ())
+    sites = choose_sites(nodes, _held(nodes, *[()] * 7), (), ())
     assert sorted(_homes(sites)) == list(range(5))
     assert len({site.node for site in sites}) == FOLLOWERS
     assert Counter(site.region for site in sites) == {"enam": 2, "weur": 2, "apac": 1}
@@ -59,14 +65,14 @@ def test_a_new_system_takes_five_nodes_in_all_regions() -> None:
 
 def test_fewer_nodes_than_five_share_five_followers_evenly() -> None:
     nodes = _nodes("enam", "weur", "apac")
-    sites = place(nodes, _held(nodes, (), (), ()), (), ())
+    sites = choose_sites(nodes, _held(nodes, (), (), ()), (), ())
     assert sorted(Counter(site.node for site in sites).values()) == [1, 2, 2]
 
 
 def test_after_a_restart_each_follower_is_where_its_journal_is() -> None:
     nodes = _nodes("enam", "weur", "apac", "enam", "weur")
     held = _held(nodes, [3], [0], [4], [2], [1])
-    assert _homes(place(nodes, held, (), ())) == {
+    assert _homes(choose_sites(nodes, held, (), ())) == {
         3: "node-0", 0: "node-1", 4: "node-2", 2: "node-3", 1: "node-4",
     }  # fmt: skip
 
@@ -74,30 +80,33 @@ def test_after_a_restart_each_follower_is_where_its_journal_is() -> None:
 def test_a_journal_that_is_on_no_disk_is_not_made_up_elsewhere() -> None:
     nodes = _nodes("enam", "weur", "apac", "enam")
     held = _held(nodes, [0], [1], [2], [4])
-    assert set(_homes(place(nodes, held, (), ()))) == {0, 1, 2, 4}
+    assert set(_homes(choose_sites(nodes, held, (), ()))) == {0, 1, 2, 4}
 
 
 def test_a_node_with_an_empty_disk_gets_a_follower_with_a_number_of_its_own() -> None:
     nodes = _nodes("enam", "weur", "apac", "enam", "weur")
     held = _held(nodes, [0], [1], [2], [3], [])
     members = Members(tuple(Member(f"follower:{number}", "x") for number in range(5)))
-    held["node-0"] = Holding(members=members, journals=held["node-0"].journals)
-    assert _homes(place(nodes, held, (), ()))[5] == "node-4"
+    held["node-0"] = DirectoryContents(members=members, journals=held["node-0"].journals)
+    assert _homes(choose_sites(nodes, held, (), ()))[5] == "node-4"
 
 
 def test_a_number_is_never_used_again() -> None:
     members = Members(tuple(Member(f"follower:{number}", "x") for number in range(7)))
-    assert next_number({}, ()) == 0
-    assert next_number({"a": Holding(next_follower=9)}, ()) == 9
-    assert next_number({"a": Holding(members=members)}, ()) == 7
-    assert next_number({"a": Holding(journals=(_journal(11, "a"),))}, ()) == 12
-    assert next_number({"a": Holding(next_follower=9)}, [Site("follower:20", "b", "enam")]) == 21
+    assert next_follower_number({}, ()) == 0
+    assert next_follower_number({"a": DirectoryContents(next_follower=9)}, ()) == 9
+    assert next_follower_number({"a": DirectoryContents(members=members)}, ()) == 7
+    assert next_follower_number({"a": DirectoryContents(journals=(_journal(11, "a"),))}, ()) == 12
+    assert (
+        next_follower_number({"a": DirectoryContents(next_follower=9)}, [Site("follower:20", "b", "enam")])
+        == 21
+    )
 
 
 def test_spare_followers_make_up_for_those_that_are_gone() -> None:
     nodes = _nodes("enam", "weur", "apac", "enam")
     held = _held(nodes, [0], [1], [2], [4])
-    spared = place(nodes, held, (), (), spare=True)
+    spared = choose_sites(nodes, held, (), (), spare=True)
     assert len(spared) == FOLLOWERS
     assert 5 in _homes(spared)
 
@@ -105,15 +114,15 @@ def test_spare_followers_make_up_for_those_that_are_gone() -> None:
 def test_a_journal_on_two_disks_is_refused() -> None:
     nodes = _nodes("enam", "weur")
     with pytest.raises(Corrupt, match=r"node-0/followers/1 .*node-1/followers/1"):
-        place(nodes, _held(nodes, [0, 1], [1, 2]), (), ())
+        choose_sites(nodes, _held(nodes, [0, 1], [1, 2]), (), ())
 
 
 def test_a_node_that_joins_with_a_copy_of_a_follower_that_runs_holds_up_nobody() -> None:
     nodes = _nodes("enam", "weur")
     held = _held(nodes, [0, 1], [1, 2])
-    sites = place(nodes, held, [Site("follower:1", "node-0", "enam")], ())
+    sites = choose_sites(nodes, held, [Site("follower:1", "node-0", "enam")], ())
     assert _homes(sites) | {0: "node-0", 1: "node-0", 2: "node-1"} == _homes(sites)
-    assert [one.where for one in doubles(held)] == ["follower:1"]
+    assert [one.where for one in duplicate_journals(held)] == ["follower:1"]
 
 
 def test_a_node_with_another_systems_files_is_left_out_and_named() -> None:
@@ -122,9 +131,9 @@ def test_a_node_with_another_systems_files_is_left_out_and_named() -> None:
     )
     nodes = _nodes("enam", "weur", "apac", "enam")
     held = _held(nodes, [0], [], [1], [])
-    held["node-1"] = Holding(record=theirs)
-    held["node-2"] = Holding(journals=(Journal(7, "third", "path", "inode"),))
-    held["node-3"] = Holding(record=ours)
+    held["node-1"] = DirectoryContents(record=theirs)
+    held["node-2"] = DirectoryContents(journals=(JournalDirectory(7, "third", "path", "inode"),))
+    held["node-3"] = DirectoryContents(record=ours)
     usable, problems = without_foreign(held, ours)
     assert set(usable) == {"node-0", "node-3"}
     assert [("(other)" in one, "(third)" in one) for one in problems] == [(True, False), (False, True)]
@@ -133,16 +142,20 @@ def test_a_node_with_another_systems_files_is_left_out_and_named() -> None:
 def test_nodes_of_one_machine_may_share_a_directory() -> None:
     nodes = _nodes("enam", "weur", "apac")
     same = tuple(_journal(number, "one disk") for number in range(6))
-    held = {node.id: Holding(journals=same) for node in nodes}
-    assert Counter(_homes(place(nodes, held, (), ())).values()) == {"node-0": 2, "node-1": 2, "node-2": 2}
+    held = {node.id: DirectoryContents(journals=same) for node in nodes}
+    assert Counter(_homes(choose_sites(nodes, held, (), ())).values()) == {
+        "node-0": 2,
+        "node-1": 2,
+        "node-2": 2,
+    }
     running = [Site(f"follower:{number}", "node-2", "apac") for number in range(6)]
-    homes = _homes(place(nodes, held, running, ()))
+    homes = _homes(choose_sites(nodes, held, running, ()))
     assert {homes[number] for number in range(6)} == {"node-2"}
 
 
 def test_virtual_regions_share_the_node_in_turn() -> None:
     nodes = _nodes("enam")
-    sites = place(nodes, _held(nodes, [0, 2]), (), ("enam", "weur", "apac"), spare=True)
+    sites = choose_sites(nodes, _held(nodes, [0, 2]), (), ("enam", "weur", "apac"), spare=True)
     regions = {follower_number(site.follower): site.region for site in sites}
     assert regions == {0: "enam", 2: "apac", 3: "enam", 4: "weur", 5: "apac"}
 
@@ -156,12 +169,12 @@ def test_any_nodes_that_come_back_bring_exactly_their_followers(
 ) -> None:
     nodes = [Node(f"life-2-{disk}", "enam") for disk in sorted(alive)]
     held = {
-        f"life-2-{disk}": Holding(
+        f"life-2-{disk}": DirectoryContents(
             next_follower=10, journals=tuple(_journal(n, str(disk)) for n, d in disks.items() if d == disk)
         )
         for disk in alive
     }
-    homes = _homes(place(nodes, held, (), (), spare=spare))
+    homes = _homes(choose_sites(nodes, held, (), (), spare=spare))
     assert {n: home for n, home in homes.items() if n < 10} == {
         n: f"life-2-{disk}" for n, disk in disks.items() if disk in alive
     }
@@ -178,7 +191,10 @@ def test_a_new_node_is_told_of_the_first_members_though_others_have_taken_their_
     settings = Settings("system", "data", b"key", Regions({}), False, ())
     record = SystemRecord(RECORD_VERSION, "system", "registry", "secret")
     there, kept = _nodes("enam", "weur"), list[object]()
-    held = {there[0].id: Holding(record, first, 5, (_journal(0, "node-0"),)), there[1].id: Holding()}
+    held = {
+        there[0].id: DirectoryContents(record, first, 5, (_journal(0, "node-0"),)),
+        there[1].id: DirectoryContents(),
+    }
 
     stored = [2, 0]
 
@@ -189,23 +205,23 @@ def test_a_new_node_is_told_of_the_first_members_though_others_have_taken_their_
     def remember(plan: RegistryPlan) -> None:
         kept.append(plan.members)
 
-    def holdings(*_: object) -> dict[str, Holding]:
+    def holdings(*_: object) -> dict[str, DirectoryContents]:
         return held
 
     def nothing(*_: object) -> None:
         """There is no actor yet."""
 
-    monkeypatch.setattr(nodes, "recall", lambda: RegistryPlan(record, later, (), settings))
+    monkeypatch.setattr(nodes, "load_plan", lambda: RegistryPlan(record, later, (), settings))
     scope = SurveyScope(new=("node-0", "node-1"))
     monkeypatch.setattr(nodes, "live_nodes", lambda: there)
-    monkeypatch.setattr(nodes, "holdings", holdings)
-    monkeypatch.setattr(nodes, "keep", keep)
-    monkeypatch.setattr(nodes, "remember", remember)
+    monkeypatch.setattr(nodes, "scan_disks", holdings)
+    monkeypatch.setattr(nodes, "store_metadata", keep)
+    monkeypatch.setattr(nodes, "store_plan", remember)
     monkeypatch.setattr(ray_actors, "find", nothing)
-    sites = followers_of((), settings, nothing, spare=False, scope=scope).sites
+    sites = run_survey((), settings, nothing, spare=False, scope=scope).sites
     assert kept == [first, later]
     assert len(sites) == 2
-    without = followers_of((), settings, nothing, spare=False, scope=scope).sites
+    without = run_survey((), settings, nothing, spare=False, scope=scope).sites
     assert [one.follower for one in without] == ["follower:0"], "nobody could note the number of a new one"
 
 
@@ -216,22 +232,24 @@ def test_a_registry_that_ray_starts_anew_knows_who_has_come_since_its_first_star
     settings = Settings("system", "data", b"key", Regions({}), False, ())
     record = SystemRecord(RECORD_VERSION, "system", "registry", "secret")
     there = _nodes("enam")
-    held = {there[0].id: Holding(record, None, 6, (_journal(0, "node-0"),))}
+    held = {there[0].id: DirectoryContents(record, None, 6, (_journal(0, "node-0"),))}
     first, late = Site("follower:0", "node-0", "enam"), Site("follower:5", "lost", "weur")
     kept: list[RegistryPlan] = []
 
-    def holdings(*_: object) -> dict[str, Holding]:
+    def holdings(*_: object) -> dict[str, DirectoryContents]:
         return held
 
-    monkeypatch.setattr(nodes, "recall", lambda: RegistryPlan(record, Members(()), (first, late), settings))
+    monkeypatch.setattr(
+        nodes, "load_plan", lambda: RegistryPlan(record, Members(()), (first, late), settings)
+    )
     monkeypatch.setattr(nodes, "live_nodes", lambda: there)
-    monkeypatch.setattr(nodes, "holdings", holdings)
-    monkeypatch.setattr(nodes, "keep", lambda *_: 1)  # pyright: ignore[reportUnknownLambdaType, reportUnknownArgumentType]
-    monkeypatch.setattr(nodes, "remember", kept.append)
+    monkeypatch.setattr(nodes, "scan_disks", holdings)
+    monkeypatch.setattr(nodes, "store_metadata", lambda *_: 1)  # pyright: ignore[reportUnknownLambdaType, reportUnknownArgumentType]
+    monkeypatch.setattr(nodes, "store_plan", kept.append)
     monkeypatch.setattr(ray_actors, "find", lambda _: None)  # pyright: ignore[reportUnknownLambdaType, reportUnknownArgumentType]
-    found = followers_of((first,), settings, lambda _: None, spare=False).sites
+    found = run_survey((first,), settings, lambda _: None, spare=False).sites
     assert late in found
-    found = followers_of((first,), settings, lambda _: None, spare=True).sites
+    found = run_survey((first,), settings, lambda _: None, spare=True).sites
     assert late in found
     assert kept[-1].sites == found
 
@@ -241,8 +259,8 @@ def test_a_follower_that_is_still_starting_is_not_given_a_second_one_beside_it()
     nodes = _nodes("enam", "enam", "weur", "weur", "apac", "enam", "weur")
     held = _held(nodes, [0], [1], [2], [3], [4], [], [])
     known = [Site(f"follower:{number}", f"node-{number}", nodes[number].region) for number in range(6)]
-    sites = place(nodes, held, known, ())
+    sites = choose_sites(nodes, held, known, ())
     assert _homes(sites) == {number: f"node-{number}" for number in range(6)}
     left = [one for one in nodes if one.id != "node-5"]
     del held["node-5"]
-    assert 5 not in _homes(place(left, held, known, ()))
+    assert 5 not in _homes(choose_sites(left, held, known, ()))

@@ -13,7 +13,7 @@ import pytest
 from raylite.actors.cluster import nodes, ray_actors, scheduling, survey
 from raylite.actors.registry.followers.bootstrap import LogBootstrapper
 from raylite.actors.registry.followers.surveyor import NodeSurveyor
-from raylite.actors.startup.data_directory import Holding, Journal
+from raylite.actors.startup.data_directory import DirectoryContents, JournalDirectory
 from raylite.policies.errors import Unreachable
 from raylite.policies.limits import SPARE_SECONDS
 from raylite.policies.quorum import Member, Members
@@ -45,12 +45,12 @@ class Cluster:
         self.alive = {one.id: one for one in alive}
         self.journals, self.broken, self.tasks, self.now = journals or {}, {*broken}, Counter(), 1.0
         monkeypatch.setattr(nodes, "live_nodes", lambda: [*self.alive.values()])
-        monkeypatch.setattr(nodes, "holdings", self._holdings)
+        monkeypatch.setattr(nodes, "scan_disks", self._holdings)
         self.metadata = {}
-        monkeypatch.setattr(nodes, "keep", self._keep)
-        monkeypatch.setattr(nodes, "keep_through", self._store)
-        monkeypatch.setattr(nodes, "recall", lambda: self.plan)
-        monkeypatch.setattr(nodes, "remember", lambda plan: setattr(self, "plan", plan))
+        monkeypatch.setattr(nodes, "store_metadata", self._keep)
+        monkeypatch.setattr(nodes, "store_metadata_in_followers", self._store)
+        monkeypatch.setattr(nodes, "load_plan", lambda: self.plan)
+        monkeypatch.setattr(nodes, "store_plan", lambda plan: setattr(self, "plan", plan))
         monkeypatch.setattr(nodes, "incompatible_nodes", list)
         self.running = {}  # a follower's handle is its node
         monkeypatch.setattr(ray_actors, "find", self.running.get)
@@ -58,10 +58,10 @@ class Cluster:
         monkeypatch.setattr(nodes, "node_of", str)
         self.failed = {}
         there, found = survey.scan_at_start("data", self.failed)
-        self.first, goal = survey.at_start(
+        self.first, goal = survey.sites_at_start(
             there, found, (), spare=not journals, take_autoscaled=take_autoscaled
         )
-        following = survey.next_number(found, self.first)
+        following = survey.next_follower_number(found, self.first)
         self.plan = RegistryPlan(RECORD, FIRST_MEMBERS, self.first, SETTINGS, goal, FIRST_MEMBERS, following)
         self._store([site.node for site in self.first], "data", RECORD, FIRST_MEMBERS, following)
         for site in self.first:
@@ -79,8 +79,8 @@ class Cluster:
 
     def _holding(self, node):
         numbers = sorted(self.journals.get(node, ()))
-        journals = tuple(Journal(number, "system", node, node) for number in numbers)
-        return Holding(None, *self.metadata.get(node, (None, 0)), journals)
+        journals = tuple(JournalDirectory(number, "system", node, node) for number in numbers)
+        return DirectoryContents(None, *self.metadata.get(node, (None, 0)), journals)
 
     def _keep(self, there, path, record, members, following, _failed):
         self.tasks.update(one.id for one in there)
@@ -101,7 +101,7 @@ class Cluster:
         pass
 
     async def survey(self, sites, *, spare, scope):
-        return survey.followers_of(sites, SETTINGS, self._start, spare=spare, scope=scope)
+        return survey.run_survey(sites, SETTINGS, self._start, spare=spare, scope=scope)
 
     def wait(self, seconds=0.0):
         async def run():
@@ -231,7 +231,7 @@ def test_only_node_keeps_working_while_it_drains(monkeypatch):
 def test_node_that_replaces_all_others_gets_their_metadata(monkeypatch):
     """No disk can be scanned then. Nodes that disagree about the first members would refuse the next start."""
     cluster = Cluster(monkeypatch, [HEAD])
-    nodes.remember_members(Members((Member("follower:3", "later"),)))
+    nodes.store_registry_members(Members((Member("follower:3", "later"),)))
     cluster.plan = msgspec.structs.replace(cluster.plan, next_follower=7)  # the nodes of 5 and 6 are down
     cluster.drain("head")
     cluster.add("new")
@@ -245,7 +245,7 @@ def test_draining_nodes_learn_the_numbers_of_their_successors(monkeypatch):
     cluster.drain("w0")
     cluster.drain("w1")
     early = {node: cluster._holding(node) for node in ("w0", "w1")}
-    assert survey.next_number(early, ()) > max(cluster.journals["w2"])
+    assert survey.next_follower_number(early, ()) > max(cluster.journals["w2"])
 
 
 def test_journal_of_a_draining_node_is_found_after_a_quick_restart(monkeypatch):

@@ -19,7 +19,7 @@ class Failing:
         self.starts, self._lifetime = [], lifetime
         self.system = LocalSystem(tmp_path)
         self.system._loop = asyncio.get_running_loop()
-        self.system.begin("actor", self._start)
+        self.system.start_actor("actor", self._start)
 
     def _start(self, around):
         self.starts.append(now())
@@ -58,7 +58,7 @@ def test_actor_that_fails_rarely_restarts_at_once(tmp_path):
 
 
 @pytest.mark.parametrize(
-    "end", [lambda system: system.end("actor"), LocalSystem.stop], ids=["actor", "system"]
+    "end", [lambda system: system.stop_actor("actor"), LocalSystem.stop], ids=["actor", "system"]
 )
 def test_pending_restart_is_dropped_by_a_stop(tmp_path, end):
     async def body():

@@ -63,7 +63,7 @@ def test_every_durable_write_flushes_the_drive(fcntl, fsync, file, tmp_path):
     check(tmp_path / "file")
     RealFiles().sync_directory(tmp_path)
     check(tmp_path)
-    DataDirectory(tmp_path).record()
+    DataDirectory(tmp_path).ensure_record()
     check(tmp_path, tmp_path / "system.json")
     FolderStore(tmp_path / "cold").put("object", b"data")
     check(tmp_path / "cold", tmp_path / "cold" / "object")

@@ -31,7 +31,7 @@ def test_reported_reads_reach_totals_histogram_and_insights():
     assert (responder.work.queries, responder.work.rows_read) == (2, 9)
     assert responder.work.seconds == pytest.approx(0.000875)
     assert [*responder.tallies.values()] == [Tally(2, 0.375, 0.25, 6, 0, 4), Tally(1, 0.5, 0.5, 3, 0, 2)]
-    buckets = [value for name, value, _ in responder.measured() if name.endswith("_bucket")]
+    buckets = [value for name, value, _ in responder.metrics() if name.endswith("_bucket")]
     assert (buckets[:3], buckets[-1]) == ([1, 1, 2], 2)
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from raylite.actors.service import responses
-from raylite.actors.service.metrics import Metric, measured
+from raylite.actors.service.metrics import Metric, actor_metrics
 from raylite.actors.service.responses import Responder
 from raylite.actors.sqlite.execution import Execution
 from raylite.policies import limits
@@ -63,7 +63,7 @@ def served(monkeypatch: pytest.MonkeyPatch) -> Responder:
 
 
 def told(status: ActorStatus, served: Responder) -> dict[tuple[str, str], float]:
-    return {(name, tags.get("le", "")): value for name, value, tags in measured(status, served)}
+    return {(name, tags.get("le", "")): value for name, value, tags in actor_metrics(status, served)}
 
 
 def test_queries_rows_and_errors_are_counted(served: Responder) -> None:
@@ -127,7 +127,7 @@ def metrics() -> list[Metric]:
     return [
         one
         for status in (PRIMARY, REPLICA, FOLLOWER, HOST)
-        for one in measured(status, Responder("", "", primary=False))
+        for one in actor_metrics(status, Responder("", "", primary=False))
     ]
 
 

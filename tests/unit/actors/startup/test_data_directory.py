@@ -10,8 +10,8 @@ import pytest
 
 from raylite.actors.follower.ownership import JournalOwner
 from raylite.actors.platform.paths import node_directory
-from raylite.actors.startup.cold_location import cold_address
-from raylite.actors.startup.data_directory import DataDirectory, Holding
+from raylite.actors.startup.cold_location import claim_cold_storage
+from raylite.actors.startup.data_directory import DataDirectory, DirectoryContents
 from raylite.policies.errors import Corrupt, ForeignDirectory, NotAllowed, ParameterError, Unreachable
 from raylite.policies.quorum import Member, Members
 from raylite.policies.system import checked_retention
@@ -31,34 +31,34 @@ def _journal(directory: DataDirectory, number: int, system_id: str) -> None:
 
 
 def test_a_directory_founds_a_system_once(tmp_path: Path) -> None:
-    first = _directory(tmp_path).record()
-    assert _directory(tmp_path).record() == first
+    first = _directory(tmp_path).ensure_record()
+    assert _directory(tmp_path).ensure_record() == first
     assert len({first.system_id, first.registry_id, first.secret[:32]}) == 3
 
 
 def test_other_users_of_the_machine_see_nothing_of_it(tmp_path: Path) -> None:
     directory = DataDirectory(tmp_path / "data")
-    directory.own()
-    directory.disown()
+    directory.lock()
+    directory.unlock()
     assert directory.path.stat().st_mode & 0o077 == 0
 
 
 def test_a_copy_on_any_node_starts_the_same_system(tmp_path: Path) -> None:
     first, node, head = (_directory(tmp_path / name) for name in ("first", "node", "head"))
-    record = first.record()
-    node.keep(record, MEMBERS, 7)
-    assert head.record([node.holding()]) == record
+    record = first.ensure_record()
+    node.store_metadata(record, MEMBERS, 7)
+    assert head.ensure_record([node.contents()]) == record
     assert head.registry_members() == MEMBERS
-    assert head.holding().next_follower == 7
+    assert head.contents().next_follower == 7
 
 
 def test_members_are_written_once_and_others_are_refused(tmp_path: Path) -> None:
     directory = _directory(tmp_path)
-    record = directory.record()
-    directory.keep(record, MEMBERS, 5)
-    directory.keep(record, MEMBERS, 5)
+    record = directory.ensure_record()
+    directory.store_metadata(record, MEMBERS, 5)
+    directory.store_metadata(record, MEMBERS, 5)
     with pytest.raises(Corrupt, match="first start was interrupted"):
-        directory.keep(record, Members(MEMBERS.current[:3]), 5)
+        directory.store_metadata(record, Members(MEMBERS.current[:3]), 5)
     assert directory.registry_members() == MEMBERS
 
 
@@ -81,9 +81,9 @@ def test_cold_storage_elsewhere_stays_there(tmp_path: Path, place: str) -> None:
 
 def test_the_retention_stays_until_another_is_given(tmp_path: Path) -> None:
     directory = DataDirectory(tmp_path / "system")
-    directory.record()
+    directory.ensure_record()
     day = 24 * 3600.0
-    assert [directory.retention(given) for given in (0, 90 * day, 0, 7 * day, 0)] == [
+    assert [directory.update_retention(given) for given in (0, 90 * day, 0, 7 * day, 0)] == [
         30 * day, 90 * day, 90 * day, 7 * day, 7 * day,
     ]  # fmt: skip
     assert checked_retention(7) == 7 * day
@@ -94,38 +94,38 @@ def test_the_retention_stays_until_another_is_given(tmp_path: Path) -> None:
 
 def test_numbers_of_followers_only_rise(tmp_path: Path) -> None:
     directory = _directory(tmp_path)
-    record = directory.record()
-    directory.keep(record, None, 7)
-    directory.keep(record, None, 5)
-    assert directory.holding().next_follower == 7
+    record = directory.ensure_record()
+    directory.store_metadata(record, None, 7)
+    directory.store_metadata(record, None, 5)
+    assert directory.contents().next_follower == 7
 
 
 def test_journals_are_told_with_their_owner_and_one_that_was_never_opened_is_none(tmp_path: Path) -> None:
     directory = _directory(tmp_path)
-    record = directory.record()
+    record = directory.ensure_record()
     _journal(directory, 3, record.system_id)
     (directory.path / "followers" / "4").mkdir()
     (directory.path / "followers" / "notes").mkdir()
-    (found,) = directory.holding().journals
+    (found,) = directory.contents().journals
     assert (found.number, found.system_id) == (3, record.system_id)
 
 
 def test_another_systems_copy_is_refused(tmp_path: Path) -> None:
     ours, theirs = _directory(tmp_path / "ours"), _directory(tmp_path / "theirs")
-    record = theirs.record()
-    ours.record()
+    record = theirs.ensure_record()
+    ours.ensure_record()
     with pytest.raises(ForeignDirectory, match=record.system_id):
-        ours.record([theirs.holding()])
+        ours.ensure_record([theirs.contents()])
     with pytest.raises(ForeignDirectory):
-        ours.keep(record, None, 0)
+        ours.store_metadata(record, None, 0)
 
 
 def test_nothing_is_founded_over_journals_whose_record_is_lost(tmp_path: Path) -> None:
     node, new = _directory(tmp_path / "node"), _directory(tmp_path / "new")
     _journal(node, 2, "a system that was")
     with pytest.raises(ForeignDirectory, match="a system that was"):
-        new.record([node.holding()])
-    assert new.holding() == Holding()
+        new.ensure_record([node.contents()])
+    assert new.contents() == DirectoryContents()
 
 
 @pytest.mark.parametrize("data", [b"{", b'{"system_id": "\xff"}', b"[" * 100_000])
@@ -134,17 +134,17 @@ def test_an_unreadable_owner_is_damage(tmp_path: Path, data: bytes) -> None:
     _journal(directory, 1, "system")
     (directory.path / "followers" / "1" / "owner").write_bytes(data)
     with pytest.raises(Corrupt):
-        directory.holding()
+        directory.contents()
 
 
 def test_a_directory_has_one_owner_at_a_time(tmp_path: Path) -> None:
     first, second = _directory(tmp_path), _directory(tmp_path)
-    first.own()
+    first.lock()
     with pytest.raises(Unreachable):
-        second.own()
-    first.disown()
-    second.own()
-    second.disown()
+        second.lock()
+    first.unlock()
+    second.lock()
+    second.unlock()
 
 
 def test_a_node_may_have_its_files_elsewhere_but_virtual_regions_do_not(
@@ -159,17 +159,17 @@ def test_a_node_may_have_its_files_elsewhere_but_virtual_regions_do_not(
 
 def test_a_copied_system_does_not_write_among_the_objects_of_the_original(tmp_path: Path) -> None:
     cold, original = str(tmp_path / "cold"), _directory(tmp_path / "original")
-    record = original.record()
-    assert cold_address(original, record, cold) == cold
+    record = original.ensure_record()
+    assert claim_cold_storage(original, record, cold) == cold
     shutil.copytree(original.path, tmp_path / "copy")
     copy = DataDirectory(tmp_path / "copy")
     with pytest.raises(NotAllowed, match="copied data directory with the original's cold storage"):
-        cold_address(copy, record, "")
+        claim_cold_storage(copy, record, "")
     (tmp_path / "original").rename(tmp_path / "moved")
-    assert cold_address(DataDirectory(tmp_path / "moved"), record, "") == cold
-    assert cold_address(copy, record, "off") == ""
-    assert cold_address(copy, record, str(tmp_path / "another")) == str(tmp_path / "another")
-    assert cold_address(copy, record, "") == str(tmp_path / "another"), (
+    assert claim_cold_storage(DataDirectory(tmp_path / "moved"), record, "") == cold
+    assert claim_cold_storage(copy, record, "off") == ""
+    assert claim_cold_storage(copy, record, str(tmp_path / "another")) == str(tmp_path / "another")
+    assert claim_cold_storage(copy, record, "") == str(tmp_path / "another"), (
         "from here on it is a system of its own"
     )
 
@@ -178,4 +178,4 @@ def test_a_data_directory_that_cannot_be_is_refused_in_words(tmp_path: Path) -> 
     (tmp_path / "file").touch()
     for path in (tmp_path / "file", tmp_path / "file" / "below"):
         with pytest.raises(ParameterError, match="cannot create the data directory"):
-            DataDirectory(path).own()
+            DataDirectory(path).lock()

@@ -77,7 +77,7 @@ def test_up_names_the_affected_nodes(monkeypatch, capsys):
             found[node.id] = work()
         return found
 
-    monkeypatch.setattr(nodes, "on_nodes", on_nodes)
+    monkeypatch.setattr(nodes, "run_on_nodes", on_nodes)
     monkeypatch.setattr(preflight.ray.util, "get_node_ip_address", lambda: "127.0.0.1")
     settings = Settings("system", "/data", b"key", Regions(), False, ())
     with cluster._warnings_printed():

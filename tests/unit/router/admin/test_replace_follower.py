@@ -47,7 +47,9 @@ def calls(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> li
         return "" if "elsewhere" in actor else "follower:3"
 
     monkeypatch.setattr(handles.peers, "call", call)
-    monkeypatch.setattr(nodes, "recall", lambda: SimpleNamespace(sites=[Site("follower:7", "gone", "enam")]))
+    monkeypatch.setattr(
+        nodes, "load_plan", lambda: SimpleNamespace(sites=[Site("follower:7", "gone", "enam")])
+    )
     return made
 
 

@@ -23,7 +23,7 @@ def up(tmp_path, monkeypatch):
     settings = Settings("id", str(tmp_path), b"", Regions(), cold=str(cold))
     sites = [Site("follower:0", "a", "local"), Site("follower:1", "b", "local")]
     monkeypatch.setenv("RAY_ADDRESS", "nowhere")
-    monkeypatch.setattr(nodes, "recall", lambda: SimpleNamespace(settings=settings, sites=sites))
+    monkeypatch.setattr(nodes, "load_plan", lambda: SimpleNamespace(settings=settings, sites=sites))
     monkeypatch.setattr(nodes, "live_nodes", lambda: [Node(name, "local") for name in "abc"])
     monkeypatch.setattr(cluster, "_started", lambda path, _, __, start: ("", start(path, (), None)))
     system.write_cluster_file(tmp_path, system.ClusterFile("nowhere", "", ()))
@@ -39,7 +39,7 @@ def up(tmp_path, monkeypatch):
                 failed["b"] = error.summary
             return passed
 
-        monkeypatch.setattr(nodes, "on_nodes", on_nodes)
+        monkeypatch.setattr(nodes, "run_on_nodes", on_nodes)
         options = [option.format(cold=cold) for option in options]
         return CliRunner().invoke(main, ["up", "--data", str(tmp_path), *options])
 

@@ -92,7 +92,7 @@ def cluster(monkeypatch):
     monkeypatch.setattr(handles, "call", made.call)
     monkeypatch.setattr(handles, "call_process", made.call)
     monkeypatch.setattr(gateways, "all_names", lambda: asyncio.sleep(0, []))
-    monkeypatch.setattr(nodes, "homes", dict)
+    monkeypatch.setattr(nodes, "actor_locations", dict)
     monkeypatch.setattr(system, "running_settings", lambda: None)
     return made
 

@@ -19,7 +19,7 @@ from raylite.policies.system import Settings
 from raylite.router.client.runtime import Runtime
 from raylite.router.query.ports import Route
 from raylite.router.transport import connections, latency, local_replicas
-from raylite.router.transport.latency import MEASURING, watch
+from raylite.router.transport.latency import PING_PAUSES, watch
 from raylite.router.transport.local_replicas import LocalReplicas
 
 SILENT = NoReply("replica:shop:enam", "no answer")
@@ -46,7 +46,7 @@ class FakeConnection:
 
 @pytest.fixture(autouse=True)
 def soon(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(latency, "MEASURING", Backoff(0.0001, 0.001))
+    monkeypatch.setattr(latency, "PING_PAUSES", Backoff(0.0001, 0.001))
 
 
 def test_the_shortest_of_late_counts_and_not_the_one_that_was_measured_first() -> None:
@@ -57,7 +57,7 @@ def test_the_shortest_of_late_counts_and_not_the_one_that_was_measured_first() -
 
 
 def test_a_bad_first_measurement_is_made_good_well_before_the_next_silence() -> None:
-    pauses = [MEASURING.delay(taken, jitter=1.0) for taken in range(limits.ROUND_TRIP_SAMPLES)]
+    pauses = [PING_PAUSES.delay(taken, jitter=1.0) for taken in range(limits.ROUND_TRIP_SAMPLES)]
     assert sum(pauses[:3]) < limits.PEER_SILENCE_SECONDS / 2
     assert max(pauses) <= limits.PEER_SILENCE_SECONDS
 
