@@ -86,7 +86,8 @@ def test_emulation_reaches_a_child_that_skips_site():
 import os, sys
 sys.path = sys.argv[1:]
 from raylite.actors.platform import machine
-print(machine._kernel.__name__, hasattr(os, "fdatasync"), len(machine.here.boot()), machine.here.descriptors() > 256)
+print(machine._kernel.__name__, hasattr(os, "fdatasync"), end=" ")
+print(len(machine.here.boot()), machine.here.descriptors() > 256)
 try:
     exec("open('/proc/self/stat')", {"__name__": "raylite.example"})
 except FileNotFoundError:
