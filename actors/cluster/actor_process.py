@@ -30,7 +30,7 @@ _RESTARTED_MODULES: Final = ("raylite.actors.cluster.launch", "raylite.actors.re
 def prepare(name: str) -> None:
     """Protect the process from the kernel's OOM killer, and start its background work. Never waits for the head."""
     machine.here.inherit_oom_score()  # Ray gives its workers the score that makes the kernel kill them first
-    progress.show_progress()
+    progress.make_loop_observable()
     restarts.listeners.add(restart_history.add)
     machine.here.thread(_announce, "raylite-announce")
     if name == ROUTING:
@@ -60,5 +60,5 @@ def _restart_actors(own_id: str) -> None:
 def _report(actor: str, cause: Cause, message: str) -> None:
     plan = nodes.load_plan()  # None until the system's first start has chosen the registry's followers
     if plan is not None:
-        log.keep(node_directory(plan.settings.data_dir, plan.settings.virtual) / "logs", ROUTING)
+        log.start(node_directory(plan.settings.data_dir, plan.settings.virtual) / "logs", ROUTING)
     restarts.report(actor, cause, message)

@@ -58,7 +58,7 @@ class RaySurroundings:
 
     def keep_log(self, folder: Path, actor: str) -> None:
         """Write this process's log to a file in `folder`."""
-        log.keep(folder, actor)
+        log.start(folder, actor)
 
     def leave(self) -> None:
         """End this actor without a restart. Ray accepts such an exit only inside one of the actor's own calls."""

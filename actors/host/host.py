@@ -49,7 +49,7 @@ class Host(Service):
         self, name: str, region: str, settings: Settings, around: Surroundings, descriptors: int = 0
     ) -> None:
         super().__init__(name, region, settings, around)
-        descriptors = descriptors or machine.here.descriptors() - _OWN_DESCRIPTORS
+        descriptors = descriptors or machine.here.descriptor_limit() - _OWN_DESCRIPTORS
         self._capacity = max(1, min(settings.config.host_capacity, descriptors // GUEST_DESCRIPTORS))
         self._hosting = Hosting.shared(self)
         self._needs_registry = asyncio.Event()

@@ -302,7 +302,7 @@ class _Cluster:
         self, name: str, region: str, node: str = "", avoid: str = "", *, strictly: bool = False
     ) -> None:
         # The hosts share half of the process's file descriptors. The rest is for the program and the other actors.
-        descriptors = machine.here.descriptors() // 2 // self._settings.config.hosts_per_node
+        descriptors = machine.here.descriptor_limit() // 2 // self._settings.config.hosts_per_node
         self._system.start_actor(name, lambda around: Host(name, region, self._settings, around, descriptors))
 
     async def hosts(self) -> Sequence[str]:

@@ -119,7 +119,7 @@ def _event(event: str, text: str, status: ActorStatus) -> Event:
 # Output
 
 
-def keep(folder: Path, actor: str) -> None:
+def start(folder: Path, actor: str) -> None:
     """Start writing this process's log to a file in `folder`, which all processes of the node share.
 
     Warnings and audit records also go to standard error, which Ray keeps as the actor's log. Later calls do nothing.

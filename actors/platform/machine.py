@@ -140,7 +140,7 @@ class Machine:
         """Make a TCP connection fail once the other machine has acknowledged nothing for about `seconds`."""
         _kernel.set_tcp_timeout(connected, seconds)
 
-    def descriptors(self) -> int:
+    def descriptor_limit(self) -> int:
         """Return how many file descriptors this process may have open."""
         limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         return sys.maxsize if limit == resource.RLIM_INFINITY else limit

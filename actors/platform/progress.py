@@ -25,7 +25,7 @@ class Progress(NamedTuple):
     cpu_seconds: float = 0.0
 
 
-def show_progress() -> None:
+def make_loop_observable() -> None:
     """Make the running event loop visible to `observe`, for as long as the loop lives."""
     loop = asyncio.get_running_loop()
     machine.here.name_thread(_THREAD_NAME)

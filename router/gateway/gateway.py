@@ -43,7 +43,7 @@ class Gateway:
 
     def __init__(self, name: str, listen: Listen, settings: Settings) -> None:
         self.name, self.listen, self.settings = name, listen, settings
-        log.keep(node_directory(settings.data_dir, settings.virtual) / "logs", name)
+        log.start(node_directory(settings.data_dir, settings.virtual) / "logs", name)
         self._listen_attempted = asyncio.Event()
         self._problem = ""
         self._server: uvicorn.Server | None = None

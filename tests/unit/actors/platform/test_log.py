@@ -15,7 +15,7 @@ from raylite.actors.platform import log
 from raylite.policies import limits
 
 limits.LOG_BYTES = int(sys.argv[3])
-log.keep(Path(sys.argv[1]), sys.argv[2])
+log.start(Path(sys.argv[1]), sys.argv[2])
 log.note(log.Event("state", "serving", "primary", "weur", "shop", 3, "a bookmark"))
 log.note(log.Event("problem", "the disk is full"))
 log.audit(log.AuditRecord("app", "delete", "shop", log.DONE))

@@ -20,7 +20,7 @@ def tick():
         time.sleep(0.01)
 
 async def main():
-    progress.show_progress()
+    progress.make_loop_observable()
     threading.Thread(target=tick, daemon=True).start()  # as Ray's threads do, it runs although the loop does not
     print(flush=True)
     while sys.argv[1] == "spinning":
