@@ -89,8 +89,8 @@ def _database_pages(archive: Archive, plan: RestorePlan) -> int:
     """Return the database's size in pages at the plan's goal, which the newest entry with pages records."""
     for segment_range in reversed(plan.chain.ranges):
         index = archive.reader.read_index(segment_range.segment)
-        first, deadline = index.count_up_to(segment_range.after), index.count_up_to(segment_range.last)
-        for indexed in reversed(index.log_chunks[first:deadline]):
+        first, end = index.count_up_to(segment_range.after), index.count_up_to(segment_range.last)
+        for indexed in reversed(index.log_chunks[first:end]):
             if indexed.last and indexed.database_pages:
                 return indexed.database_pages
     return plan.manifest.state.database_pages

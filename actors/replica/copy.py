@@ -122,10 +122,12 @@ class ReplicaDatabase:
         while True:
             try:
                 generation, has_advanced = await threads.join(
-                    self._writer.run(partial(self._load, directory))
+                    self._writer.run(partial(self._load_from_cold_storage, directory))
                 )
                 if has_advanced and (base := await check(generation.certain)):
-                    generation = await threads.join(self._writer.run(partial(self._reload, directory, base)))
+                    generation = await threads.join(
+                        self._writer.run(partial(self._rebuild_at, directory, base))
+                    )
                 is_empty = not generation.certain.sequence
                 opening = self._writer.run(partial(ReplicaFile, generation, catches_up=is_empty))
                 file = await threads.join(opening, discard=ReplicaFile.close)
@@ -136,7 +138,7 @@ class ReplicaDatabase:
                 self.disk_full = None
                 return file
 
-    def _load(self, directory: Directory) -> tuple[Generation, bool]:
+    def _load_from_cold_storage(self, directory: Directory) -> tuple[Generation, bool]:
         """Bring the existing file up to date from cold storage. Also return whether cold storage added anything.
 
         The primary's stream supplies the rest. Cold storage that is unreachable, denied or corrupt is
@@ -154,7 +156,7 @@ class ReplicaDatabase:
                 generation = Generation.begin(directory, self._database_id)
         return generation, generation.certain != before
 
-    def _reload(self, directory: Directory, base: Bookmark) -> Generation:
+    def _rebuild_at(self, directory: Directory, base: Bookmark) -> Generation:
         """Rebuild the file at the entry where the followers' logs begin. Leave it empty if cold storage fails."""
         settings, reason = self._settings, "cold storage holds a different history of this database"
         generation = Generation.create_empty(directory, self._database_id, reason)
@@ -185,7 +187,7 @@ class ReplicaDatabase:
         if file is None or self.closing:
             raise Unreachable(f"database {self._database!r}", "the replica is stopping")
 
-        def taken() -> tuple[Snapshot, Bookmark]:
+        def take_snapshot() -> tuple[Snapshot, Bookmark]:
             snapshot = Snapshot(
                 file.database,
                 wal_bytes=lambda: file.blocked_wal_bytes,
@@ -193,7 +195,7 @@ class ReplicaDatabase:
             )
             return self._snapshots.add(snapshot), file.max_visible
 
-        return await threads.join(self._writer.run(taken), discard=lambda found: found[0].close())
+        return await threads.join(self._writer.run(take_snapshot), discard=lambda found: found[0].close())
 
     @property
     def reads(self) -> ReadPool:

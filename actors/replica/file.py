@@ -333,12 +333,12 @@ class ReplicaFile:
 
     def _restore_pending(self, saved: IO[bytes]) -> bool:
         """Append the saved pending chunks to the restarted WAL. Return False if SQLite did not restart the WAL."""
-        waiting = self._pending
+        chunks = self._pending
         try:
             if not self._wal.check_restart():
                 return False
             self._pending = []
-            for pending in waiting:
+            for pending in chunks:
                 self._pending.append(self._append_saved(pending, saved))
         except BaseException as error:
             self._fail(

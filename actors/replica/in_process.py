@@ -133,9 +133,9 @@ class InProcessReplica:
                     return None
             for folder in generations_at(directory):
                 with contextlib.suppress(OSError, ValueError):
-                    _OPEN_REPLICAS[directory] = found = cls(folder, config)
-                    if found.is_alive:
-                        return found
+                    _OPEN_REPLICAS[directory] = replica = cls(folder, config)
+                    if replica.is_alive:
+                        return replica
             return None
         finally:
             _OPEN_LOCK.release()
@@ -146,10 +146,10 @@ class InProcessReplica:
         if not _OPEN_LOCK.acquire(blocking=False):
             return
         try:
-            for one, found in [*_OPEN_REPLICAS.items()]:
-                if not found.is_alive:
-                    found.close()
-                    if not found.has_connections:
+            for one, replica in [*_OPEN_REPLICAS.items()]:
+                if not replica.is_alive:
+                    replica.close()
+                    if not replica.has_connections:
                         del _OPEN_REPLICAS[one]
         finally:
             _OPEN_LOCK.release()

@@ -80,7 +80,7 @@ class Replica(Service):
         self._subscription: LogSubscription | None = None
         self._exports: Exports | None = None
         self._cursors: Cursors | None = None
-        self._past: ReplicaTimeTravel | None = None
+        self._time_travel: ReplicaTimeTravel | None = None
         self.watchers: Watchers | None = None
         self.idleness = IdleTimer()
         self._open_finished, self._shutdown = asyncio.Event(), Shutdown()
@@ -99,7 +99,7 @@ class Replica(Service):
         self._visible.position = certain
         log = core.ReplicaLog(config.database_id, certain)
         if self.settings.cold:
-            self._past = ReplicaTimeTravel(self.settings, config.database_id, self.path("past"))
+            self._time_travel = ReplicaTimeTravel(self.settings, config.database_id, self.path("past"))
         self._exports = Exports(self.name, await threads.run(Spool, self._local.spool), self._snapshot)
         self._cursors = Cursors(
             config.database, self._local.spool, self.settings.config, self.served, self._on_corrupt_cursor
@@ -210,8 +210,8 @@ class Replica(Service):
         with self.idleness.ended(query):
             began = boottime()
             deadline = began + min(query.seconds, self.settings.config.max_query_seconds)
-            if query.at and self._past is not None and not query.primary:
-                found = await self._past.read(query, deadline, self._cursor(query))
+            if query.at and self._time_travel is not None and not query.primary:
+                found = await self._time_travel.read(query, deadline, self._cursor(query))
                 if found is not None:
                     return self.served.answer(query, *found, deadline - query.seconds)
             if not (query.at or query.primary) and await self._has_reached(query.bookmark):
@@ -366,22 +366,22 @@ class ReplicaTimeTravel:
 
     def __init__(self, settings: Settings, database_id: str, directory: Path) -> None:
         self._settings, self._database_id = settings, database_id
-        self._past = PastStateCache(directory, RealFiles(), wall)
-        self._building, self._builds = asyncio.Lock(), dict[str, asyncio.Task[Path]]()
+        self._cache = PastStateCache(directory, RealFiles(), wall)
+        self._restore_lock, self._restores = asyncio.Lock(), dict[str, asyncio.Task[Path]]()
 
     async def read(
         self, query: Query, deadline: float, cursor: Cursor | None = None
     ) -> tuple[Execution, Bookmark] | None:
         """Run a query as of `query.at`. Return None if this node cannot restore that state, or the query writes."""
-        goal, building = Bookmark.parse(query.at), self._builds.get(query.at)
-        if building is None:
-            if len(self._builds) >= limits.READ_CONNECTIONS:
+        goal, restore = Bookmark.parse(query.at), self._restores.get(query.at)
+        if restore is None:
+            if len(self._restores) >= limits.READ_CONNECTIONS:
                 return None
-            building = self._builds[query.at] = asyncio.get_running_loop().create_task(self._build(goal))
-            building.add_done_callback(partial(self._built, query.at))
+            restore = self._restores[query.at] = asyncio.get_running_loop().create_task(self._restore(goal))
+            restore.add_done_callback(partial(self._restore_finished, query.at))
         try:
             async with asyncio.timeout(deadline - boottime()):
-                path = await asyncio.shield(building)  # a retry of the query can still use the file
+                path = await asyncio.shield(restore)  # a retry of the query can still use the file
         except (TimeoutError, *_FORWARDED_ERRORS):
             return None
         try:
@@ -394,15 +394,15 @@ class ReplicaTimeTravel:
             return None
         return None if execution.forward else (execution, goal)
 
-    async def _build(self, goal: Bookmark) -> Path:
-        async with self._building:
+    async def _restore(self, goal: Bookmark) -> Path:
+        async with self._restore_lock:
             return await asyncio.to_thread(self._file, goal)
 
-    def _built(self, at: str, building: asyncio.Task[Path]) -> None:
-        del self._builds[at]
-        if not building.cancelled():
-            building.exception()  # retrieve the error, because all waiters may have left
+    def _restore_finished(self, at: str, restore: asyncio.Task[Path]) -> None:
+        del self._restores[at]
+        if not restore.cancelled():
+            restore.exception()  # retrieve the error, because all waiters may have left
 
     def _file(self, goal: Bookmark) -> Path:
         settings = self._settings
-        return self._past.file(open_archive(settings.cold, settings.system_id, self._database_id), goal)
+        return self._cache.file(open_archive(settings.cold, settings.system_id, self._database_id), goal)

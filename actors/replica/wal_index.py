@@ -80,8 +80,8 @@ class IndexHeader(msgspec.Struct, frozen=True):
             )
         head = encoded[: _HEADER.size]
         version, _, change, is_init, _, _, frames, pages, s1, s2, salts = _HEADER.unpack(head)
-        found = _CHECKSUM.unpack(encoded[_HEADER.size : _HEADER_COPY_BYTES])
-        if not is_init or version != _VERSION or checksum(head, (0, 0), native_order()) != found:
+        stored_checksum = _CHECKSUM.unpack(encoded[_HEADER.size : _HEADER_COPY_BYTES])
+        if not is_init or version != _VERSION or checksum(head, (0, 0), native_order()) != stored_checksum:
             raise Corrupt(
                 "a replica's SQLite WAL-index",
                 "header",

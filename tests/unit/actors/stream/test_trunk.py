@@ -150,7 +150,7 @@ def test_messages_of_many_channels_leave_in_one_write_of_the_same_flush() -> Non
         world = World()
         connections = [await world.open(f"primary:{number}") for number in range(50)]
         out, back = world.out.writes, world.back.writes
-        replies = [one.start(append(1)) for one in connections]
+        replies = [one.start_request(append(1)) for one in connections]
         world.cork.flush()
         assert world.out.writes == out + 1
         await asyncio.gather(*replies)
@@ -163,7 +163,7 @@ def test_large_response_does_not_delay_a_neighbour() -> None:
     async def main() -> None:
         world, huge = World(), append(1, 24 << 20)
         bulk, small = await world.open("primary:bulk", lambda *_: huge), await world.open("primary:small")
-        response = bulk.start(append(1))
+        response = bulk.start_request(append(1))
         await asyncio.sleep(3 * LATENCY_SECONDS)
         before = world.back.written_bytes
         await small.call(append(2))
@@ -189,7 +189,7 @@ def test_stalled_reader_gets_one_window_and_blocks_no_neighbour() -> None:
             await world.open("primary:other"),
         )
         resume = stall(world, "primary:stalled")
-        replies = asyncio.gather(*(stalled.start(LARGE) for _ in range(12)))
+        replies = asyncio.gather(*(stalled.start_request(LARGE) for _ in range(12)))
         await asyncio.sleep(5)
         assert world.out.written_bytes < channels.WINDOW_BYTES + wire.MAX_DATA_BYTES
         assert await other.call(LARGE) == LARGE
@@ -205,7 +205,7 @@ def test_full_trunk_resets_only_the_channel_that_buffers_most(monkeypatch: pytes
     async def main() -> None:
         world = World()
         greedy, modest = await world.open("primary:greedy"), await world.open("primary:modest")
-        lost, kept = greedy.start(append(1, 5 << 19)), modest.start(LARGE)
+        lost, kept = greedy.start_request(append(1, 5 << 19)), modest.start_request(LARGE)
         with pytest.raises(NoReply, match="buffered more than"):
             await lost
         assert await kept == LARGE
@@ -237,7 +237,7 @@ def test_bug_in_a_handler_ends_only_its_channel_and_reaches_only_its_guest() -> 
     async def main() -> None:
         world = World()
         bad, good = await world.open("primary:bad", broken), await world.open("primary:good")
-        lost, kept = bad.start(append(1)), good.start(append(2))
+        lost, kept = bad.start_request(append(1)), good.start_request(append(2))
         with pytest.raises(NoReply):
             await lost
         assert await kept == append(2)
