@@ -218,7 +218,7 @@ class LocalSystem:
         async with asyncio.timeout(seconds):
             while True:
                 try:
-                    reply = await (await self._connection(actor)).ask(message, seconds)
+                    reply = await (await self._connection(actor)).request(message, seconds)
                     if isinstance(reply, Failure) and reply != NEEDS_WRITER:
                         raise from_failure(reply)
                     return reply
