@@ -5,10 +5,10 @@ from typing import NamedTuple
 import msgspec
 
 from raylite.policies.features.table_load import Chunk
-from raylite.router.features.files.tables.batches import Encoder
+from raylite.router.features.files.tables.batches import RowEncoder
 from raylite.router.features.files.tables.options import ReadOptions
-from raylite.router.features.files.tables.sources import Reading
-from raylite.router.features.files.tables.target import Target
+from raylite.router.features.files.tables.sources import SourceReader
+from raylite.router.features.files.tables.target import TargetTable
 
 
 class Table(NamedTuple):
@@ -19,10 +19,10 @@ class Table(NamedTuple):
 
 def read(source, scratch=None, *, existing=None, **options):
     """Read a file if `scratch` is given, and otherwise an object. `existing` has the types of the target's columns."""
-    target = Target("t", [(name, kind, False, False, False) for name, kind in (existing or {}).items()])
+    target = TargetTable("t", [(name, kind, False, False, False) for name, kind in (existing or {}).items()])
     chosen = ReadOptions(**options)
-    encoder = Encoder(target, chosen)
-    reading = Reading(target, chosen, lambda step: None)
+    encoder = RowEncoder(target, chosen)
+    reading = SourceReader(target, chosen, lambda step: None)
     batches = reading.from_file(source, source.name, scratch) if scratch else reading.from_object(source)
     chunks = [msgspec.msgpack.decode(one, type=Chunk) for batch in batches for one in encoder.encode(batch)]
     columns = {name: kind.value for name, kind in encoder.column_types().items()}

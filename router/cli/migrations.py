@@ -37,7 +37,7 @@ from raylite.policies.sql.splitting import file_statements
 from raylite.policies.sql.tokens import first_word, is_empty
 from raylite.router.client.database import AsyncDatabase
 from raylite.router.features.files.transfer.input_files import read_utf8
-from raylite.router.features.files.transfer.moving import Watch
+from raylite.router.features.files.transfer.moving import ProgressCallback
 
 TABLE: Final = "d1_migrations"
 CHECKSUMS: Final = "d1_migrations_checksums"
@@ -188,7 +188,9 @@ def change_warning(name: str, databases: str) -> str:
     )
 
 
-async def apply(database: AsyncDatabase, migration: Migration, progress: Watch | None = None) -> bool:
+async def apply(
+    database: AsyncDatabase, migration: Migration, progress: ProgressCallback | None = None
+) -> bool:
     """Applies a migration in one transaction; False if somebody else did at the same time.
 
     Raises what an import raises: nothing of it was applied then. `OutcomeUnknown` if nobody can say.
@@ -227,7 +229,9 @@ def _as_batch(path: Path, name: str) -> tuple[str, ...]:
     return found if all(first_word(one) in ("CREATE", "ALTER") for one in own) else ()
 
 
-async def apply_staged(database: AsyncDatabase, migration: Migration, progress: Watch | None = None) -> bool:
+async def apply_staged(
+    database: AsyncDatabase, migration: Migration, progress: ProgressCallback | None = None
+) -> bool:
     """Apply a file that records itself in the migrations table. See `apply` for the result and errors.
 
     A batch takes one round trip, and an import takes four. If the batch fails, the import follows, because it has a
@@ -255,7 +259,7 @@ async def apply_staged(database: AsyncDatabase, migration: Migration, progress: 
     return await _import(database, migration, progress) or is_in_doubt
 
 
-async def _import(database: AsyncDatabase, migration: Migration, progress: Watch | None) -> bool:
+async def _import(database: AsyncDatabase, migration: Migration, progress: ProgressCallback | None) -> bool:
     try:
         await database.import_file(migration.path, name=migration.name, progress=progress)
     except (OutcomeUnknown, StatementError) as error:

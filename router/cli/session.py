@@ -40,7 +40,7 @@ from raylite.router.client.moments import as_text
 from raylite.router.client.regions import check_region
 from raylite.router.client.sync import Database
 from raylite.router.execution.background import background
-from raylite.router.features.files.transfer.moving import Watch
+from raylite.router.features.files.transfer.moving import ProgressCallback
 
 
 class SystemStatus(msgspec.Struct, frozen=True):
@@ -241,7 +241,9 @@ class CliSession:
     async def _pending_migrations(self, name: str, folder: Path) -> list[migrations.Migration]:
         return await migrations.pending(await api.connect_async(name), folder)
 
-    async def _apply_migration(self, name: str, migration: migrations.Migration, progress: Watch) -> bool:
+    async def _apply_migration(
+        self, name: str, migration: migrations.Migration, progress: ProgressCallback
+    ) -> bool:
         return await migrations.apply(await api.connect_async(name), migration, progress)
 
     async def _queries(self) -> list[UnderWay]:

@@ -20,7 +20,7 @@ from raylite.policies.features.transfer import Imported, Kind
 from raylite.policies.features.vectors import VectorIndex
 from raylite.policies.hosting import PlacementMode
 from raylite.policies.query import Answer, Mode
-from raylite.policies.query import Statement as Text
+from raylite.policies.query import Statement as SqlStatement
 from raylite.policies.session import FIRST_UNCONSTRAINED, begin
 from raylite.policies.status import ActorStatus, Restored, TimeSpan, Verified
 from raylite.policies.system import primary_name, replica_name
@@ -33,17 +33,18 @@ from raylite.router.client.sessions import (
 )
 from raylite.router.client.statements import AsyncPast, AsyncStatement, batch_of
 from raylite.router.execution.askers import PrimaryAsker
-from raylite.router.execution.parameters import Bindable, checked, seconds_of
-from raylite.router.execution.results import Asked, Result, results_of
+from raylite.router.execution.conversion import Bindable
+from raylite.router.execution.parameters import checked_statement, timeout_seconds
+from raylite.router.execution.results import Result, TimedAnswer, results_of
 from raylite.router.execution.session_order import SessionAsker
-from raylite.router.features.feed.settings import alter_feed, retention, table_names
+from raylite.router.features.feed.settings import alter_feed, retention_alteration, table_names
 from raylite.router.features.files import loading
 from raylite.router.features.files.tables.formats import export_format
 from raylite.router.features.files.tables.options import Loaded, ReadOptions
 from raylite.router.features.files.transfer.exporting import Exporter
 from raylite.router.features.files.transfer.formats import Selection, export_kind
 from raylite.router.features.files.transfer.importing import Importer
-from raylite.router.features.files.transfer.moving import Exported, ImportedFile, Step, Watch
+from raylite.router.features.files.transfer.moving import Exported, ImportedFile, ProgressCallback, Step
 from raylite.router.features.vectors import indexes as vector_indexes
 from raylite.router.query.router import Router
 
@@ -70,7 +71,7 @@ class AsyncDatabase(AsyncDatabaseOrSession):
         self,
         router: Router,
         database_id: str,
-        desk: Desk,
+        desk: AdminOperations,
         seconds: float | None = None,
     ) -> None:
         seconds = router.config.query_seconds if seconds is None else seconds
@@ -93,7 +94,7 @@ class AsyncDatabase(AsyncDatabaseOrSession):
 
     def prepare(self, sql: str) -> AsyncStatement:
         """Create a statement that runs on the primary. See `Database.prepare`."""
-        return AsyncStatement(self._asker, checked(Mode.RUN, sql))
+        return AsyncStatement(self._asker, checked_statement(Mode.RUN, sql))
 
     async def batch(
         self, statements: Iterable[AsyncStatement | str], *, timeout: float | None = None
@@ -142,7 +143,7 @@ class AsyncDatabase(AsyncDatabaseOrSession):
         See `Database.run_transaction`.
         """
         return await run_transaction(
-            self.transaction, work, seconds_of(timeout, self.seconds, self._router.config)
+            self.transaction, work, timeout_seconds(timeout, self.seconds, self._router.config)
         )
 
     async def at(self, moment: Moment, *, anywhere: bool = False) -> AsyncPast:
@@ -184,7 +185,7 @@ class AsyncDatabase(AsyncDatabaseOrSession):
         data: bool = True,
         table: str | None = None,
         escape_formulas: bool = False,
-        progress: Watch | None = None,
+        progress: ProgressCallback | None = None,
         timeout: float | None = None,
     ) -> Exported:
         """Export the database, or one table, to a file. See `Database.export`."""
@@ -201,9 +202,11 @@ class AsyncDatabase(AsyncDatabaseOrSession):
                 "the `tables`, `schema` and `data` options apply only to SQL exports",
                 "Omit these options, or export to a .sql file.",
             )
-        stop = Stop(seconds_of(timeout, self._router.config.max_query_seconds, self._router.config))
-        bookmark = await self._newest(min(max(stop.seconds_left, 0.001), self.seconds))
-        exporter = Exporter(self._router, self._asker.database_id, bookmark, stop, progress or _unwatched)
+        stop = Stop(timeout_seconds(timeout, self._router.config.max_query_seconds, self._router.config))
+        bookmark = await self._latest_bookmark(min(max(stop.seconds_left, 0.001), self.seconds))
+        exporter = Exporter(
+            self._router, self._asker.database_id, bookmark, stop, progress or _ignore_progress
+        )
         return await exporter.run(target, form, chosen)
 
     async def import_file(
@@ -211,15 +214,15 @@ class AsyncDatabase(AsyncDatabaseOrSession):
         path: str | PathLike[str],
         *,
         name: str | None = None,
-        progress: Watch | None = None,
+        progress: ProgressCallback | None = None,
         timeout: float | None = None,
     ) -> ImportedFile:
         """Import an SQL dump or a SQLite file in one transaction. See `Database.import_file`."""
         return await self._importer(progress, timeout).run(Path(fspath(path)), name)
 
-    def _importer(self, progress: Watch | None, timeout: float | None) -> Importer:
-        stop = Stop(seconds_of(timeout, self._router.config.max_query_seconds, self._router.config))
-        return Importer(self._router, self._asker.database_id, stop, progress or _unwatched)
+    def _importer(self, progress: ProgressCallback | None, timeout: float | None) -> Importer:
+        stop = Stop(timeout_seconds(timeout, self._router.config.max_query_seconds, self._router.config))
+        return Importer(self._router, self._asker.database_id, stop, progress or _ignore_progress)
 
     async def load(
         self,
@@ -236,7 +239,7 @@ class AsyncDatabase(AsyncDatabaseOrSession):
         quotes: bool | None = None,
         key: str | None = None,
         sheet: str | None = None,
-        progress: Watch | None = None,
+        progress: ProgressCallback | None = None,
         timeout: float | None = None,
     ) -> Loaded:
         """Load a file, a data frame or Arrow data into a table in one transaction. See `Database.load`."""
@@ -261,7 +264,7 @@ class AsyncDatabase(AsyncDatabaseOrSession):
         timeout: float | None = None,
     ) -> None:
         """Limit the age and the size of the change feed. See `Database.set_change_retention`."""
-        await alter_feed(self._asker, retention(keep_seconds, keep_bytes), timeout)
+        await alter_feed(self._asker, retention_alteration(keep_seconds, keep_bytes), timeout)
 
     async def create_vector_index(
         self,
@@ -286,9 +289,9 @@ class AsyncDatabase(AsyncDatabaseOrSession):
         """Return the database's vector indexes. See `Database.vector_indexes`."""
         return await vector_indexes.list_indexes(self._asker, timeout)
 
-    async def _newest(self, seconds: float) -> str:
+    async def _latest_bookmark(self, seconds: float) -> str:
         """Return a bookmark that includes every write acknowledged so far."""
-        asked = await self._asker.ask(Mode.RUN, (Text("SELECT 1"),), seconds)
+        asked = await self._asker.ask(Mode.RUN, (SqlStatement("SELECT 1"),), seconds)
         return asked.answer.bookmark
 
     async def close(self) -> None:
@@ -303,23 +306,27 @@ class AsyncDatabase(AsyncDatabaseOrSession):
         await self._desk.set_placement(PlacementMode.parse(placement))
 
 
-async def run_script(database: AsyncDatabase, sql: str, timeout: float | None = None) -> Asked:
+async def run_script(database: AsyncDatabase, sql: str, timeout: float | None = None) -> TimedAnswer:
     """Run a script as `exec` does, and return the raw answer. Not part of the public API."""
-    return await database._asker.ask(Mode.SCRIPT, (checked(Mode.SCRIPT, sql),), timeout)
+    return await database._asker.ask(Mode.SCRIPT, (checked_statement(Mode.SCRIPT, sql),), timeout)
 
 
 async def run_file(
-    database: AsyncDatabase, path: Path, *, progress: Watch | None = None, timeout: float | None = None
-) -> tuple[Asked, Imported]:
+    database: AsyncDatabase,
+    path: Path,
+    *,
+    progress: ProgressCallback | None = None,
+    timeout: float | None = None,
+) -> tuple[TimedAnswer, Imported]:
     """Run a SQL file as `import_file` does. Return its results and its totals. Not part of the public API."""
     clock = asyncio.get_running_loop().time
     began = clock()
     found = await database._importer(progress, timeout).execute(path)
     answer = Answer(found.results, found.bookmark, found.served_by, found.region, primary=True, wrote=True)
-    return Asked(answer, 1, 1000 * (clock() - began)), found
+    return TimedAnswer(answer, 1, 1000 * (clock() - began)), found
 
 
-def _unwatched(step: Step) -> None:
+def _ignore_progress(step: Step) -> None:
     """Ignore a progress report."""
 
 
@@ -369,7 +376,7 @@ def running_actors(info: DatabaseInfo) -> list[str]:
     return [] if info.asleep else [primary_name(info.name), *started]
 
 
-class Desk(Protocol):
+class AdminOperations(Protocol):
     """The administrative operations on one database."""
 
     async def describe(self) -> DatabaseInfo:

@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 from raylite.policies.query import Mode
 
-_CALLER = 3
+_CALLER_STACK_LEVEL = 3
 """The stack level of the code that called `answer`."""
 
 
@@ -18,9 +18,9 @@ def answer_mode(mode: Mode | None, together: bool | None, after: str, see: Calla
     if mode is None:
         mode = Mode.BATCH if together else Mode.RUN
         message = f"answer(together={together}) is deprecated. Pass mode=Mode.{mode.name}."
-        warnings.warn(message, DeprecationWarning, stacklevel=_CALLER)
+        warnings.warn(message, DeprecationWarning, stacklevel=_CALLER_STACK_LEVEL)
     if after:
         message = "answer(after=...) is deprecated. Call the session's see(bookmark) first."
-        warnings.warn(message, DeprecationWarning, stacklevel=_CALLER)
+        warnings.warn(message, DeprecationWarning, stacklevel=_CALLER_STACK_LEVEL)
         see(after)
     return mode

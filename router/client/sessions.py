@@ -19,7 +19,7 @@ from raylite.policies.query import Answer, Mode, Statement
 from raylite.router.client.deprecated import answer_mode
 from raylite.router.client.statements import AsyncQueries, AsyncStatement, batch_of
 from raylite.router.execution.askers import Asker
-from raylite.router.execution.parameters import checked, counted
+from raylite.router.execution.parameters import checked_batch, checked_statement
 from raylite.router.execution.results import Result
 from raylite.router.execution.session_order import SessionAsker
 from raylite.router.execution.transactions import TransactionAsker
@@ -99,7 +99,7 @@ class AsyncSession(AsyncDatabaseOrSession):
 
     def prepare(self, sql: str) -> AsyncStatement:
         """Create a statement that runs in this session. See `Database.prepare`."""
-        return AsyncStatement(self._asker, checked(Mode.RUN, sql))
+        return AsyncStatement(self._asker, checked_statement(Mode.RUN, sql))
 
     async def batch(
         self, statements: Iterable[AsyncStatement | str], *, timeout: float | None = None
@@ -135,7 +135,7 @@ class AsyncSession(AsyncDatabaseOrSession):
         `together` and `after` are deprecated. Use `mode` and `see` instead.
         """
         mode = answer_mode(mode, together, after, self.see)
-        return (await self._asker.ask(mode, counted(texts), timeout)).answer
+        return (await self._asker.ask(mode, checked_batch(texts), timeout)).answer
 
     def transaction(self) -> AsyncTransaction:
         """Create a transaction in this session, for use with `async with`. See `Session.transaction`."""
@@ -182,7 +182,7 @@ class AsyncTransaction(AsyncQueries):
 
     def prepare(self, sql: str) -> AsyncStatement:
         """Create a statement that runs in this transaction. See `Transaction.prepare`."""
-        return AsyncStatement(self._asker, checked(Mode.RUN, sql))
+        return AsyncStatement(self._asker, checked_statement(Mode.RUN, sql))
 
     async def batch(
         self, statements: Iterable[AsyncStatement | str], *, timeout: float | None = None
@@ -192,7 +192,7 @@ class AsyncTransaction(AsyncQueries):
 
     async def answer(self, texts: Sequence[Statement], *, mode: Mode, timeout: float | None = None) -> Answer:
         """Internal: run statements in this transaction and return the raw response."""
-        return (await self._asker.ask(mode, counted(texts), timeout)).answer
+        return (await self._asker.ask(mode, checked_batch(texts), timeout)).answer
 
     async def commit(self, *, timeout: float | None = None) -> None:
         """Commit the transaction. See `Transaction.commit`."""

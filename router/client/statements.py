@@ -9,30 +9,37 @@ from typing import overload
 
 from raylite.policies.errors import ParameterError
 from raylite.policies.query import Mode, OwnSql, Value
-from raylite.policies.query import Statement as Text
+from raylite.policies.query import Statement as SqlStatement
 from raylite.router.execution.askers import Asker, PrimaryAsker
-from raylite.router.execution.conversion import type_name
+from raylite.router.execution.conversion import Bindable, type_name
 from raylite.router.execution.cursors import AsyncRowStream, in_batches, open_stream
 from raylite.router.execution.parameters import (
-    Bindable,
     Parameters,
-    bound,
-    checked,
-    counted,
-    listed,
-    values,
-    with_rows,
+    bound_statement,
+    checked_batch,
+    checked_iterable,
+    checked_statement,
+    sqlite_values,
+    statement_with_rows,
 )
-from raylite.router.execution.results import Asked, Result, Row, as_lists, first_of, nothing_sent, results_of
+from raylite.router.execution.results import (
+    Result,
+    Row,
+    TimedAnswer,
+    as_lists,
+    empty_result,
+    first_row_or_value,
+    results_of,
+)
 from raylite.router.features.live.queries import AsyncLiveQuery
-from raylite.router.features.vectors.search import explaining, search_statement
+from raylite.router.features.vectors.search import search_statement, translating_search_errors
 from raylite.router.query.write import WritePermit
 
 
 class AsyncStatement:
     """The asyncio version of `Statement`: an immutable SQL statement with its bound values."""
 
-    def __init__(self, asker: Asker, text: Text) -> None:
+    def __init__(self, asker: Asker, text: SqlStatement) -> None:
         self._asker, self._text = asker, text
 
     def __repr__(self) -> str:
@@ -56,7 +63,7 @@ class AsyncStatement:
     def bind(self, *values_: Bindable) -> AsyncStatement:
         """Return a copy of the statement with values bound to its parameters. See `Statement.bind`."""
         sql = OwnSql(self.sql) if self._text.is_own else self._text.sql
-        return AsyncStatement(self._asker, checked(Mode.RUN, sql, values(values_)))
+        return AsyncStatement(self._asker, checked_statement(Mode.RUN, sql, sqlite_values(values_)))
 
     async def all(self, *, timeout: float | None = None) -> Result:
         """Run the statement and return all of its rows, with metadata. See `Statement.all`.
@@ -71,9 +78,9 @@ class AsyncStatement:
 
     async def run_many(self, rows: Iterable[Parameters], *, timeout: float | None = None) -> Result:
         """Run the statement once for each row of values, atomically. See `Statement.run_many`."""
-        text = with_rows(self.sql, rows)
+        text = statement_with_rows(self.sql, rows)
         if not text.rows:
-            return nothing_sent()
+            return empty_result()
         asked = await self._asker.ask(Mode.MANY, (text,), timeout)
         return results_of(asked.answer, asked.round_trip_ms, asked.attempts)[0]
 
@@ -83,7 +90,7 @@ class AsyncStatement:
     async def first(self, column: str, *, timeout: float | None = None) -> Value: ...
     async def first(self, column: str | None = None, *, timeout: float | None = None) -> Row | Value:
         """Run the statement and return its first row, or one value from that row. See `Statement.first`."""
-        return first_of((await self.ask(timeout)).answer.results[0], column)
+        return first_row_or_value((await self.ask(timeout)).answer.results[0], column)
 
     async def raw(self, *, column_names: bool = False, timeout: float | None = None) -> list[list[Value]]:
         """Run the statement and return each row as a list. See `Statement.raw`."""
@@ -101,7 +108,7 @@ class AsyncStatement:
         """Internal: return a copy of the statement whose response holds only the first batch of rows."""
         return AsyncStatement(self._asker, in_batches(self._text))
 
-    def text_for(self, database_id: str) -> Text:
+    def text_for(self, database_id: str) -> SqlStatement:
         """Internal: return the SQL and values to send. Raise `ParameterError` if `database_id` is another database."""
         if database_id != self._asker.database_id:
             raise ParameterError(
@@ -110,11 +117,11 @@ class AsyncStatement:
             )
         return self._text
 
-    def read(self, seconds: float) -> Asked | None:
+    def read(self, seconds: float) -> TimedAnswer | None:
         """Internal: try to run a read within `seconds` on the calling thread. Return None if `ask` is needed."""
         return self._asker.read(Mode.RUN, (self._text,), seconds)
 
-    async def ask(self, seconds: float | None, permit: WritePermit | None = None) -> Asked:
+    async def ask(self, seconds: float | None, permit: WritePermit | None = None) -> TimedAnswer:
         """Internal: run the statement and return the raw response."""
         return await self._asker.ask(Mode.RUN, (self._text,), seconds, permit)
 
@@ -126,13 +133,15 @@ class AsyncQueries:
 
     async def execute(self, sql: str, params: Parameters = (), *, timeout: float | None = None) -> Result:
         """Run one statement and return its result. See `Database.execute`."""
-        return await AsyncStatement(self._asker, bound(sql, params)).all(timeout=timeout)
+        return await AsyncStatement(self._asker, bound_statement(sql, params)).all(timeout=timeout)
 
     async def executemany(
         self, sql: str, rows: Iterable[Parameters], *, timeout: float | None = None
     ) -> Result:
         """Run one statement once for each row of values, atomically. See `Database.executemany`."""
-        return await AsyncStatement(self._asker, checked(Mode.RUN, sql)).run_many(rows, timeout=timeout)
+        return await AsyncStatement(self._asker, checked_statement(Mode.RUN, sql)).run_many(
+            rows, timeout=timeout
+        )
 
     async def vector_search(
         self,
@@ -151,7 +160,7 @@ class AsyncQueries:
     ) -> Result:
         """Return the `k` rows whose vectors are nearest to a vector. See `Database.vector_search`."""
         text = search_statement(table, column, vector, k, where, params, columns, metric, effort, exact)
-        with explaining(table, column, vector):
+        with translating_search_errors(table, column, vector):
             return await AsyncStatement(self._asker, text).all(timeout=timeout)
 
 
@@ -177,7 +186,7 @@ class AsyncPast(AsyncQueries):
 
     def prepare(self, sql: str) -> AsyncStatement:
         """Create a statement that reads the past state. See `Past.prepare`."""
-        return AsyncStatement(self._asker, checked(Mode.RUN, sql))
+        return AsyncStatement(self._asker, checked_statement(Mode.RUN, sql))
 
     async def batch(
         self, statements: Iterable[AsyncStatement | str], *, timeout: float | None = None
@@ -193,16 +202,16 @@ async def batch_of(
     permit: WritePermit | None = None,
 ) -> list[Result]:
     """Run the statements in one transaction, and return one result for each."""
-    texts = counted([_text_of(one, asker) for one in listed(statements)])
+    texts = checked_batch([_statement_of(one, asker) for one in checked_iterable(statements)])
     asked = await asker.ask(Mode.BATCH, texts, seconds, permit)
     return results_of(asked.answer, asked.round_trip_ms, asked.attempts)
 
 
-def _text_of(statement: object, asker: Asker) -> Text:
+def _statement_of(statement: object, asker: Asker) -> SqlStatement:
     if isinstance(statement, AsyncStatement):
         return statement.text_for(asker.database_id)
     if isinstance(statement, str):
-        return checked(Mode.RUN, statement)
+        return checked_statement(Mode.RUN, statement)
     raise ParameterError(
         f"an item of the batch has the unsupported type {type_name(statement)}",
         "Use an SQL string, or `prepare(sql).bind(...)` on the same handle.",

@@ -18,7 +18,7 @@ from raylite.policies import limits
 from raylite.policies.query import Statement, Value
 from raylite.router.dbapi import errors
 from raylite.router.dbapi.parameters import Parameters, bound
-from raylite.router.execution.parameters import with_rows
+from raylite.router.execution.parameters import statement_with_rows
 
 _ROW_NUMBER: Final = re.compile(r"\Arow (\d+): ")
 _DECODER: Final = msgspec.msgpack.Decoder(Statement)
@@ -109,7 +109,7 @@ def report_kept(error: errors.Error, done: int) -> None:
 
 def _validated(sql: str, chunk: list[tuple[Value, ...]], done: int) -> Statement:
     with counting_from(done), errors.translating():
-        return with_rows(sql, chunk)
+        return statement_with_rows(sql, chunk)
 
 
 def _size_bytes(row: tuple[Value, ...]) -> int:

@@ -34,7 +34,7 @@ from raylite.router.dbapi.uncommitted import UncommittedWrites
 from raylite.router.execution.background import background
 from raylite.router.execution.cursors import Batch, LaterBatches, in_batches
 from raylite.router.execution.json_encoding import NotJson
-from raylite.router.execution.parameters import checked
+from raylite.router.execution.parameters import checked_statement
 from raylite.router.query.router import Router
 
 LEGACY_TRANSACTION_CONTROL: Final = -1
@@ -499,7 +499,7 @@ class Connection:
             ```
         """
         with errors.translating():
-            texts = [checked(Mode.RUN, sql, bound(sql, parameters)) for sql, parameters in work]
+            texts = [checked_statement(Mode.RUN, sql, bound(sql, parameters)) for sql, parameters in work]
         return [
             Cursor(self, text.sql, rows) for text, rows in zip(texts, self._run_batch(texts), strict=True)
         ]
@@ -606,7 +606,7 @@ class Connection:
         """Internal: run one statement. Return its first rows, whether it is a write, and its other rows, if any."""
         self.check_open()
         with errors.translating():
-            text = checked(Mode.RUN, sql, bound(sql, parameters))
+            text = checked_statement(Mode.RUN, sql, bound(sql, parameters))
         if is_empty(sql):
             return local_result(), False, None
         words = leading_words(sql)
@@ -677,7 +677,7 @@ class Connection:
                 f"the script must be a str, not {type(sql).__name__}. Nothing was run"
             )
         with errors.translating():
-            texts = [checked(Mode.RUN, one) for one in statements(sql)]
+            texts = [checked_statement(Mode.RUN, one) for one in statements(sql)]
         if self._autocommit == LEGACY_TRANSACTION_CONTROL:
             self._commit()
         is_batch = not any(

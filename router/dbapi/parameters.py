@@ -11,7 +11,8 @@ from raylite.policies import limits
 from raylite.policies.query import Value
 from raylite.policies.sql.tokens import TokenKind, tokens_of
 from raylite.router.dbapi import errors
-from raylite.router.execution.parameters import Bindable, values
+from raylite.router.execution.conversion import Bindable
+from raylite.router.execution.parameters import sqlite_values
 
 Parameters = Sequence[Any] | Mapping[str, Any]
 """Values for `?`, or by name for `:name`, `@name` and `$name`."""
@@ -32,7 +33,7 @@ def bound(sql: str, parameters: object) -> tuple[Value, ...]:
     if isinstance(parameters, str | bytes) or not hasattr(parameters, "__getitem__"):
         kind = type(parameters).__name__
         raise errors.ProgrammingError(f"parameters are unsupported type: {kind}. Nothing was run")
-    return values(
+    return sqlite_values(
         [one if type(one) in _PLAIN else _adapted(one) for one in cast("Iterable[Any]", parameters)]
     )
 

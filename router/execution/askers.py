@@ -6,10 +6,10 @@ from typing import Any, Protocol
 
 from raylite.policies.config import Config
 from raylite.policies.query import Mode, OwnSql, Query, Statement, Value
-from raylite.router.execution.parameters import checked, seconds_of
+from raylite.router.execution.parameters import checked_statement, timeout_seconds
 from raylite.router.execution.results import (
-    Asked,
-    asked_of,
+    TimedAnswer,
+    answer_or_raise,
 )
 from raylite.router.query.router import Router
 from raylite.router.query.write import WritePermit
@@ -33,7 +33,7 @@ class Asker(Protocol):
         """The system's timeouts and limits."""
         ...
 
-    def read(self, mode: Mode, statements: tuple[Statement, ...], seconds: float) -> Asked | None:
+    def read(self, mode: Mode, statements: tuple[Statement, ...], seconds: float) -> TimedAnswer | None:
         """Try to run a read on the calling thread. Return None if `ask` is needed.
 
         `seconds` is 0 if the thread must not block.
@@ -46,7 +46,7 @@ class Asker(Protocol):
         statements: tuple[Statement, ...],
         seconds: float | None,
         permit: WritePermit | None = None,
-    ) -> Asked:
+    ) -> TimedAnswer:
         """Run a query and return its response, or raise its error.
 
         `seconds` is the timeout, or None for the default. See `Router.ask` for `permit`.
@@ -58,7 +58,7 @@ async def select(
     asker: Asker, sql: str, params: tuple[Value, ...], seconds: float | None
 ) -> list[tuple[Any, ...]]:
     """Run a read that raylite itself has written, and return its rows. See `OwnSql`."""
-    asked = await asker.ask(Mode.RUN, (checked(Mode.RUN, OwnSql(sql), params),), seconds)
+    asked = await asker.ask(Mode.RUN, (checked_statement(Mode.RUN, OwnSql(sql), params),), seconds)
     return asked.answer.results[0].rows
 
 
@@ -81,13 +81,13 @@ class PrimaryAsker:
         """Whether the queries read a past state."""
         return bool(self._at)
 
-    def read(self, mode: Mode, statements: tuple[Statement, ...], seconds: float) -> Asked | None:
+    def read(self, mode: Mode, statements: tuple[Statement, ...], seconds: float) -> TimedAnswer | None:
         """Try to run a fast read on the primary from the calling thread. See `Asker.read`."""
         if self._at or not seconds:
             return None
         query = Query(self.database_id, mode, statements, "", seconds, primary=True, expect_read=True)
         reply = self.router.read(query, None, waits=True)
-        return asked_of(reply) if reply else None
+        return answer_or_raise(reply) if reply else None
 
     async def ask(
         self,
@@ -95,8 +95,8 @@ class PrimaryAsker:
         statements: tuple[Statement, ...],
         seconds: float | None,
         permit: WritePermit | None = None,
-    ) -> Asked:
+    ) -> TimedAnswer:
         """Run a query, as `Asker.ask` describes. If the caller is cancelled, a write may still take effect."""
-        given = seconds_of(seconds, self.seconds, self.config)
+        given = timeout_seconds(seconds, self.seconds, self.config)
         query = Query(self.database_id, mode, statements, "", given, self._primary, self._at)
-        return asked_of(await self.router.ask(query, permit))
+        return answer_or_raise(await self.router.ask(query, permit))

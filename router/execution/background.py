@@ -19,7 +19,7 @@ from raylite.router.execution.exit_order import at_exit
 import uvloop  # isort: skip - on Windows, which lacks it, the error of `raylite.actors` must come first
 
 T = TypeVar("T")
-_TURN_SECONDS = 0.5
+_WAIT_SLICE_SECONDS = 0.5
 """The longest single wait for a result. Between two waits, the thread can notice Ctrl-C."""
 _EXECUTOR_THREADS = min(32, (os.cpu_count() or 1) + 4)
 """The size of asyncio's own default executor."""
@@ -32,7 +32,7 @@ class Background:
         self._lock = threading.Lock()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
-        os.register_at_fork(after_in_child=self._forget)
+        os.register_at_fork(after_in_child=self._reset_after_fork)
         at_exit(self.stop)
 
     @property
@@ -43,7 +43,7 @@ class Background:
                 self._loop = uvloop.new_event_loop()
                 self._loop.set_default_executor(DaemonExecutor(_EXECUTOR_THREADS, "raylite"))
                 self._thread = threading.Thread(
-                    target=_serve, args=(self._loop,), name="raylite", daemon=True
+                    target=_run_loop, args=(self._loop,), name="raylite", daemon=True
                 )
                 self._thread.start()
             return self._loop
@@ -74,8 +74,8 @@ class Background:
             )
         answer: Future[T] = Future()
         try:
-            self.loop.call_soon_threadsafe(_begin, work, answer)
-            return _result(answer, float("inf") if seconds is None else seconds)
+            self.loop.call_soon_threadsafe(_start_task, work, answer)
+            return _wait_for_result(answer, float("inf") if seconds is None else seconds)
         except CancelledError:
             raise OutcomeUnknown(
                 "raylite client", "raylite was shut down while the request was in flight"
@@ -92,13 +92,13 @@ class Background:
             loop.call_soon_threadsafe(loop.stop)
             thread.join(limits.CLOSE_SECONDS)
 
-    def _forget(self) -> None:
+    def _reset_after_fork(self) -> None:
         """Discard the loop in a forked child, which inherits the loop but not its thread."""
         self._lock = threading.Lock()
         self._loop = self._thread = None
 
 
-def _begin(work: Coroutine[object, object, T], answer: Future[T]) -> None:
+def _start_task(work: Coroutine[object, object, T], answer: Future[T]) -> None:
     """Start a coroutine on the current loop, and connect it to `answer`, which the caller may cancel at any time.
 
     `asyncio.run_coroutine_threadsafe` creates the future itself, so an interrupt that arrives before the caller has
@@ -109,11 +109,11 @@ def _begin(work: Coroutine[object, object, T], answer: Future[T]) -> None:
         return
     task = asyncio.ensure_future(work)
     loop = task.get_loop()
-    answer.add_done_callback(lambda _: None if task.done() else _cancel_on(loop, task))
-    task.add_done_callback(lambda _: _hand_over(task, answer))
+    answer.add_done_callback(lambda _: None if task.done() else _cancel_task(loop, task))
+    task.add_done_callback(lambda _: _copy_outcome(task, answer))
 
 
-def _result(answer: Future[T], seconds: float) -> T:
+def _wait_for_result(answer: Future[T], seconds: float) -> T:
     """Wait for a future's result. Raise `OutcomeUnknown` if it does not arrive within `seconds`.
 
     The wait is split into short ones, because a wait misses an interrupt that another thread received just as it began.
@@ -124,16 +124,16 @@ def _result(answer: Future[T], seconds: float) -> T:
         if left <= 0:
             raise OutcomeUnknown("raylite client", f"the request did not finish within {seconds:g} s")
         with contextlib.suppress(TimeoutError):  # the coroutine's own TimeoutError is raised below
-            return answer.result(min(left, _TURN_SECONDS))
+            return answer.result(min(left, _WAIT_SLICE_SECONDS))
     return answer.result()
 
 
-def _cancel_on(loop: asyncio.AbstractEventLoop, task: asyncio.Task[T]) -> None:
+def _cancel_task(loop: asyncio.AbstractEventLoop, task: asyncio.Task[T]) -> None:
     with contextlib.suppress(RuntimeError):  # the loop is closed, so the task has ended
         loop.call_soon_threadsafe(task.cancel)
 
 
-def _hand_over(task: asyncio.Task[T], answer: Future[T]) -> None:
+def _copy_outcome(task: asyncio.Task[T], answer: Future[T]) -> None:
     """Copy a finished task's result or exception to `answer`, unless the caller has cancelled that future."""
     failure = CancelledError() if task.cancelled() else task.exception()
     if not answer.set_running_or_notify_cancel():
@@ -144,7 +144,7 @@ def _hand_over(task: asyncio.Task[T], answer: Future[T]) -> None:
         answer.set_exception(failure)
 
 
-def _serve(loop: asyncio.AbstractEventLoop) -> None:
+def _run_loop(loop: asyncio.AbstractEventLoop) -> None:
     """Run the loop until it is stopped, then cancel its remaining tasks and close it."""
     asyncio.set_event_loop(loop)
     while True:

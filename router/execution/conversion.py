@@ -45,7 +45,7 @@ def to_value(value: object, position: int) -> Value:
         case bytes() | bytearray():
             return bytes(value)
         case _:
-            return _other(value, position)
+            return _convert_other_type(value, position)
 
 
 def type_name(value: object) -> str:
@@ -54,7 +54,7 @@ def type_name(value: object) -> str:
     return f"{kind.__module__}.{kind.__name__}".removeprefix("builtins.")
 
 
-def _other(value: Any, position: int) -> Value:
+def _convert_other_type(value: Any, position: int) -> Value:
     numpy, pandas, arrow = map(sys.modules.get, ("numpy", "pandas", "pyarrow"))
     if pandas and (value is pandas.NA or value is pandas.NaT):
         return None
@@ -69,7 +69,7 @@ def _other(value: Any, position: int) -> Value:
         return _numpy_array(value, position)
     if arrow and isinstance(value, arrow.Scalar):
         return to_value(value.as_py(), position)
-    return _buffer(value, position)
+    return _buffer_bytes(value, position)
 
 
 def _numpy_scalar(value: Any, position: int) -> Value:
@@ -104,7 +104,7 @@ def _numpy_array(value: Any, position: int) -> Value:
     return bytes(value.tobytes())
 
 
-def _buffer(value: Any, position: int) -> bytes:
+def _buffer_bytes(value: Any, position: int) -> bytes:
     try:
         view = memoryview(value)
     except (TypeError, ValueError, BufferError):

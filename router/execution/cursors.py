@@ -16,8 +16,8 @@ from raylite.policies.query import Answer, Mode, Rows, Statement, Value
 from raylite.router.execution.askers import Asker
 from raylite.router.execution.background import background
 from raylite.router.execution.iterators import AsyncioIterator, BlockingIterator
-from raylite.router.execution.parameters import seconds_of
-from raylite.router.execution.results import Asked, Meta, results_of
+from raylite.router.execution.parameters import timeout_seconds
+from raylite.router.execution.results import Meta, TimedAnswer, results_of
 from raylite.router.query.cursor import BatchFetcher
 from raylite.router.query.router import Router
 
@@ -118,7 +118,9 @@ class LaterBatches:
 class _Stream:
     """The state that `RowStream` and `AsyncRowStream` share."""
 
-    def __init__(self, router: Router, asked: Asked, seconds: float, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(
+        self, router: Router, asked: TimedAnswer, seconds: float, loop: asyncio.AbstractEventLoop
+    ) -> None:
         answer, first = asked.answer, asked.answer.results[0]
         self._later = LaterBatches(router, answer, seconds, loop) if answer.cursor else None
         self._first, self._is_closed = first.rows, False
@@ -140,7 +142,7 @@ class _Stream:
         first, self._first = self._first, []
         return first
 
-    def _used(self, batch: Batch) -> Iterator[tuple[Value, ...]]:
+    def _rows_keeping_cursor_open(self, batch: Batch) -> Iterator[tuple[Value, ...]]:
         for row in batch:
             self.note_use()
             yield row
@@ -172,7 +174,7 @@ class RowStream(_Stream, BlockingIterator):
     def rows(self) -> Iterator[tuple[Value, ...]]:
         """Return an iterator over the single rows of the remaining batches."""
         for batch in self:
-            yield from self._used(batch)
+            yield from self._rows_keeping_cursor_open(batch)
 
     def close(self) -> None:
         """Stop the statement and discard the unread rows. Do nothing if the stream is already closed."""
@@ -199,7 +201,7 @@ class AsyncRowStream(_Stream, AsyncioIterator):
     async def rows(self) -> AsyncIterator[tuple[Value, ...]]:
         """Return an asynchronous iterator over the single rows of the remaining batches."""
         async for batch in self:
-            for row in self._used(batch):
+            for row in self._rows_keeping_cursor_open(batch):
                 yield row
 
     async def close(self) -> None:
@@ -211,6 +213,6 @@ class AsyncRowStream(_Stream, AsyncioIterator):
 
 async def open_stream(asker: Asker, statement: Statement, seconds: float | None) -> AsyncRowStream:
     """Run a statement and return its rows in batches. `seconds` limits each batch, and None means the default."""
-    batch_seconds = seconds_of(seconds, asker.config.query_seconds, asker.config)
+    batch_seconds = timeout_seconds(seconds, asker.config.query_seconds, asker.config)
     asked = await asker.ask(Mode.RUN, (in_batches(statement),), seconds)
     return AsyncRowStream(asker.router, asked, batch_seconds, asyncio.get_running_loop())

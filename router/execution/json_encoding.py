@@ -19,7 +19,7 @@ def encodes_as_object(cls: type[T]) -> type[T]:
     return _as_dataclass(cls)
 
 
-class _Refusal:
+class _UnreadableField:
     """A dataclass field that raises when an encoder reads it."""
 
     def __get__(self, instance: object, owner: type) -> NoReturn:
@@ -38,4 +38,4 @@ class NotJson:
     """The base class of iterators. Encoding one raises `TypeError`, and consumes none of its items."""
 
     __slots__ = ()
-    _as_json: object = _Refusal()
+    _as_json: object = _UnreadableField()

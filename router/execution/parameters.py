@@ -16,39 +16,27 @@ from raylite.policies.sql.tokens import TokenKind, tokens_of
 from raylite.policies.sql.validation import check
 from raylite.router.execution.conversion import Bindable, to_value, type_name
 
-__all__ = [
-    "Bindable",
-    "Parameters",
-    "bound",
-    "checked",
-    "counted",
-    "listed",
-    "seconds_of",
-    "values",
-    "with_rows",
-]
-
 T = TypeVar("T")
 Parameters = Sequence[Bindable] | Mapping[str, Bindable]
 """The values for a statement: a sequence for `?`, or a mapping for `:name`, `@name` and `$name`."""
-_PLAIN: Final = frozenset({int, float, str, bytes, type(None)})
+_SQLITE_TYPES: Final = frozenset({int, float, str, bytes, type(None)})
 _CACHED_STATEMENTS: Final = 16
-"""The number of statements whose parameter names are kept, so that `with_rows` reads the SQL only once."""
+"""The number of statements whose parameter names are kept, so that `statement_with_rows` reads the SQL only once."""
 
 
-def values(given: Iterable[object]) -> tuple[Value, ...]:
+def sqlite_values(given: Iterable[object]) -> tuple[Value, ...]:
     """Convert bound values to SQLite's types. Raise `ParameterError` for an unsupported type."""
     return tuple([to_value(one, position) for position, one in enumerate(given, 1)])
 
 
-def bound(sql: str, params: Parameters) -> Statement:
+def bound_statement(sql: str, params: Parameters) -> Statement:
     """Return a validated statement with its values converted to SQLite's types."""
     if params.__class__ is not tuple and params.__class__ is not list:
-        params = _in_order(checked(Mode.RUN, sql).sql, params)
-    return checked(Mode.RUN, sql, values(params))
+        params = _in_parameter_order(checked_statement(Mode.RUN, sql).sql, params)
+    return checked_statement(Mode.RUN, sql, sqlite_values(params))
 
 
-def checked(mode: Mode, sql: object, params: tuple[Value, ...] = ()) -> Statement:
+def checked_statement(mode: Mode, sql: object, params: tuple[Value, ...] = ()) -> Statement:
     """Validate a statement or script and return it. Raise the same errors as the server would."""
     if not isinstance(sql, str):
         raise ParameterError(f"the SQL must be a str, not {type_name(sql)}")
@@ -59,7 +47,7 @@ def checked(mode: Mode, sql: object, params: tuple[Value, ...] = ()) -> Statemen
     return statement
 
 
-def _in_order(sql: str, params: Any) -> tuple[Any, ...]:
+def _in_parameter_order(sql: str, params: Any) -> tuple[Any, ...]:
     """Return the values of a sequence, a NumPy row or a mapping in the order of the statement's parameters."""
     if isinstance(params, Mapping):
         names = _parameter_names(sql)
@@ -90,34 +78,34 @@ def _parameter_names(sql: str) -> tuple[str, ...]:
     return tuple(marker[1:] for marker in markers)
 
 
-def with_rows(sql: str, rows: Iterable[object]) -> Statement:
+def statement_with_rows(sql: str, rows: Iterable[object]) -> Statement:
     """Validate a statement with many rows of values and return it. Raise the same errors as the server would.
 
     The statement has no rows if `rows` is empty. The server rejects such a statement.
     """
-    text, given = checked(Mode.RUN, sql).sql, list[tuple[Value, ...]]()
+    text, given = checked_statement(Mode.RUN, sql).sql, list[tuple[Value, ...]]()
     for row in rows:
         try:
-            given.append(row if row.__class__ is tuple else _in_order(text, row))
+            given.append(row if row.__class__ is tuple else _in_parameter_order(text, row))
         except ParameterError as error:
-            raise _in_row(len(given) + 1, error) from None
-    if not _PLAIN.issuperset(map(type, chain.from_iterable(given))):
+            raise _error_in_row(len(given) + 1, error) from None
+    if not _SQLITE_TYPES.issuperset(map(type, chain.from_iterable(given))):
         for at, row in enumerate(given):
             try:
-                given[at] = values(row)
+                given[at] = sqlite_values(row)
             except ParameterError as error:
-                raise _in_row(at + 1, error) from None
+                raise _error_in_row(at + 1, error) from None
     statement = Statement(text, (), tuple(given))
     if given:
         check(Query("", Mode.MANY, (statement,), "", 0.0))
     return statement
 
 
-def _in_row(number: int, error: ParameterError) -> ParameterError:
+def _error_in_row(number: int, error: ParameterError) -> ParameterError:
     return ParameterError(f"row {number}: {error.message}", error.advice)
 
 
-def seconds_of(timeout: object, default: float, config: Config) -> float:
+def timeout_seconds(timeout: object, default: float, config: Config) -> float:
     """Return a timeout in seconds, or `default` for None.
 
     Raises:
@@ -135,7 +123,7 @@ def seconds_of(timeout: object, default: float, config: Config) -> float:
     return float(timeout)
 
 
-def listed(statements: Iterable[T]) -> Iterable[T]:
+def checked_iterable(statements: Iterable[T]) -> Iterable[T]:
     """Return the statements of a batch. Raise `ParameterError` for a single statement that is not in a list."""
     if isinstance(statements, str) or not isinstance(statements, Iterable):
         raise ParameterError(
@@ -145,7 +133,7 @@ def listed(statements: Iterable[T]) -> Iterable[T]:
     return statements
 
 
-def counted(texts: Sequence[Statement]) -> tuple[Statement, ...]:
+def checked_batch(texts: Sequence[Statement]) -> tuple[Statement, ...]:
     """Return the statements of a batch. Raise `ParameterError` for none, and `LimitExceeded` for too many."""
     if not texts:
         raise ParameterError("the batch contains no statements")

@@ -21,15 +21,15 @@ Table = Sequence[Sequence[Value]]
 def as_text(columns: Sequence[str], rows: Table, changes: int) -> str:
     """Return the size of a result, its first columns and its first rows, on one line."""
     if not columns:
-        return _size(columns, rows, changes)
+        return _describe_size(columns, rows, changes)
     shown = [_text_row(row) for row in rows[:_TEXT_ROWS]] + ["..."] * (len(rows) > _TEXT_ROWS)
-    head = f"{_size(columns, rows, changes)}, columns {_text_row(columns)}"
+    head = f"{_describe_size(columns, rows, changes)}, columns {_text_row(columns)}"
     return f"{head}: {', '.join(shown)}" if shown else head
 
 
 def as_html(columns: Sequence[str], rows: Table, changes: int) -> str:
     """Return a table of the first rows for a notebook, and the size of the result."""
-    size = _size(columns, rows, changes)
+    size = _describe_size(columns, rows, changes)
     if not columns:
         return f"<p>{size}</p>"
     if len(rows) > _HTML_ROWS:
@@ -42,13 +42,15 @@ def as_html(columns: Sequence[str], rows: Table, changes: int) -> str:
     )
 
 
-def _size(columns: Sequence[str], rows: Table, changes: int) -> str:
+def _describe_size(columns: Sequence[str], rows: Table, changes: int) -> str:
     if not columns:
-        return _counted(changes, "change")
-    return _counted(len(rows), "row") + (f", {_counted(changes, 'change')}" if changes else "")
+        return _count_with_noun(changes, "change")
+    return _count_with_noun(len(rows), "row") + (
+        f", {_count_with_noun(changes, 'change')}" if changes else ""
+    )
 
 
-def _counted(count: int, noun: str) -> str:
+def _count_with_noun(count: int, noun: str) -> str:
     return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
 
@@ -73,7 +75,7 @@ def _html_cell(value: Value) -> str:
         case None:
             return "<i>NULL</i>"
         case bytes():
-            return f"<i>{_counted(len(value), 'byte')}</i>"
+            return f"<i>{_count_with_noun(len(value), 'byte')}</i>"
         case str() if len(value) > _HTML_CHARACTERS:
             return f"{escape(value[:_HTML_CHARACTERS])}…"
         case _:

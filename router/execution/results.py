@@ -214,7 +214,7 @@ def _restored(results: list[Row], meta: Meta, success: bool, table: _Table) -> R
     return result
 
 
-def nothing_sent() -> Result:
+def empty_result() -> Result:
     """Return the result of a call that had nothing to run, and so sent no request."""
     return Result([], Meta("", "", False, Timings(0.0, 0.0), 0.0, 0, 0, False, 0, 0, 0, 0))
 
@@ -223,11 +223,11 @@ def results_of(answer: Answer, round_trip_ms: float, attempts: int) -> list[Resu
     """Return one `Result` for each statement of a response."""
     found: list[Result] = []
     for rows in answer.results:
-        did = rows.meta
+        stats = rows.meta
         meta = Meta(
-            answer.served_by, answer.region, answer.primary, Timings(did.duration_ms, round_trip_ms),
-            did.duration_ms, did.changes, did.last_row_id, did.changed_db, did.size_after, did.rows_read,
-            did.rows_written, attempts,
+            answer.served_by, answer.region, answer.primary, Timings(stats.duration_ms, round_trip_ms),
+            stats.duration_ms, stats.changes, stats.last_row_id, stats.changed_db, stats.size_after, stats.rows_read,
+            stats.rows_written, attempts,
         )  # fmt: skip
         result = Result([dict(zip(rows.columns, row, strict=True)) for row in rows.rows], meta)
         result.__dict__["_table"] = rows.columns, rows.rows
@@ -241,7 +241,7 @@ def as_lists(rows: Rows, *, column_names: bool) -> list[list[Value]]:
     return head + [list(row) for row in rows.rows]
 
 
-def first_of(rows: Rows, column: str | None) -> Row | Value:
+def first_row_or_value(rows: Rows, column: str | None) -> Row | Value:
     """Return the first row, one value from that row, or None if there are no rows.
 
     Raises:
@@ -263,7 +263,7 @@ def first_of(rows: Rows, column: str | None) -> Row | Value:
     return found if column is None else found[column]
 
 
-class Asked(msgspec.Struct, frozen=True):
+class TimedAnswer(msgspec.Struct, frozen=True):
     """A successful response with the statistics of its `Reply`. `attempts` is 0 for an in-process read."""
 
     answer: Answer
@@ -271,8 +271,8 @@ class Asked(msgspec.Struct, frozen=True):
     round_trip_ms: float
 
 
-def asked_of(reply: Reply) -> Asked:
+def answer_or_raise(reply: Reply) -> TimedAnswer:
     """Return a successful response, or raise the error that the reply carries."""
     if isinstance(reply.answer, Answer):
-        return Asked(reply.answer, reply.attempts, reply.round_trip_ms)
+        return TimedAnswer(reply.answer, reply.attempts, reply.round_trip_ms)
     raise from_failure(reply.answer)

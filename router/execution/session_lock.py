@@ -19,13 +19,13 @@ class SessionLock:
 
     def __init__(self, name: str) -> None:
         self._name = name
-        self._taken = threading.Lock()
+        self._lock = threading.Lock()
         self._waiting: deque[asyncio.Future[None]] = deque()
         self._loop: asyncio.AbstractEventLoop | None = None
 
     def try_acquire(self) -> bool:
         """Take the lock if it is free and no task is waiting. Return whether it was taken."""
-        return not self._waiting and self._taken.acquire(blocking=False)
+        return not self._waiting and self._lock.acquire(blocking=False)
 
     async def acquire(self, seconds: float) -> float:
         """Wait at most `seconds` for the lock, and return the seconds that remain.
@@ -42,17 +42,17 @@ class SessionLock:
                 "Wait for earlier queries to finish, or spread the queries over several sessions.",
             )
         self._loop = asyncio.get_running_loop()
-        mine = self._loop.create_future()
-        self._waiting.append(mine)
-        self._pass_on()  # another thread may have just released the lock
+        waiter = self._loop.create_future()
+        self._waiting.append(waiter)
+        self._grant_to_next_waiter()  # another thread may have just released the lock
         try:
             async with asyncio.timeout(seconds):
-                await asyncio.shield(mine)
+                await asyncio.shield(waiter)
         except (TimeoutError, asyncio.CancelledError) as error:
-            if mine.done():
+            if waiter.done():
                 self.release()
             else:
-                self._waiting.remove(mine)
+                self._waiting.remove(waiter)
             if isinstance(error, TimeoutError):
                 raise Unreachable(
                     f"database {self._name!r}",
@@ -64,11 +64,11 @@ class SessionLock:
 
     def release(self) -> None:
         """Release the lock. Any thread may call this method."""
-        self._taken.release()
+        self._lock.release()
         if self._waiting and self._loop is not None:
-            self._loop.call_soon_threadsafe(self._pass_on)
+            self._loop.call_soon_threadsafe(self._grant_to_next_waiter)
 
-    def _pass_on(self) -> None:
+    def _grant_to_next_waiter(self) -> None:
         """Give the lock to the first waiting task, if the lock is free."""
-        if self._waiting and self._taken.acquire(blocking=False):
+        if self._waiting and self._lock.acquire(blocking=False):
             self._waiting.popleft().set_result(None)

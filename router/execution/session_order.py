@@ -23,10 +23,10 @@ from raylite.policies.query import Answer, Dialect, Failure, Mode, Query, Statem
 from raylite.policies.session import FIRST_PRIMARY, SessionState
 from raylite.policies.sql.tokens import first_word
 from raylite.router.execution.askers import PrimaryAsker
-from raylite.router.execution.parameters import seconds_of
+from raylite.router.execution.parameters import timeout_seconds
 from raylite.router.execution.results import (
-    Asked,
-    asked_of,
+    TimedAnswer,
+    answer_or_raise,
 )
 from raylite.router.execution.session_lock import SessionLock
 from raylite.router.query.ports import Reply
@@ -69,7 +69,7 @@ class SessionAsker:
         self.abandoned: asyncio.Future[Reply] | None = None
         self._lock = SessionLock(router.name)
         self._foreign: BookmarkError | None = None
-        self._seeing = threading.Lock()
+        self._state_lock = threading.Lock()
 
     def __reduce__(self) -> tuple[Callable[..., SessionAsker], tuple[object, ...], dict[str, object]]:
         """Pickle what a copy in another process needs to see everything that this session has seen.
@@ -88,7 +88,7 @@ class SessionAsker:
         seen = self.state.bookmark
         return str(seen) if seen else ""
 
-    def read(self, mode: Mode, statements: tuple[Statement, ...], seconds: float) -> Asked | None:
+    def read(self, mode: Mode, statements: tuple[Statement, ...], seconds: float) -> TimedAnswer | None:
         """Try to run a read on the calling thread. D1 queries come from remote users, so they never run there."""
         if self._dialect is not Dialect.RAYLITE or self.doubts or not self._lock.try_acquire():
             return None
@@ -101,7 +101,7 @@ class SessionAsker:
             reply = self.router.read(query, state.bookmark, waits=seconds > 0)
             if reply is not None:
                 self.saw(reply.answer.bookmark)
-            return None if reply is None or self._foreign else asked_of(reply)
+            return None if reply is None or self._foreign else answer_or_raise(reply)
         finally:
             self._lock.release()
 
@@ -111,17 +111,17 @@ class SessionAsker:
         statements: tuple[Statement, ...],
         seconds: float | None,
         permit: WritePermit | None = None,
-    ) -> Asked:
+    ) -> TimedAnswer:
         """Run a query after the session's earlier ones. See `Asker.ask`.
 
         A query that is cancelled while it waits for the session lock does not run. After that, the server interrupts
         the query if it is a long one, and the session's next query waits for the outcome.
         """
-        left = seconds_of(seconds, self.seconds, self.config)
+        left = timeout_seconds(seconds, self.seconds, self.config)
         read = self.read(mode, statements, 0.0)
         if read is not None:
             return read
-        return asked_of(await self.submit(Query, mode, statements, left, permit))
+        return answer_or_raise(await self.submit(Query, mode, statements, left, permit))
 
     async def submit(
         self,
@@ -150,7 +150,7 @@ class SessionAsker:
         except BaseException:
             self._lock.release()
             raise
-        request.reply.add_done_callback(partial(self._ended, request))
+        request.reply.add_done_callback(partial(self._on_reply, request))
         try:
             reply = await asyncio.shield(request.reply)
         except asyncio.CancelledError:
@@ -172,7 +172,7 @@ class SessionAsker:
 
     def see(self, bookmark: str) -> None:
         """Make later queries see a bookmark, as `SessionState.see` describes. An empty bookmark has no effect."""
-        with self._seeing:
+        with self._state_lock:
             self.state = self.state.see(bookmark)
 
     async def settle(self, seconds: float) -> float:
@@ -185,11 +185,11 @@ class SessionAsker:
         """
         until = boottime() + seconds
         for key, lost in [*self.doubts.items()]:
-            await self._settle(lost, max(0.001, until - boottime()))
+            await self._resolve_write(lost, max(0.001, until - boottime()))
             self.doubts.pop(key, None)
         return max(0.001, until - boottime())
 
-    async def _settle(self, lost: Query, seconds: float) -> None:
+    async def _resolve_write(self, lost: Query, seconds: float) -> None:
         asked = Query(
             self.database_id, Mode.SETTLE, (Statement(""),), "", seconds, primary=True, key=lost.key,
             since=lost.since, repeated=True,
@@ -216,7 +216,7 @@ class SessionAsker:
         else:  # a script has no key, so its outcome cannot be resolved
             self.see(FIRST_PRIMARY)
 
-    def _ended(self, request: Request, reply: asyncio.Future[Reply]) -> None:
+    def _on_reply(self, request: Request, reply: asyncio.Future[Reply]) -> None:
         """Record a query's outcome and release the session lock."""
         if not reply.cancelled():
             failed = reply.exception()
@@ -226,7 +226,7 @@ class SessionAsker:
                 if isinstance(answer, Failure):
                     failed = from_failure(answer)
                 elif answer.wrote and self.recalls:
-                    self.recalls = recalled(request.query, answer, self.recalls)
+                    self.recalls = counters_after(request.query, answer, self.recalls)
             if isinstance(failed, OutcomeUnknown):
                 self.lose(request.query)
             elif self.doubts:  # the caller was cancelled, but the outcome is now known
@@ -236,7 +236,7 @@ class SessionAsker:
     def saw(self, bookmark: str) -> None:
         """Advance the session to a response's bookmark."""
         try:
-            with self._seeing:
+            with self._state_lock:
                 self.state = self.state.advance(bookmark)
         except BookmarkError as error:
             self._foreign = error
@@ -247,7 +247,7 @@ def session_of(asker: PrimaryAsker, state: SessionState) -> SessionAsker:
     return SessionAsker(asker.router, asker.database_id, asker.seconds, state)
 
 
-def recalled(query: Query, answer: Answer, before: tuple[int, int]) -> tuple[int, int]:
+def counters_after(query: Query, answer: Answer, before: tuple[int, int]) -> tuple[int, int]:
     """Return the values of `last_insert_rowid()` and `changes()` after a query. See `Query.recalls`."""
     row_id, changes = before
     for statement, rows in zip(query.statements, answer.results, strict=False):

@@ -23,9 +23,9 @@ from raylite.policies.errors import (
     Unreachable,
 )
 from raylite.policies.query import Mode, Query, Statement
-from raylite.router.execution.parameters import seconds_of
-from raylite.router.execution.results import Asked, asked_of
-from raylite.router.execution.session_order import SessionAsker, recalled
+from raylite.router.execution.parameters import timeout_seconds
+from raylite.router.execution.results import TimedAnswer, answer_or_raise
+from raylite.router.execution.session_order import SessionAsker, counters_after
 from raylite.router.query.write import WritePermit
 
 _NAME_BYTES: Final = 16
@@ -36,9 +36,9 @@ class TransactionAsker:
 
     The first query begins the transaction. The session sees every state that the transaction sees.
 
-    `_steps` counts the queries that were sent. `_lost` is set once the transaction can no longer commit. `_commits` is
-    true once COMMIT was sent. `_callers` counts the tasks that hold or await `_lock`. `_has_applied` tells whether
-    COMMIT has applied any write, and is None while that is unknown.
+    `_steps` counts the queries that were sent. `_lost` is set once the transaction can no longer commit. `_callers`
+    counts the tasks that hold or await `_lock`. `_has_applied` tells whether COMMIT has applied any write, and is None
+    while that is unknown.
     """
 
     _has_applied: bool | None = False
@@ -51,7 +51,7 @@ class TransactionAsker:
         self._lock, self._callers = asyncio.Lock(), 0
         self._lost: Error | None = None
         self._interrupted = TransactionLost(self.router.name, "the client interrupted a running statement")
-        self.is_over = self._commits = False
+        self.is_over = self._is_commit_sent = False
 
     def __reduce__(self) -> NoReturn:
         raise NotAllowed(
@@ -59,7 +59,7 @@ class TransactionAsker:
             "A transaction cannot leave its process. Commit it, and pass the database or session instead.",
         )
 
-    def read(self, mode: Mode, statements: tuple[Statement, ...], seconds: float) -> Asked | None:
+    def read(self, mode: Mode, statements: tuple[Statement, ...], seconds: float) -> TimedAnswer | None:
         """Return None, because a transaction's reads run on the writer's connection."""
         return None
 
@@ -69,14 +69,14 @@ class TransactionAsker:
         statements: tuple[Statement, ...],
         seconds: float | None,
         permit: WritePermit | None = None,
-    ) -> Asked:
+    ) -> TimedAnswer:
         """Run a query in the transaction. See `Asker.ask`.
 
         After an SQL error, only the statement is rolled back. Any other error, or a cancellation, rolls back the whole
         transaction. If the first statement could not run, its own error is raised and the transaction has not begun.
         Only COMMIT can raise `OutcomeUnknown`, so `permit` is not used.
         """
-        left = seconds_of(seconds, self._seconds, self.config)
+        left = timeout_seconds(seconds, self._seconds, self.config)
         self._callers += 1
         try:
             if self._callers == 1:  # the lock is free, so the usual case needs no timer
@@ -108,8 +108,8 @@ class TransactionAsker:
 
     def abort(self, reason: str) -> None:
         """Roll back, so that later queries and the commit raise `TransactionLost`."""
-        if not self.is_over and not self._commits:
-            self._leave()
+        if not self.is_over and not self._is_commit_sent:
+            self._send_rollback()
             self._lost = TransactionLost(self.router.name, reason)
 
     async def commit(self, seconds: float | None) -> None:
@@ -121,28 +121,30 @@ class TransactionAsker:
                 await self.ask(Mode.COMMIT, (Statement("COMMIT"),), seconds)
         finally:
             if (
-                not self._commits
+                not self._is_commit_sent
             ):  # the transaction was already lost, or the commit timed out before it was sent
-                self._leave()
+                self._send_rollback()
             self.is_over = True
 
     def check_outcome(self, raised: BaseException | None) -> None:
         """Raise another error if `raised`, which ends the `with` block, would wrongly say that nothing was applied."""
-        if self._has_applied is False or (denial := denial_in(raised)) is None:
+        if self._has_applied is False or (not_applied := not_applied_error_in(raised)) is None:
             return
         if self._has_applied is None:
-            reason = f"the transaction's commit got no response, and a later call failed: {denial.summary}"
+            reason = (
+                f"the transaction's commit got no response, and a later call failed: {not_applied.summary}"
+            )
             raise OutcomeUnknown(self.database_name, reason) from raised
         kept = "The transaction was committed before this error."
-        raise PartlyApplied(type(denial).__name__, denial.summary, kept) from raised
+        raise PartlyApplied(type(not_applied).__name__, not_applied.summary, kept) from raised
 
     def roll_back(self) -> None:
         """Roll back without waiting. If the request is lost, the primary rolls back after its idle timeout."""
         if not self.is_over:
-            self._leave()
+            self._send_rollback()
         self.is_over = True
 
-    def _leave(self) -> None:
+    def _send_rollback(self) -> None:
         """Send ROLLBACK if the transaction has begun."""
         if self._steps:
             query = self._query(Mode.ROLLBACK, (Statement("ROLLBACK"),), limits.CLOSE_SECONDS)
@@ -158,7 +160,7 @@ class TransactionAsker:
             recalls=self._session.recalls,
         )  # fmt: skip
 
-    async def _ask(self, mode: Mode, statements: tuple[Statement, ...], seconds: float) -> Asked:
+    async def _ask(self, mode: Mode, statements: tuple[Statement, ...], seconds: float) -> TimedAnswer:
         if self.is_over:
             raise ParameterError(
                 "a transaction cannot be used after its commit or rollback", "Start a new transaction."
@@ -166,17 +168,17 @@ class TransactionAsker:
         if self._lost is not None:
             raise self._lost.with_traceback(None)
         self._lost = self._interrupted  # the transaction counts as lost unless a response arrives
-        self._commits = mode is Mode.COMMIT
-        self._has_applied = None if self._commits else False
+        self._is_commit_sent = mode is Mode.COMMIT
+        self._has_applied = None if self._is_commit_sent else False
         reply, request = None, None
         try:
             request = self.router.begin(self._query(mode, statements, seconds))
             reply = await request.reply
             self._session.saw(reply.answer.bookmark)
-            asked = asked_of(reply)
-            self._has_applied = self._commits and asked.answer.wrote
+            asked = answer_or_raise(reply)
+            self._has_applied = self._is_commit_sent and asked.answer.wrote
             if asked.answer.wrote and self._session.recalls:
-                self._session.recalls = recalled(request.query, asked.answer, self._session.recalls)
+                self._session.recalls = counters_after(request.query, asked.answer, self._session.recalls)
         except Invalid:
             self._lost, self._has_applied = None, False
             if (
@@ -185,20 +187,20 @@ class TransactionAsker:
                 self._steps = 0
             raise
         except asyncio.CancelledError:
-            if request is not None and self._commits:
+            if request is not None and self._is_commit_sent:
                 self._session.lose(request.query)
-            self._leave()
+            self._send_rollback()
             if request is not None:
                 await request.abandon()
             raise
         except Error as error:
             if request is not None and error.may_have_applied and mode is Mode.COMMIT:
                 self._session.lose(request.query)
-                self._leave()  # COMMIT may never arrive, and other writes wait while the transaction is open
+                self._send_rollback()  # COMMIT may never arrive, and other writes wait while the transaction is open
                 raise
             is_first, self._has_applied = self._steps == 1, False
             if not isinstance(error, TransactionLost):  # otherwise the primary has already rolled back
-                self._leave()
+                self._send_rollback()
             if is_first and not error.may_have_applied:  # a retry begins a new transaction
                 self._name, self._steps, self._lost = machine.here.token(_NAME_BYTES), 0, None
                 raise
@@ -210,11 +212,13 @@ class TransactionAsker:
         return asked
 
 
-def denial_in(raised: BaseException | None) -> Error | None:
+def not_applied_error_in(raised: BaseException | None) -> Error | None:
     """Return the error that reports that nothing was applied: `raised` itself, or a member of that exception group.
 
     Such an error about one statement must not pass for the outcome of a transaction that has committed.
     """
     if isinstance(raised, BaseExceptionGroup):
-        return next((found for one in raised.exceptions if (found := denial_in(one)) is not None), None)
+        return next(
+            (found for one in raised.exceptions if (found := not_applied_error_in(one)) is not None), None
+        )
     return raised if isinstance(raised, Error) and not raised.may_have_applied else None

@@ -17,7 +17,7 @@ from raylite.policies import limits
 from raylite.policies.features.watch import DIGEST_BYTES
 from raylite.policies.query import Dialect
 from raylite.policies.tokens import Scope
-from raylite.router.execution.results import Asked
+from raylite.router.execution.results import TimedAnswer
 from raylite.router.execution.session_order import SessionAsker
 from raylite.router.features.feed.filter import NOW, TableFilter
 from raylite.router.features.feed.reader import Change
@@ -209,7 +209,7 @@ class EventRoutes:
         return EventStream(self._streams, events, check_access)
 
 
-def _result_event(poller: ResultPoller, asked: Asked, groups: Sequence[StatementGroup]) -> bytes:
+def _result_event(poller: ResultPoller, asked: TimedAnswer, groups: Sequence[StatementGroup]) -> bytes:
     bookmark = poller.accept(asked)
     data = {**format_results(asked, groups, "")[0], "bookmark": bookmark}
     return event("result", data, f"{bookmark}.{poller.digest.hex()}")

@@ -19,7 +19,7 @@ from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Overloaded
 from raylite.policies.tokens import Scope
-from raylite.router.features.files.transfer.moving import Exported, Watch
+from raylite.router.features.files.transfer.moving import Exported, ProgressCallback
 from raylite.router.http.endpoints import BASE, DATABASE, Endpoints
 from raylite.router.http.envelope import Answered, success_response
 from raylite.router.http.guard import AccessRule, Guard, audited
@@ -130,7 +130,7 @@ class ExportRoutes:
         database, who = await self._management.open(entry.database_id), await self._guard.who(request)
         path = await self._new_path()
 
-        async def work(watch: Watch) -> Exported:
+        async def work(watch: ProgressCallback) -> Exported:
             with audited(who, _AUDIT_ACTION, entry.name):
                 return await database.export(
                     path,

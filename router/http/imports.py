@@ -24,7 +24,7 @@ from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.features.transfer import UNNAMED
 from raylite.policies.tokens import Scope
 from raylite.router.client.database import AsyncDatabase
-from raylite.router.features.files.transfer.moving import ImportedFile, Watch
+from raylite.router.features.files.transfer.moving import ImportedFile, ProgressCallback
 from raylite.router.http.endpoints import BASE, DATABASE, Endpoints
 from raylite.router.http.envelope import Answered, success_response
 from raylite.router.http.error_text import error_text
@@ -255,7 +255,9 @@ async def _receive(request: Request, upload: Upload) -> None:
         )
 
 
-async def _apply(database: AsyncDatabase, upload: Upload, who: str, watch: Watch) -> CompletedImport:
+async def _apply(
+    database: AsyncDatabase, upload: Upload, who: str, watch: ProgressCallback
+) -> CompletedImport:
     """Have the primary apply the uploaded file, and then remove the file."""
     began = time.perf_counter()
     try:

@@ -10,7 +10,7 @@ import msgspec
 from raylite.policies import limits
 from raylite.policies.query import Answer, Dialect, Mode, Rows, Statement, Value
 from raylite.policies.session import FIRST_PRIMARY, PRIMARY_ONLY, SessionState, begin
-from raylite.router.execution.results import Asked
+from raylite.router.execution.results import TimedAnswer
 from raylite.router.execution.session_order import SessionAsker
 from raylite.router.http.ports import Target
 from raylite.router.http.requests import StatementGroup
@@ -32,7 +32,7 @@ class RequestSession:
         self._has_session = constraint is not None
         self._asker = open_session(target, constraint, Dialect.D1, may_write=may_write)
 
-    async def run(self, groups: Sequence[StatementGroup]) -> Asked:
+    async def run(self, groups: Sequence[StatementGroup]) -> TimedAnswer:
         """Run the statements in one transaction, or a lone statement without one.
 
         Raises the query's error.
@@ -84,7 +84,7 @@ _BLOB_CHUNK_BYTES: Final = 64 << 10
 _LARGE_RESULT_BYTES: Final = 80_000
 
 
-def estimate_response_bytes(asked: Asked) -> int:
+def estimate_response_bytes(asked: TimedAnswer) -> int:
     """Estimate the size of a query's JSON response.
 
     For a result with many cells, the values are not inspected.
@@ -99,7 +99,7 @@ def estimate_response_bytes(asked: Asked) -> int:
 
 
 def format_results(
-    asked: Asked, groups: Sequence[StatementGroup], results_format: str
+    asked: TimedAnswer, groups: Sequence[StatementGroup], results_format: str
 ) -> list[dict[str, object]]:
     """Return one D1 result for each group, with the rows of its last statement and the changes of all."""
     formatted: list[dict[str, object]] = []

@@ -21,7 +21,7 @@ from raylite.actors.platform import threads
 from raylite.actors.platform.transfer_files import translated
 from raylite.policies import limits
 from raylite.policies.errors import Error, OutcomeUnknown, Overloaded
-from raylite.router.features.files.transfer.moving import Step, Watch
+from raylite.router.features.files.transfer.moving import ProgressCallback, Step
 from raylite.router.http.error_text import error_text
 from raylite.router.http.reading import RejectedRequest
 
@@ -53,7 +53,7 @@ class Spool:
         async with self._lock:
             return await threads.run(self._new_path)
 
-    def start_job(self, work: Callable[[Watch], Coroutine[object, object, T]]) -> TransferJob[T]:
+    def start_job(self, work: Callable[[ProgressCallback], Coroutine[object, object, T]]) -> TransferJob[T]:
         """Start a background job that uses the spool's files. `close` cancels it."""
         job = TransferJob(work)
         self._tasks.add(job.task)
@@ -115,7 +115,7 @@ _LOGGER: Final = logging.getLogger(__name__)
 class TransferJob(Generic[T]):
     """A running import or export. `work` receives a callback through which it reports its progress."""
 
-    def __init__(self, work: Callable[[Watch], Coroutine[object, object, T]]) -> None:
+    def __init__(self, work: Callable[[ProgressCallback], Coroutine[object, object, T]]) -> None:
         self._step: Step | None = None
         self.task = asyncio.get_running_loop().create_task(work(self._record_progress))
         self.task.add_done_callback(_log_if_bug)

@@ -44,7 +44,7 @@ class BatchFetcher:
     def start(self) -> None:
         """Begin to fetch in the background, unless the cursor is already closed."""
         if self._error is None:
-            self._fetching = _hold(asyncio.get_running_loop().create_task(self._run()))
+            self._fetching = _keep_referenced(asyncio.get_running_loop().create_task(self._run()))
 
     async def take(self, seconds: float) -> CursorBatch:
         """Return the next batch. Do not call this after the last one.
@@ -75,15 +75,15 @@ class BatchFetcher:
         self._fail(CursorLost(self._database, "the cursor was closed"))
         if self._fetching is not None:
             self._fetching.cancel()
-        return self._released()
+        return self._start_release()
 
     def _fail(self, error: Error) -> None:
         self._error = self._error or error
         self._arrived.set()
 
-    def _released(self) -> asyncio.Task[None]:
+    def _start_release(self) -> asyncio.Task[None]:
         if self._release is None:
-            self._release = _hold(asyncio.get_running_loop().create_task(self._send_close()))
+            self._release = _keep_referenced(asyncio.get_running_loop().create_task(self._send_close()))
         return self._release
 
     async def _request(self, request: CursorRequest, seconds: float) -> object:
@@ -108,7 +108,7 @@ class BatchFetcher:
         except BaseException:  # the event loop is ending, or `close` has set its own error
             self._fail(CursorLost(self._database, SHUT_DOWN))
             raise
-        self._released()
+        self._start_release()
 
     async def _fetch(self, number: int) -> CursorBatch:
         """Fetch a batch. A broken connection loses no rows, so the request is repeated for a while."""
@@ -146,7 +146,7 @@ class BatchFetcher:
                 await self._request(RenewCursor(self._cursor), limits.CONNECT_SECONDS)
 
 
-def _hold(task: asyncio.Task[None]) -> asyncio.Task[None]:
+def _keep_referenced(task: asyncio.Task[None]) -> asyncio.Task[None]:
     _tasks.add(task)
     task.add_done_callback(_tasks.discard)
     return task

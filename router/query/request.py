@@ -77,7 +77,7 @@ class Request(abc.ABC):
     """
 
     _attempts = 0
-    _brief_until = 0.0
+    _retry_briefly_until = 0.0
     _was_unreachable = False
     _route: Route | None = None
     _first: Attempt | None = None
@@ -254,8 +254,10 @@ class Request(abc.ABC):
         """Return whether the same actor is worth another attempt after it rejected the query with this error."""
         if isinstance(error, _RETRIED_BRIEFLY):
             # The time counts from the first such error, because a slow start may have used it up otherwise.
-            self._brief_until = self._brief_until or self._loop.time() + limits.CONFIRM_SECONDS
-            return self._loop.time() < self._brief_until
+            self._retry_briefly_until = (
+                self._retry_briefly_until or self._loop.time() + limits.CONFIRM_SECONDS
+            )
+            return self._loop.time() < self._retry_briefly_until
         return isinstance(error, _RETRIED_UNTIL_DEADLINE)
 
     async def _back_off(self, failures: int) -> None:

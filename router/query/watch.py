@@ -19,7 +19,7 @@ from raylite.policies.query import Answer, Mode, Query, Watch, from_failure
 from raylite.router.query.request import RETRY
 from raylite.router.query.router import Router
 
-_PASSING: Final = (NoQuorum, Overloaded, Unreachable)
+_TRANSIENT_ERRORS: Final = (NoQuorum, Overloaded, Unreachable)
 
 
 async def poll(router: Router, query: Query) -> tuple[Answer, int]:
@@ -37,7 +37,9 @@ async def poll(router: Router, query: Query) -> tuple[Answer, int]:
             if isinstance(reply.answer, Answer):
                 return reply.answer, attempts
             raise from_failure(reply.answer)
-        except _PASSING:  # a read gives up early on overload or a lost quorum, but a watcher has time
+        except (
+            _TRANSIENT_ERRORS
+        ):  # a read gives up early on overload or a lost quorum, but a watcher has time
             pause = RETRY.delay(failures, machine.here.random())
             if (left := deadline - boottime() - pause) < limits.RETRY_SECONDS:
                 raise

@@ -12,7 +12,7 @@ from ray.data.datasource import Datasink, WriteResult
 
 from raylite.router.client import api
 from raylite.router.features.files.tables.arrow_batches import ArrowSource
-from raylite.router.features.files.tables.batches import Batch
+from raylite.router.features.files.tables.batches import ColumnBatch
 from raylite.router.ray_data.staging import Receipt, Staging
 
 
@@ -40,7 +40,7 @@ class StagingSink(Datasink[str]):
         self.receipts = [msgspec.json.decode(one, type=Receipt) for one in write_result.write_returns]
 
 
-def _batches(source: ArrowSource, block: Block) -> Iterator[Batch]:
+def _batches(source: ArrowSource, block: Block) -> Iterator[ColumnBatch]:
     if isinstance(block, pd.DataFrame):  # Ray's conversion to Arrow would change values of mixed types
         return source.from_pandas(block.reset_index(drop=True))
     table = BlockAccessor.for_block(block).to_arrow()

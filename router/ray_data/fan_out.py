@@ -15,7 +15,7 @@ from raylite.policies.query import Mode, Query, Rows, Statement, Value
 from raylite.policies.session import ALWAYS_PRIMARY
 from raylite.router.admin.matching import blocking, count_matches, map_databases, matches, with_retries
 from raylite.router.client import api
-from raylite.router.execution.results import asked_of
+from raylite.router.execution.results import answer_or_raise
 from raylite.router.execution.session_order import SessionAsker
 from raylite.router.ray_data.schema import Summary, check_distinct
 
@@ -114,7 +114,7 @@ async def _query(fan_out: FanOut, entry: DatabaseEntry) -> tuple[str, Rows | Err
     assert isinstance(session, SessionAsker)
 
     async def attempt() -> Rows:
-        rows = asked_of(await session.router.ask(query)).answer.results[0]
+        rows = answer_or_raise(await session.router.ask(query)).answer.results[0]
         check_distinct(rows.columns)
         return rows
 

@@ -11,7 +11,8 @@ from raylite.policies.errors import Error, NotAllowed, ParameterError
 from raylite.policies.query import Mode
 from raylite.router.client import api
 from raylite.router.execution.background import background
-from raylite.router.execution.parameters import Bindable, checked, seconds_of, values
+from raylite.router.execution.conversion import Bindable
+from raylite.router.execution.parameters import checked_statement, sqlite_values, timeout_seconds
 from raylite.router.ray_data.fan_out import FanOut, split
 
 if TYPE_CHECKING:
@@ -75,9 +76,9 @@ def query_all(
         raise ParameterError(f"parallelism must be between 1 and {MAX_TASKS}, not {parallelism!r}")
     if not isinstance(database_column, str) or not database_column:
         raise ParameterError(f"database_column must be a column name, not {database_column!r}")
-    statement = checked(Mode.RUN, sql, values(params))
+    statement = checked_statement(Mode.RUN, sql, sqlite_values(params))
     config = api.settings().config
-    fan_out = FanOut(pattern, statement, seconds_of(timeout, config.query_seconds, config), skip_failed)
+    fan_out = FanOut(pattern, statement, timeout_seconds(timeout, config.query_seconds, config), skip_failed)
     if api.is_local():
         raise NotAllowed(
             "calling `raylite.query_all` with `raylite.local()`",

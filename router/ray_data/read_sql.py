@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING, Any
 
 from raylite.router.client import api
 from raylite.router.client.sync import Database
-from raylite.router.execution.parameters import Bindable, values
+from raylite.router.execution.conversion import Bindable
+from raylite.router.execution.parameters import sqlite_values
 from raylite.router.ray_data.partitions import plan
 
 if TYPE_CHECKING:
@@ -62,4 +63,4 @@ def read_sql(
     if not regions and parallelism > 1:
         info = handle.info()
         regions = info.replicas or (info.region,)
-    return dataset(plan(handle, sql, values(params), parallelism, column, regions), options)
+    return dataset(plan(handle, sql, sqlite_values(params), parallelism, column, regions), options)

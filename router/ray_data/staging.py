@@ -25,9 +25,9 @@ from raylite.policies.query import OwnSql
 from raylite.router.client.sync import Database
 from raylite.router.execution.background import background
 from raylite.router.features.files import loading
-from raylite.router.features.files.tables.batches import Batch, Encoder, Kinds
+from raylite.router.features.files.tables.batches import ColumnBatch, RowEncoder, ValueKinds
 from raylite.router.features.files.tables.options import Loaded, ReadOptions
-from raylite.router.features.files.tables.target import COLUMNS_SQL, Target, check_table_name
+from raylite.router.features.files.tables.target import COLUMNS_SQL, TargetTable, check_table_name
 
 T = TypeVar("T")
 
@@ -45,7 +45,7 @@ class Receipt(msgspec.Struct, frozen=True):
     attempt: str
     chunks: int
     rows: int
-    kinds: dict[str, Kinds]
+    kinds: dict[str, ValueKinds]
     notes: dict[str, str]
 
 
@@ -56,16 +56,16 @@ class Staging:
         """Create the staging table, and drop those that other drivers have abandoned."""
         check_table_name(table)
         self.name = STAGING_PREFIX + machine.token_hex(_ID_BYTES)
-        self.target = Target(table, _retried(database.prepare(OwnSql(COLUMNS_SQL)).bind(table).raw))
+        self.target = TargetTable(table, _retried(database.prepare(OwnSql(COLUMNS_SQL)).bind(table).raw))
         self.options = options or ReadOptions()
         _sweep(database)
         create = database.prepare(f"CREATE TABLE IF NOT EXISTS {self.name} {STAGING_COLUMNS}")
         date = database.prepare(f"INSERT OR IGNORE INTO {self.name} (attempt, number) VALUES ('started', 0)")
         _retried(partial(database.batch, [create, date]))
 
-    def stage(self, database: Database, batches: Iterable[Batch]) -> Receipt:
+    def stage(self, database: Database, batches: Iterable[ColumnBatch]) -> Receipt:
         """Store the rows of one attempt. After `close`, this fails and stores nothing."""
-        attempt, encoder, chunks = machine.token_hex(_ID_BYTES), Encoder(self.target, self.options), 0
+        attempt, encoder, chunks = machine.token_hex(_ID_BYTES), RowEncoder(self.target, self.options), 0
         insert = database.prepare(
             f"INSERT OR IGNORE INTO {self.name} (attempt, number, chunk) VALUES (?, ?, ?)"
         )
@@ -78,7 +78,7 @@ class Staging:
     def commit(self, database: Database, receipts: Iterable[Receipt], seconds: float) -> Loaded:
         """Load the rows of these attempts in one transaction, with a timeout of `seconds`."""
         chosen = {one.attempt: one for one in receipts}.values()
-        encoder = Encoder(self.target, self.options)
+        encoder = RowEncoder(self.target, self.options)
         for receipt in [
             one for one in chosen if one.rows
         ] or chosen:  # the types of an empty block are arbitrary
@@ -95,7 +95,7 @@ class Staging:
         )
         notes = {kind: note for one in chosen for kind, note in one.notes.items()}
         rows = sum(one.rows for one in chosen)
-        return loading.loaded(self.target, columns, rows, list(notes.values()), imported)
+        return loading.load_result(self.target, columns, rows, list(notes.values()), imported)
 
     def close(self, database: Database) -> None:
         """Drop the staging table. If that fails, a later write drops it."""

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from raylite.policies.errors import NotAllowed, ParameterError
 from raylite.router.client import api
 from raylite.router.client.sync import Database
-from raylite.router.execution.parameters import seconds_of
+from raylite.router.execution.parameters import timeout_seconds
 from raylite.router.features.files.tables.options import Loaded, ReadOptions
 from raylite.router.ray_data.staging import Staging
 
@@ -79,7 +79,7 @@ def write_dataset(
     reading = ReadOptions(types=dict(types or {}))
     handle = database if isinstance(database, Database) else api.connect(database)
     config = handle.inner.asker.config
-    seconds = seconds_of(timeout, config.max_query_seconds, config)
+    seconds = timeout_seconds(timeout, config.max_query_seconds, config)
     staging = Staging(handle, table, reading)
     try:
         sink = StagingSink(handle.name, staging)

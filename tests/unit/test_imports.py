@@ -3,7 +3,7 @@
 import subprocess
 import sys
 
-SERVER = "cluster cold features follower host hosting local primary registry replica routing scheduler service startup writer"
+SERVER = "cluster cold follower host hosting local primary registry replica routing scheduler service startup writer"
 SERVER_PACKAGES = {f"raylite.actors.{name}" for name in SERVER.split()}
 ENGINE = {"apsw", "raylite.actors.scheduler", "raylite.actors.sqlite"}
 
@@ -18,7 +18,7 @@ def test_client_loads_neither_ray_nor_the_server():
         "import raylite; raylite.connect, raylite.Database, raylite.drain_node, raylite.held_nodes"
     )
     assert "raylite.router.backends" in loaded
-    assert loaded & {"ray", *SERVER_PACKAGES, *ENGINE} == set()
+    assert loaded & {"ray", "raylite.actors.features", *SERVER_PACKAGES, *ENGINE} == set()
 
 
 def test_local_system_runs_without_ray():

@@ -10,11 +10,11 @@ from typing import TypeVar
 from raylite.policies import limits
 from raylite.policies.errors import Invalid, OutcomeUnknown, TransactionLost, Unreachable
 from raylite.policies.query import Mode
-from raylite.policies.query import Statement as Text
+from raylite.policies.query import Statement as SqlStatement
 from raylite.router.execution.askers import Asker
 from raylite.router.execution.background import background
-from raylite.router.execution.parameters import counted, seconds_of
-from raylite.router.execution.results import Asked
+from raylite.router.execution.parameters import checked_batch, timeout_seconds
+from raylite.router.execution.results import TimedAnswer
 from raylite.router.execution.transactions import TransactionAsker
 from raylite.router.features.calls.asker import FunctionAsker, run_unsuspended
 from raylite.router.query.write import WritePermit
@@ -31,7 +31,7 @@ class Blocking:
         self._asker, self._seconds = asker, seconds
 
     def _timeout(self, timeout: float | None) -> float:
-        return seconds_of(timeout, self._seconds, self._asker.config)
+        return timeout_seconds(timeout, self._seconds, self._asker.config)
 
     def _wait(
         self, ask: Callable[[float, WritePermit], Coroutine[object, object, T]], timeout: float | None
@@ -55,8 +55,10 @@ class Blocking:
                 raise Unreachable(error.database, error.reason) from None
             raise
 
-    async def _run(self, mode: Mode, texts: Sequence[Text], seconds: float, permit: WritePermit) -> Asked:
-        return await self._asker.ask(mode, counted(texts), seconds, permit)
+    async def _run(
+        self, mode: Mode, texts: Sequence[SqlStatement], seconds: float, permit: WritePermit
+    ) -> TimedAnswer:
+        return await self._asker.ask(mode, checked_batch(texts), seconds, permit)
 
 
 def call_soon(callback: Callable[[], None]) -> None:

@@ -24,11 +24,11 @@ from raylite.router.client.sync.session import DatabaseOrSession, Session
 from raylite.router.client.sync.statement import Statement
 from raylite.router.client.sync.transaction import Transaction
 from raylite.router.execution.background import background, run_read_only
-from raylite.router.execution.parameters import checked, seconds_of
+from raylite.router.execution.parameters import checked_statement, timeout_seconds
 from raylite.router.execution.results import Result, results_of
-from raylite.router.features.feed.settings import alter_feed, retention, table_names
+from raylite.router.features.feed.settings import alter_feed, retention_alteration, table_names
 from raylite.router.features.files.tables.options import Loaded
-from raylite.router.features.files.transfer.moving import Exported, ImportedFile, Watch
+from raylite.router.features.files.transfer.moving import Exported, ImportedFile, ProgressCallback
 
 T = TypeVar("T")
 
@@ -139,7 +139,7 @@ class Database(DatabaseOrSession):
             db.exec("CREATE TABLE items (name TEXT); CREATE INDEX items_name ON items (name)")
             ```
         """
-        asked = self._wait(partial(self._run, Mode.SCRIPT, (checked(Mode.SCRIPT, sql),)), timeout)
+        asked = self._wait(partial(self._run, Mode.SCRIPT, (checked_statement(Mode.SCRIPT, sql),)), timeout)
         return results_of(asked.answer, asked.round_trip_ms, asked.attempts)
 
     def with_session(self, constraint: str = FIRST_UNCONSTRAINED) -> Session:
@@ -347,7 +347,7 @@ class Database(DatabaseOrSession):
         data: bool = True,
         table: str | None = None,
         escape_formulas: bool = False,
-        progress: Watch | None = None,
+        progress: ProgressCallback | None = None,
         timeout: float | None = None,
     ) -> Exported:
         """Export the database as an SQL dump or a SQLite file, or one table as CSV, TSV, JSON, JSON Lines or Parquet.
@@ -386,7 +386,7 @@ class Database(DatabaseOrSession):
             db.export("orders.csv", table="orders")
             ```
         """
-        seconds = seconds_of(timeout, self._asker.config.max_query_seconds, self._asker.config)
+        seconds = timeout_seconds(timeout, self._asker.config.max_query_seconds, self._asker.config)
         work = self._inner.export(
             path, kind=kind, tables=tables, schema=schema, data=data, table=table, escape_formulas=escape_formulas,
             progress=progress, timeout=seconds,
@@ -398,7 +398,7 @@ class Database(DatabaseOrSession):
         path: str | os.PathLike[str],
         *,
         name: str | None = None,
-        progress: Watch | None = None,
+        progress: ProgressCallback | None = None,
         timeout: float | None = None,
     ) -> ImportedFile:
         """Import an SQL dump or a SQLite file in one transaction. If any part fails, nothing is applied.
@@ -431,7 +431,7 @@ class Database(DatabaseOrSession):
             copy.import_file("shop.sql")
             ```
         """
-        seconds = seconds_of(timeout, self._asker.config.max_query_seconds, self._asker.config)
+        seconds = timeout_seconds(timeout, self._asker.config.max_query_seconds, self._asker.config)
         work = self._inner.import_file(path, name=name, progress=progress, timeout=seconds)
         return background.run(work, seconds + limits.THREAD_GRACE_SECONDS)
 
@@ -487,7 +487,7 @@ class Database(DatabaseOrSession):
         Raises:
             ParameterError: A limit is negative or not a finite number.
         """
-        self._alter_feed(retention(keep_seconds, keep_bytes), timeout)
+        self._alter_feed(retention_alteration(keep_seconds, keep_bytes), timeout)
 
     def _alter_feed(self, alteration: Alteration, timeout: float | None) -> None:
         self._wait(partial(alter_feed, self._asker, alteration), timeout)
@@ -568,7 +568,7 @@ class Database(DatabaseOrSession):
         quotes: bool | None = None,
         key: str | None = None,
         sheet: str | None = None,
-        progress: Watch | None = None,
+        progress: ProgressCallback | None = None,
         timeout: float | None = None,
     ) -> Loaded:
         """Load a file, a data frame or Arrow data into a table in one transaction. If any row fails, nothing is loaded.
@@ -613,7 +613,7 @@ class Database(DatabaseOrSession):
             assert db.load("old_orders", "orders.csv").rows == 2
             ```
         """
-        seconds = seconds_of(timeout, self._asker.config.max_query_seconds, self._asker.config)
+        seconds = timeout_seconds(timeout, self._asker.config.max_query_seconds, self._asker.config)
         work = self._inner.load(
             table, source, kind=kind, types=types, encoding=encoding, delimiter=delimiter, decimal=decimal,
             header=header, skip_lines=skip_lines, quotes=quotes, key=key, sheet=sheet, progress=progress,

@@ -9,9 +9,14 @@ from raylite.policies.query import Mode
 from raylite.router.client.statements import AsyncStatement, batch_of
 from raylite.router.client.sync.base import Blocking
 from raylite.router.client.sync.statement import Statement
-from raylite.router.execution.parameters import Parameters, bound, checked, listed
+from raylite.router.execution.parameters import (
+    Parameters,
+    bound_statement,
+    checked_iterable,
+    checked_statement,
+)
 from raylite.router.execution.results import Result
-from raylite.router.features.vectors.search import explaining, search_statement
+from raylite.router.features.vectors.search import search_statement, translating_search_errors
 
 
 class Queries(Blocking):
@@ -42,7 +47,9 @@ class Queries(Blocking):
                 print(customer, qty)
             ```
         """
-        return Statement(AsyncStatement(self._asker, bound(sql, params)), self._seconds).all(timeout=timeout)
+        return Statement(AsyncStatement(self._asker, bound_statement(sql, params)), self._seconds).all(
+            timeout=timeout
+        )
 
     def executemany(self, sql: str, rows: Iterable[Parameters], *, timeout: float | None = None) -> Result:
         """Run one statement once for each row of values, atomically. This is short for `prepare(sql).run_many(rows)`.
@@ -55,7 +62,7 @@ class Queries(Blocking):
             db.executemany("INSERT INTO orders (customer, qty) VALUES (:customer, :qty)", rows)
             ```
         """
-        statement = Statement(AsyncStatement(self._asker, checked(Mode.RUN, sql)), self._seconds)
+        statement = Statement(AsyncStatement(self._asker, checked_statement(Mode.RUN, sql)), self._seconds)
         return statement.run_many(rows, timeout=timeout)
 
     def vector_search(
@@ -110,9 +117,9 @@ class Queries(Blocking):
             ```
         """
         text = search_statement(table, column, vector, k, where, params, columns, metric, effort, exact)
-        with explaining(table, column, vector):
+        with translating_search_errors(table, column, vector):
             return Statement(AsyncStatement(self._asker, text), self._seconds).all(timeout=timeout)
 
     def _batch(self, statements: Iterable[Statement | str], timeout: float | None) -> list[Result]:
-        inner = [one.inner if isinstance(one, Statement) else one for one in listed(statements)]
+        inner = [one.inner if isinstance(one, Statement) else one for one in checked_iterable(statements)]
         return self._wait(partial(batch_of, self._asker, inner), timeout)

@@ -9,7 +9,7 @@ from typing import Any, TypeVar, overload
 from raylite.actors.platform.machine import boottime
 from raylite.policies import limits
 from raylite.policies.query import Answer, Mode
-from raylite.policies.query import Statement as Text
+from raylite.policies.query import Statement as SqlStatement
 from raylite.router.client.deprecated import answer_mode
 from raylite.router.client.sessions import AsyncSession
 from raylite.router.client.sync.base import LEAST_SECONDS
@@ -234,7 +234,7 @@ class Session(DatabaseOrSession):
 
     def answer(
         self,
-        texts: Sequence[Text],
+        texts: Sequence[SqlStatement],
         *,
         mode: Mode | None = None,
         timeout: float | None = None,

@@ -11,9 +11,18 @@ from raylite.policies.query import Mode, Value
 from raylite.router.client.statements import AsyncStatement
 from raylite.router.client.sync.base import LEAST_SECONDS, Blocking
 from raylite.router.execution.background import background
+from raylite.router.execution.conversion import Bindable
 from raylite.router.execution.cursors import RowStream
-from raylite.router.execution.parameters import Bindable, Parameters, with_rows
-from raylite.router.execution.results import Asked, Result, Row, as_lists, first_of, nothing_sent, results_of
+from raylite.router.execution.parameters import Parameters, statement_with_rows
+from raylite.router.execution.results import (
+    Result,
+    Row,
+    TimedAnswer,
+    as_lists,
+    empty_result,
+    first_row_or_value,
+    results_of,
+)
 from raylite.router.features.live.queries import LiveQuery
 
 
@@ -139,9 +148,11 @@ class Statement(Blocking):
             assert result.meta.changes == 2
             ```
         """
-        text = with_rows(self.sql, rows)  # on this thread, because a generator may itself run queries
+        text = statement_with_rows(
+            self.sql, rows
+        )  # on this thread, because a generator may itself run queries
         if not text.rows:
-            return nothing_sent()
+            return empty_result()
         asked = self._wait(partial(self._run, Mode.MANY, (text,)), timeout)
         return results_of(asked.answer, asked.round_trip_ms, asked.attempts)[0]
 
@@ -174,7 +185,7 @@ class Statement(Blocking):
             assert find.bind(99).first() is None
             ```
         """
-        return first_of(self._ask(timeout).answer.results[0], column)
+        return first_row_or_value(self._ask(timeout).answer.results[0], column)
 
     def raw(self, *, column_names: bool = False, timeout: float | None = None) -> list[list[Value]]:
         """Run the statement and return each row as a list. Columns that share a name are all kept.
@@ -257,7 +268,7 @@ class Statement(Blocking):
         text = self._inner.text_for(self._asker.database_id)
         return LiveQuery(self._asker, text, self._timeout(timeout), idle_timeout)
 
-    def _ask(self, timeout: float | None) -> Asked:
+    def _ask(self, timeout: float | None) -> TimedAnswer:
         """Run the statement on this thread if it is a fast read, and on the background loop otherwise."""
         seconds = self._seconds if timeout is None else self._timeout(timeout)  # saves two calls per read
         began = boottime()

@@ -10,7 +10,7 @@ from typing import Self
 from raylite.policies import limits
 from raylite.policies.errors import OutcomeUnknown
 from raylite.policies.query import Answer, Mode
-from raylite.policies.query import Statement as Text
+from raylite.policies.query import Statement as SqlStatement
 from raylite.router.client.sessions import AsyncTransaction
 from raylite.router.client.sync.base import call_soon
 from raylite.router.client.sync.queries import Queries
@@ -75,7 +75,7 @@ class Transaction(Queries):
         """
         return self._batch(statements, timeout)
 
-    def answer(self, texts: Sequence[Text], *, mode: Mode, timeout: float | None = None) -> Answer:
+    def answer(self, texts: Sequence[SqlStatement], *, mode: Mode, timeout: float | None = None) -> Answer:
         """Internal: run statements in this transaction and return the raw response."""
         return self._wait(partial(self._run, mode, texts), timeout).answer
 

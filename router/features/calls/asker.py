@@ -8,9 +8,9 @@ from typing import TypeVar, cast
 from raylite.policies.config import Config
 from raylite.policies.errors import ParameterError
 from raylite.policies.query import Answer, Failure, Mode, Query, Statement, from_failure
-from raylite.router.execution.parameters import seconds_of
-from raylite.router.execution.results import Asked
-from raylite.router.execution.session_order import recalled
+from raylite.router.execution.parameters import timeout_seconds
+from raylite.router.execution.results import TimedAnswer
+from raylite.router.execution.session_order import counters_after
 from raylite.router.execution.transactions import TransactionAsker
 from raylite.router.query.router import Router
 from raylite.router.query.write import WritePermit
@@ -42,14 +42,14 @@ class FunctionAsker(TransactionAsker):
         self.ending: Mode | None = None
         self.is_over = False
 
-    def read(self, mode: Mode, statements: tuple[Statement, ...], seconds: float) -> Asked:
+    def read(self, mode: Mode, statements: tuple[Statement, ...], seconds: float) -> TimedAnswer:
         """Run a query on the calling thread. Unlike other askers, this one can run a write that way too."""
         answer = self._exchange(self, mode, statements, seconds)
         if isinstance(answer, Failure):
             raise from_failure(answer)
         if answer.wrote:
-            self.recalls = recalled(Query("", mode, statements, "", 0.0), answer, self.recalls)
-        return Asked(answer, 1, 0.0)
+            self.recalls = counters_after(Query("", mode, statements, "", 0.0), answer, self.recalls)
+        return TimedAnswer(answer, 1, 0.0)
 
     async def ask(
         self,
@@ -57,9 +57,11 @@ class FunctionAsker(TransactionAsker):
         statements: tuple[Statement, ...],
         seconds: float | None,
         permit: WritePermit | None = None,
-    ) -> Asked:
+    ) -> TimedAnswer:
         """Run a query without suspending the coroutine. See `Asker.ask`."""
-        return self.read(mode, statements, seconds_of(seconds, self.config.max_query_seconds, self.config))
+        return self.read(
+            mode, statements, timeout_seconds(seconds, self.config.max_query_seconds, self.config)
+        )
 
     def check_open(self) -> None:
         """Raise `ParameterError` if the transaction is over."""

@@ -22,7 +22,7 @@ Captures = list[object]
 """Every object that a function's pickle contains. Holding them keeps their identities unique."""
 
 CACHED_FUNCTIONS: Final = 256
-_OBJECTS: Final = 250
+_MAX_CAPTURED_OBJECTS: Final = 250
 """The most captured objects that are compared. A function that captures more is pickled for each call."""
 _IMMUTABLE: Final = frozenset(
     (type(None), bool, int, float, complex, str, bytes, range, object, CodeType, GetSetDescriptorType)
@@ -49,7 +49,7 @@ def captures_of(function: object) -> Captures | None:
             found += _UNBOUND, positions[id(value)]
         else:
             parts = _parts(value)
-            if parts is None or len(found) + len(pending) + len(parts) > _OBJECTS:
+            if parts is None or len(found) + len(pending) + len(parts) > _MAX_CAPTURED_OBJECTS:
                 return None
             positions[id(value)] = len(found)
             # Two classes with the same content differ, because results and exceptions refer to them.
@@ -85,9 +85,9 @@ def _parts(value: Any) -> list[Any] | None:
         except ValueError:  # an empty cell
             return None
     if kind in _COLLECTIONS:
-        return [*value] if len(value) < _OBJECTS else None
+        return [*value] if len(value) < _MAX_CAPTURED_OBJECTS else None
     if kind is dict:
-        return [*value, *value.values()] if len(value) < _OBJECTS else None
+        return [*value, *value.values()] if len(value) < _MAX_CAPTURED_OBJECTS else None
     if kind is type:
         members = vars(value)
         return [*value.__bases__, *members, *members.values()]

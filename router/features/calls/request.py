@@ -17,9 +17,9 @@ from raylite.policies.features.calls import PYTHON, Call, CallFailure, Returned,
 from raylite.policies.query import Answer, Mode, Statement, from_failure
 from raylite.router.execution.askers import Asker, PrimaryAsker
 from raylite.router.execution.conversion import type_name
-from raylite.router.execution.parameters import seconds_of
+from raylite.router.execution.parameters import timeout_seconds
 from raylite.router.execution.session_order import SessionAsker
-from raylite.router.execution.transactions import denial_in
+from raylite.router.execution.transactions import not_applied_error_in
 from raylite.router.features.calls.captures import CACHED_FUNCTIONS, Captures, are_same, captures_of
 from raylite.router.features.calls.pickling import PLAIN_TYPES, dump_request
 from raylite.router.query.ports import Reply
@@ -30,13 +30,13 @@ _NAME_CHARACTERS: Final = 200
 _DIGEST_BYTES: Final = 16
 
 
-class _Code(NamedTuple):
+class _PickledFunction(NamedTuple):
     pickled: bytes
     digest: bytes
     captures: Captures | None = None
 
 
-_cache: Final[dict[int, _Code]] = {}
+_cache: Final[dict[int, _PickledFunction]] = {}
 """The latest pickle of each function, by the identity of its code object."""
 
 
@@ -74,7 +74,10 @@ class FunctionCall:
     async def send(self, asker: Asker, seconds: float | None, permit: WritePermit | None = None) -> Reply:
         """Run the call on the primary. See `Asker.ask`."""
         assert isinstance(asker, PrimaryAsker | SessionAsker), "only databases and sessions have `call`"
-        left, statements = seconds_of(seconds, asker.seconds, asker.config), (Statement(label(self._name)),)
+        left, statements = (
+            timeout_seconds(seconds, asker.seconds, asker.config),
+            (Statement(label(self._name)),),
+        )
         code = self._code
         build = partial(Call, code=code.pickled, digest=code.digest, arguments=self._arguments, python=PYTHON)
         if isinstance(asker, SessionAsker):
@@ -89,7 +92,7 @@ class FunctionCall:
             if isinstance(answer, CallFailure):
                 _print(answer.returned)
                 if (raised := _exception(answer.returned.pickled)) is not None:
-                    if error.may_have_applied and denial_in(raised) is not None:
+                    if error.may_have_applied and not_applied_error_in(raised) is not None:
                         raise error from raised
                     raise raised from error
             raise error
@@ -104,7 +107,7 @@ class FunctionCall:
                 raise PartlyApplied(type(error).__name__, cause, "Its writes were committed.") from error
             raise FunctionError(self._name, reason) from error
 
-    def _cached_code(self, function: Callable[..., object], key: int) -> _Code:
+    def _cached_code(self, function: Callable[..., object], key: int) -> _PickledFunction:
         captures, known = captures_of(function), _cache.get(key)
         if known is not None and are_same(known.captures, captures):
             return known
@@ -116,14 +119,14 @@ class FunctionCall:
             _cache[key] = code
         return code
 
-    def _dump_function(self, function: Callable[..., object], *, with_own_code: bool) -> _Code:
+    def _dump_function(self, function: Callable[..., object], *, with_own_code: bool) -> _PickledFunction:
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise ParameterError(
                 f"the function {self._name} is a generator, which would run only after its transaction has ended",
                 "Return a list instead.",
             )
         pickled = _dump(f"the function {self._name}", function, with_own_code)
-        return _Code(pickled, hashlib.blake2b(pickled, digest_size=_DIGEST_BYTES).digest())
+        return _PickledFunction(pickled, hashlib.blake2b(pickled, digest_size=_DIGEST_BYTES).digest())
 
     def _dump_arguments(self, arguments: tuple[object, ...], *, with_own_code: bool) -> bytes:
         if PLAIN_TYPES.issuperset(map(type, arguments)):

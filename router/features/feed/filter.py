@@ -26,7 +26,7 @@ class TableFilter:
 
     def __init__(self, tables: Iterable[str]) -> None:
         self._tables = {folded(name) for name in tables}
-        self._held: Change | None = None
+        self._pending: Change | None = None
         self.cursor = ""
 
     def apply(self, changes: Iterable[Change]) -> list[Change]:
@@ -34,14 +34,14 @@ class TableFilter:
         passed: list[Change] = []
         for change in changes:
             if self._passes(change):
-                if self._held is not None:
-                    passed.append(self._held)
-                    self.cursor = self._held.cursor
-                self._held = change
-            if change.ends_transaction and self._held is not None:
-                passed.append(replace(self._held, ends_transaction=True))
-                self._held = None
-            if self._held is None:
+                if self._pending is not None:
+                    passed.append(self._pending)
+                    self.cursor = self._pending.cursor
+                self._pending = change
+            if change.ends_transaction and self._pending is not None:
+                passed.append(replace(self._pending, ends_transaction=True))
+                self._pending = None
+            if self._pending is None:
                 self.cursor = change.cursor
         return passed
 

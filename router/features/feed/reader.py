@@ -34,7 +34,7 @@ from raylite.router.query.watch import wait_for_commit
 Fields = dict[str, Value | list[str]]
 Operation = Literal["insert", "update", "delete", "schema", "gap"]
 
-_ENDS: Final = Statement(
+_POSITION_RANGE: Final = Statement(
     f"SELECT (SELECT min(position) FROM {CHANGES_TABLE}), (SELECT max(position) FROM {CHANGES_TABLE})",
     is_own=True,
 )
@@ -89,7 +89,7 @@ class Change(msgspec.Struct, frozen=True):
     sql: str = ""
 
 
-class _Row(NamedTuple):
+class _FeedRow(NamedTuple):
     position: int
     transaction: bytes
     time_us: int
@@ -138,10 +138,10 @@ class FeedReader:
         start = (cursor.position, cursor.count == WHOLE_RECORD) if cursor else (None, True)
         page = Statement(_PAGE, start, is_own=True)
         while True:
-            answer = await self._ask(_ENDS, page)
+            answer = await self._ask(_POSITION_RANGE, page)
             oldest, newest = cast("tuple[int, int]", answer.results[0].rows[0])
-            rows = [*map(_Row._make, answer.results[1].rows)]
-            if cursor is None or not (reason := _rejection(cursor, rows, oldest)):
+            rows = [*map(_FeedRow._make, answer.results[1].rows)]
+            if cursor is None or not (reason := _cursor_problem(cursor, rows, oldest)):
                 break
             if answer.primary or not isinstance(self._asker, SessionAsker):
                 raise ChangeCursorError(str(cursor), reason)
@@ -176,7 +176,7 @@ class FeedReader:
         self._bookmark, self._is_at_end = bookmark, False
         return True
 
-    def _decode(self, rows: Sequence[_Row]) -> list[Change]:
+    def _decode(self, rows: Sequence[_FeedRow]) -> list[Change]:
         """Return the changes after the cursor, whose row is the first. Advance the reader to the last row."""
         changes: list[Change] = []
         parts = [*self._parts]
@@ -191,9 +191,9 @@ class FeedReader:
         self._parts = parts
         return changes
 
-    def _changes_of(self, record: bytes, row: _Row) -> list[Change]:
+    def _changes_of(self, record: bytes, row: _FeedRow) -> list[Change]:
         try:
-            found = [*_described(_DECODER.decode(record))]
+            found = [*_changes_in_entries(_DECODER.decode(record))]
         except ValueError as error:
             where = f"position {row.position} of database {self._asker.router.name!r}"
             raise Corrupt("the change feed", where, str(error)) from error
@@ -228,7 +228,7 @@ def fields_of(table: Table | None) -> Fields | None:
     return None if table is None else msgspec.structs.asdict(table)
 
 
-def _rejection(cursor: Cursor, rows: Sequence[_Row], oldest: int) -> str:
+def _cursor_problem(cursor: Cursor, rows: Sequence[_FeedRow], oldest: int) -> str:
     """Return why a page does not continue from the cursor, or "" if it does."""
     if cursor.position < oldest:
         return _TRIMMED
@@ -237,7 +237,7 @@ def _rejection(cursor: Cursor, rows: Sequence[_Row], oldest: int) -> str:
     return _TRIMMED if rows[0].body is None else ""
 
 
-def _described(
+def _changes_in_entries(
     entries: Sequence[Entry],
 ) -> Iterator[tuple[str, Operation, Fields | None, Fields | None, str]]:
     table, columns = "", list[str]()

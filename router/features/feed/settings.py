@@ -65,7 +65,7 @@ def table_names(names: Sequence[object]) -> tuple[str, ...]:
     return tuple(map(str, names))
 
 
-def retention(keep_seconds: object, keep_bytes: object) -> Alteration:
+def retention_alteration(keep_seconds: object, keep_bytes: object) -> Alteration:
     """Return the alteration that sets these limits, or raise `ParameterError`."""
     seconds, size = _limit("keep_seconds", keep_seconds), _limit("keep_bytes", keep_bytes)
     return Alteration(

@@ -35,7 +35,7 @@ _STATE: Final = f"""
 """
 _SNAPSHOT: Final = f"{_STATE} -- and the rows of a snapshot"
 """The query for a snapshot. It differs from `_STATE` because statistics and the choice of connection go by the SQL."""
-_ATTEMPTS: Final = 5
+_SNAPSHOT_ATTEMPTS: Final = 5
 
 
 class FeedState(NamedTuple):
@@ -142,21 +142,21 @@ class Snapshot(BlockingIterator):
 async def take_snapshot(asker: Asker, names: Sequence[str], seconds: float | None) -> AsyncSnapshot:
     """Start reading these tables, or all tables of the feed. Start again if their schema changes meanwhile."""
     state = await read_state(asker, seconds)
-    for _ in range(_ATTEMPTS):
+    for _ in range(_SNAPSHOT_ATTEMPTS):
         if state is None:
             raise no_feed(asker)
-        tables = _chosen(state.settings, names)
+        tables = _selected_tables(state.settings, names)
         select = Statement(_SNAPSHOT, is_own=True, tables=tuple(one.name for one in tables))
         try:
             stream = await open_stream(asker, select, seconds)
         except StatementError:
             state = await read_state(asker, seconds)
-            if state is not None and _chosen(state.settings, names) == tables:
+            if state is not None and _selected_tables(state.settings, names) == tables:
                 raise
             continue
         first = await anext(stream)
         state = _state_of(asker, first[0])
-        if _chosen(state.settings, names) == tables:
+        if _selected_tables(state.settings, names) == tables:
             return AsyncSnapshot(stream, tables, state.cursor, first[1:])
         await stream.close()
     raise Unreachable(
@@ -166,7 +166,7 @@ async def take_snapshot(asker: Asker, names: Sequence[str], seconds: float | Non
     )
 
 
-def _chosen(settings: Settings, names: Sequence[str]) -> list[Table]:
+def _selected_tables(settings: Settings, names: Sequence[str]) -> list[Table]:
     tables = {folded(one.name): one for one in settings.tables}
     for name in names:
         if folded(name) not in tables:

@@ -11,7 +11,7 @@ from raylite.policies.errors import NotAllowed, ParameterError
 from raylite.router.execution.askers import Asker
 from raylite.router.execution.background import run_read_only
 from raylite.router.execution.iterators import AsyncioIterator, BlockingIterator, SingleWaiter
-from raylite.router.execution.parameters import seconds_of
+from raylite.router.execution.parameters import timeout_seconds
 from raylite.router.features.feed.reader import Change, FeedReader
 
 
@@ -30,7 +30,7 @@ class _Changes:
         is_number = isinstance(idle_timeout, int | float) and not isinstance(idle_timeout, bool)
         if idle_timeout is not None and not (is_number and idle_timeout >= 0):
             raise ParameterError(f"idle_timeout must be None or a number of seconds, not {idle_timeout!r}")
-        seconds = None if timeout is None else seconds_of(timeout, 0.0, asker.config)
+        seconds = None if timeout is None else timeout_seconds(timeout, 0.0, asker.config)
         self._reader = FeedReader(asker, after, follow=follow, seconds=seconds)
         self._database = asker.router.name
         self._idle_seconds = math.inf if idle_timeout is None else idle_timeout

@@ -18,17 +18,17 @@ from raylite.policies.session import FIRST_PRIMARY, begin
 from raylite.policies.sql.tokens import quoted
 from raylite.router.execution.askers import PrimaryAsker, select
 from raylite.router.execution.cursors import open_stream
-from raylite.router.execution.parameters import checked, seconds_of
+from raylite.router.execution.parameters import checked_statement, timeout_seconds
 from raylite.router.execution.session_order import session_of
-from raylite.router.features.files.tables.batches import Encoder
+from raylite.router.features.files.tables.batches import RowEncoder
 from raylite.router.features.files.tables.formats import Format, require_extra
 from raylite.router.features.files.tables.options import Loaded, ReadOptions
-from raylite.router.features.files.tables.output import Output
-from raylite.router.features.files.tables.target import COLUMNS_SQL, Target, check_table_name
+from raylite.router.features.files.tables.output import TableOutput
+from raylite.router.features.files.tables.target import COLUMNS_SQL, TargetTable, check_table_name
 from raylite.router.features.files.tables.upload import write_chunks, write_trailer
 from raylite.router.features.files.transfer.importing import Importer
 from raylite.router.features.files.transfer.local_files import regular_input, temporary_folder
-from raylite.router.features.files.transfer.moving import Exported, Step, Watch, on_thread
+from raylite.router.features.files.transfer.moving import Exported, ProgressCallback, Step, on_thread
 
 
 async def load(
@@ -36,20 +36,20 @@ async def load(
     table: str,
     source: object,
     options: ReadOptions,
-    progress: Watch | None,
+    progress: ProgressCallback | None,
     timeout: float | None,
 ) -> Loaded:
     """Convert the whole source on this machine, and then have the primary insert it. See `Database.load`."""
     require_extra("loading a table")
     stop = _deadline(asker, timeout)
-    target = await describe(asker, table, stop.seconds_left)
-    encoder, report = Encoder(target, options), partial(_report, stop, progress)
+    target = await describe_table(asker, table, stop.seconds_left)
+    encoder, report = RowEncoder(target, options), partial(_report, stop, progress)
     with temporary_folder() as folder:
         upload = folder / "rows"
         notes = await on_thread(partial(_convert, source, options, encoder, upload, stop, report), stop)
         columns = encoder.column_types()
         imported = await _apply(asker, upload, TableLoad(table, columns), stop, progress)
-    return loaded(target, columns, encoder.rows, notes, imported)
+    return load_result(target, columns, encoder.rows, notes, imported)
 
 
 async def load_staged(asker: PrimaryAsker, staged: TableLoad, timeout: float | None) -> Imported:
@@ -58,15 +58,15 @@ async def load_staged(asker: PrimaryAsker, staged: TableLoad, timeout: float | N
         return await _apply(asker, folder / "rows", staged, _deadline(asker, timeout), None)
 
 
-async def describe(asker: PrimaryAsker, table: str, seconds: float) -> Target:
+async def describe_table(asker: PrimaryAsker, table: str, seconds: float) -> TargetTable:
     """Return the columns of a table. A table that does not exist has none."""
     check_table_name(table)
     timeout = min(max(seconds, 0.001), asker.seconds)
-    return Target(table, await select(asker, COLUMNS_SQL, (table,), timeout))
+    return TargetTable(table, await select(asker, COLUMNS_SQL, (table,), timeout))
 
 
-def loaded(
-    target: Target, columns: dict[str, ColumnType], rows: int, notes: Sequence[str], imported: Imported
+def load_result(
+    target: TargetTable, columns: dict[str, ColumnType], rows: int, notes: Sequence[str], imported: Imported
 ) -> Loaded:
     """Return the result of a load. The columns of an existing table keep their names and types."""
     declared = {}
@@ -82,7 +82,7 @@ async def export_table(
     tables: Sequence[str],
     table_format: Format,
     escape_formulas: bool,
-    progress: Watch | None,
+    progress: ProgressCallback | None,
     timeout: float | None,
 ) -> Exported:
     """Stream one snapshot of a table into a file. See `Database.export`."""
@@ -94,12 +94,12 @@ async def export_table(
     if table_format is Format.PARQUET:
         require_extra("writing Parquet")
     stop = _deadline(asker, timeout)
-    target = await describe(asker, tables[0], stop.seconds_left)
+    target = await describe_table(asker, tables[0], stop.seconds_left)
     if not target.columns:
         raise ParameterError(f"there is no table {target.table!r} to export")
     session = session_of(asker, begin(FIRST_PRIMARY))
-    statement = checked(Mode.RUN, OwnSql(f"SELECT * FROM {quoted(target.table)}"))
-    with Output(path, table_format, stop) as output:
+    statement = checked_statement(Mode.RUN, OwnSql(f"SELECT * FROM {quoted(target.table)}"))
+    with TableOutput(path, table_format, stop) as output:
         async with await open_stream(session, statement, max(stop.seconds_left, 0.001)) as rows:
             await on_thread(partial(output.start, target, rows.columns, escape_formulas), stop)
             async for batch in rows:
@@ -112,15 +112,15 @@ async def export_table(
 def _convert(
     source: object,
     options: ReadOptions,
-    encoder: Encoder,
+    encoder: RowEncoder,
     upload: Path,
     stop: Stop,
     report: Callable[[Step], None],
 ) -> list[str]:
     """Write the source's rows to `upload`, and return the notes. Temporary files go into the same folder. Blocks."""
-    from raylite.router.features.files.tables.sources import Reading  # noqa: PLC0415 - it needs the extra
+    from raylite.router.features.files.tables.sources import SourceReader  # noqa: PLC0415 - it needs the extra
 
-    reading = Reading(encoder.target, options, report)
+    reading = SourceReader(encoder.target, options, report)
     if isinstance(source, str | os.PathLike):
         name = os.fsdecode(source)
         path = regular_input(Path(name), upload.parent, stop, report)
@@ -132,7 +132,7 @@ def _convert(
 
 
 async def _apply(
-    asker: PrimaryAsker, upload: Path, trailer: TableLoad, stop: Stop, progress: Watch | None
+    asker: PrimaryAsker, upload: Path, trailer: TableLoad, stop: Stop, progress: ProgressCallback | None
 ) -> Imported:
     await on_thread(partial(write_trailer, upload, trailer), stop)
     importer = Importer(asker.router, asker.database_id, stop, progress or (lambda step: None))
@@ -141,10 +141,10 @@ async def _apply(
 
 def _deadline(asker: PrimaryAsker, timeout: float | None) -> Stop:
     config = asker.config
-    return Stop(seconds_of(timeout, config.max_query_seconds, config))
+    return Stop(timeout_seconds(timeout, config.max_query_seconds, config))
 
 
-def _report(stop: Stop, progress: Watch | None, step: Step) -> None:
+def _report(stop: Stop, progress: ProgressCallback | None, step: Step) -> None:
     stop.check()
     if progress is not None:
         progress(step)

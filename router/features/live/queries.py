@@ -24,8 +24,8 @@ from raylite.router.execution.askers import Asker, PrimaryAsker
 from raylite.router.execution.background import run_read_only
 from raylite.router.execution.iterators import AsyncioIterator, BlockingIterator, SingleWaiter
 from raylite.router.execution.json_encoding import encodes_as_object
-from raylite.router.execution.parameters import seconds_of
-from raylite.router.execution.results import Asked, Result, results_of
+from raylite.router.execution.parameters import timeout_seconds
+from raylite.router.execution.results import Result, TimedAnswer, results_of
 from raylite.router.execution.session_order import SessionAsker, session_of
 from raylite.router.query.watch import poll
 
@@ -82,7 +82,7 @@ class ResultPoller:
         ):  # different counters would keep sessions from sharing runs
             self._query = replace(self._query, recalls=None)
 
-    async def wait(self, idle_seconds: float) -> Asked | None:
+    async def wait(self, idle_seconds: float) -> TimedAnswer | None:
         """Return a result that differs from the last accepted one, or None if none appears within `idle_seconds`.
 
         The same result is returned again until it is passed to `accept`, so an interrupt loses nothing.
@@ -104,7 +104,7 @@ class ResultPoller:
             )
             answer, attempts = await poll(session.router, query)
             if answer.results:
-                return Asked(answer, attempts, 1000 * (boottime() - began))
+                return TimedAnswer(answer, attempts, 1000 * (boottime() - began))
             self._after = answer.seen
             if not after:
                 session.saw(answer.bookmark)
@@ -113,7 +113,7 @@ class ResultPoller:
                     return None
                 self._after = ""  # no run has seen the latest commit yet, so one last run decides
 
-    def accept(self, asked: Asked) -> str:
+    def accept(self, asked: TimedAnswer) -> str:
         """Record that the consumer has a result, and return the result's bookmark. Any thread may call this."""
         answer = asked.answer
         self.session.saw(answer.bookmark)
@@ -128,7 +128,9 @@ class _LiveQuery:
         self, asker: Asker, statement: Statement, seconds: float | None, idle_seconds: float | None
     ) -> None:
         session = _watching_session(asker)
-        self._poller = ResultPoller(session, statement, seconds_of(seconds, session.seconds, asker.config))
+        self._poller = ResultPoller(
+            session, statement, timeout_seconds(seconds, session.seconds, asker.config)
+        )
         self._sql, self._idle_seconds = statement.sql, _checked_idle(idle_seconds)
         self._waiter = SingleWaiter(
             "another thread or task is already waiting for this live query",
@@ -143,11 +145,11 @@ class _LiveQuery:
             "pickling a live query", "Pass the statement, and call `watch()` in the other process."
         )
 
-    async def _wait(self) -> Asked | None:
+    async def _wait(self) -> TimedAnswer | None:
         """Return the next result, or None if the iterator was closed or the idle timeout has passed."""
         return await self._waiter.wait(partial(self._poller.wait, self._idle_seconds))
 
-    def _accept(self, asked: Asked | None) -> LiveResult | None:
+    def _accept(self, asked: TimedAnswer | None) -> LiveResult | None:
         if asked is None:
             return None
         result = results_of(asked.answer, asked.round_trip_ms, asked.attempts)[0]

@@ -38,7 +38,7 @@ from raylite.policies.query import Mode, Value
 from raylite.policies.session import FIRST_PRIMARY, begin
 from raylite.policies.sql.tokens import quoted
 from raylite.router.execution.askers import PrimaryAsker, select
-from raylite.router.execution.parameters import bound, checked, seconds_of
+from raylite.router.execution.parameters import bound_statement, checked_statement, timeout_seconds
 from raylite.router.execution.session_order import session_of
 from raylite.router.features.files.transfer.moving import on_thread
 from raylite.router.features.vectors.search import check_metric, check_names
@@ -46,7 +46,7 @@ from raylite.router.features.vectors.search import check_metric, check_names
 _POLL: Final = Backoff(0.005, 0.25)
 _LEAST_SECONDS: Final = 0.001
 _SAMPLE_BATCH_BYTES: Final = 1 << 20
-_TABLE: Final = """SELECT t.name, t.type = 'table' AND NOT t.wr AND t.name NOT LIKE 'sqlite~_%' ESCAPE '~',
+_COLUMN_CHECK_SQL: Final = """SELECT t.name, t.type = 'table' AND NOT t.wr AND t.name NOT LIKE 'sqlite~_%' ESCAPE '~',
     (SELECT name FROM pragma_table_xinfo(?1) WHERE name = ?2 COLLATE NOCASE),
     (SELECT count(*) FROM pragma_table_xinfo(?1) WHERE name = '_rowid_' COLLATE NOCASE)
     FROM pragma_table_list(?1) AS t"""
@@ -75,23 +75,23 @@ async def create_index(
     from raylite.router.features.vectors import training  # noqa: PLC0415
 
     training.check_available()
-    work = _Work(asker, table, column, timeout)
-    await work.check_column()
-    existing = await work.settled()
+    vectors = _VectorColumn(asker, table, column, timeout)
+    await vectors.check_column()
+    existing = await vectors.wait_until_built()
     if dimensions is None:
-        dimensions = existing.dimensions if existing else await work.first_dimensions()
+        dimensions = existing.dimensions if existing else await vectors.first_dimensions()
     _check_dimensions(dimensions)
     metric = metric or (existing.metric if existing else "cosine")
-    rows = await work.count()
+    rows = await vectors.count()
     if existing and not (rebuild or existing.problem):
         is_same = (existing.metric, existing.dimensions) == (metric, dimensions)
         if is_same and not needs_training(existing.trained_rows, rows, dimensions):
             return existing
-    await work.check_vectors(dimensions)
+    await vectors.check_vectors(dimensions)
     request = IndexRequest(table, column, metric, dimensions)
     if needs_training(0, rows, dimensions):
-        request = await work.train(request, rows)
-    created = await work.submit(request)
+        request = await vectors.train(request, rows)
+    created = await vectors.submit(request)
     if created is None or created.problem:
         reason = created.problem if created else "the table or the index was dropped meanwhile"
         raise ParameterError(f"the vector index on {table}.{column} could not be built: {reason}")
@@ -101,10 +101,10 @@ async def create_index(
 async def drop_index(asker: PrimaryAsker, table: str, column: str, timeout: float | None) -> bool:
     """Drop a column's index, and return whether it had one. See `Database.drop_vector_index`."""
     check_names(table, column)
-    work = _Work(asker, table, column, timeout)
-    if await work.index() is None:
+    vectors = _VectorColumn(asker, table, column, timeout)
+    if await vectors.index() is None:
         return False
-    await work.submit(IndexRequest(table, column))
+    await vectors.submit(IndexRequest(table, column))
     return True
 
 
@@ -118,12 +118,12 @@ def _check_dimensions(dimensions: object) -> None:
         )
 
 
-class _Work:
+class _VectorColumn:
     """The queries about one column, under one deadline. The scans run on the nearest replica."""
 
     def __init__(self, asker: PrimaryAsker, table: str, column: str, timeout: float | None) -> None:
         config = asker.config
-        self._timeout = seconds_of(timeout, config.max_query_seconds, config)
+        self._timeout = timeout_seconds(timeout, config.max_query_seconds, config)
         self._stop = Stop(self._timeout)
         self._primary, self._session = asker, session_of(asker, begin(FIRST_PRIMARY))
         self._table, self._column = table, column
@@ -132,7 +132,7 @@ class _Work:
 
     async def check_column(self) -> None:
         """Raise unless the column can have an index."""
-        match await self._select(_TABLE, self._table, self._column):
+        match await self._select(_COLUMN_CHECK_SQL, self._table, self._column):
             case []:
                 raise ParameterError(f"there is no table {self._table!r}")
             case [(_, _, None, _)]:
@@ -189,20 +189,24 @@ class _Work:
         sample = np.frombuffer(packed, np.float32).reshape(-1, request.dimensions)
         if len(sample) < min(size, rows) // 2:  # most rows were deleted meanwhile
             return request
-        return await on_thread(partial(train, request, sample, rows, self._check), self._stop)
+        return await on_thread(partial(train, request, sample, rows, self._check_deadline), self._stop)
 
     async def submit(self, request: IndexRequest) -> VectorIndex | None:
         """Store a request, wait until the primary has carried it out, and return the column's index."""
         values = msgspec.structs.astuple(request)
-        insert = bound(f"INSERT OR REPLACE INTO {REQUESTS} VALUES ({', '.join('?' * len(values))})", values)
-        await self._primary.ask(Mode.BATCH, (checked(Mode.RUN, CREATE_REQUESTS), insert), self._seconds())
+        insert = bound_statement(
+            f"INSERT OR REPLACE INTO {REQUESTS} VALUES ({', '.join('?' * len(values))})", values
+        )
+        await self._primary.ask(
+            Mode.BATCH, (checked_statement(Mode.RUN, CREATE_REQUESTS), insert), self._seconds_left()
+        )
         try:
-            return await self.settled()
+            return await self.wait_until_built()
         except Unavailable as error:
             reason = f"the primary has accepted the change of the vector index, but not finished it: {error.summary}"
             raise OutcomeUnknown(self._primary.router.name, reason) from error
 
-    async def settled(self) -> VectorIndex | None:
+    async def wait_until_built(self) -> VectorIndex | None:
         """Wait until the column's index is not being built, and return it."""
         for attempt in count():
             index = await self.index()
@@ -214,17 +218,17 @@ class _Work:
     async def index(self) -> VectorIndex | None:
         """Return the column's vector index, or None if it has none."""
         key = folded(self._table), folded(self._column)
-        found = await list_indexes(self._primary, self._seconds())
+        found = await list_indexes(self._primary, self._seconds_left())
         return next((one for one in found if (folded(one.table), folded(one.column)) == key), None)
 
     async def _select(self, sql: str, *params: Value) -> list[tuple[Any, ...]]:
-        return await select(self._session, sql, params, self._seconds())
+        return await select(self._session, sql, params, self._seconds_left())
 
-    def _seconds(self) -> float:
-        self._check()
+    def _seconds_left(self) -> float:
+        self._check_deadline()
         return min(max(self._stop.seconds_left, _LEAST_SECONDS), self._timeout)
 
-    def _check(self) -> None:
+    def _check_deadline(self) -> None:
         if self._stop.is_due:
             raise Interrupted(
                 f"the work on the vector index of {self._table}.{self._column}", "Use a longer timeout."

@@ -20,7 +20,7 @@ from raylite.policies.features.vectors import (
 from raylite.policies.query import Statement, Value
 from raylite.policies.sql.tokens import TokenKind, quoted, tokens_of
 from raylite.router.execution.conversion import type_name
-from raylite.router.execution.parameters import Parameters, bound
+from raylite.router.execution.parameters import Parameters, bound_statement
 
 _FILTERED_FACTOR: Final = 10
 """A search with a filter asks the index for this many times as many neighbours."""
@@ -57,14 +57,14 @@ def search_statement(
     own = (
         table,
         column,
-        as_query(vector),
+        query_vector_bytes(vector),
         neighbours,
         metric,
         0 if exact else effort,
         _MATCHES_PER_ROW * tuned,
         k,
     )
-    return bound(_sql(table, column, where, names), (*given, *own))
+    return bound_statement(_sql(table, column, where, names), (*given, *own))
 
 
 @lru_cache(64)
@@ -104,7 +104,7 @@ WHERE b.distance IS NOT NULL ORDER BY b.distance, b.id"""
 def _filter_values(where: str | None, params: Parameters) -> tuple[Value, ...]:
     if where is not None and not (isinstance(where, str) and where.strip()):
         raise ParameterError(f"`where` must be an SQL condition, not {where!r}")
-    given = bound(where or "1", params).params
+    given = bound_statement(where or "1", params).params
     count, names = 0, set()
     for _, marker, _ in tokens_of(where or "", TokenKind.PARAMETER):
         if marker[1:].isdigit() and marker[0] == "?":
@@ -117,7 +117,7 @@ def _filter_values(where: str | None, params: Parameters) -> tuple[Value, ...]:
     return given
 
 
-def as_query(vector: Any) -> bytes:
+def query_vector_bytes(vector: Any) -> bytes:
     """Return a sequence or array of numbers as float32 values. Bytes are taken to be such values already."""
     import numpy as np  # noqa: PLC0415 - programs without vectors do not pay for the import
 
@@ -153,13 +153,13 @@ def check_metric(metric: object) -> None:
 
 
 @contextmanager
-def explaining(table: str, column: str, vector: object) -> Generator[None]:
+def translating_search_errors(table: str, column: str, vector: object) -> Generator[None]:
     """Replace the errors that SQLite reports in terms of the generated statement."""
     try:
         yield
     except StatementError as error:
         if error.message.endswith("_distance: bad arguments"):
-            dimensions = len(as_query(vector)) // ELEMENT_BYTES
+            dimensions = len(query_vector_bytes(vector)) // ELEMENT_BYTES
             raise ParameterError(
                 f"the query has {dimensions} dimensions, but a value in {table}.{column} is not a blob of "
                 f"{dimensions} float32 values",

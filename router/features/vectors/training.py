@@ -20,7 +20,7 @@ from raylite.policies import limits
 from raylite.policies.errors import NotAllowed
 from raylite.policies.features.vectors import MIN_OVERSAMPLING, TUNED_K, IndexRequest
 
-_RECALL: Final = 0.98
+_TARGET_RECALL: Final = 0.98
 """The recall that training aims for on the sample. It leaves a margin for the error of the estimate."""
 _QUANTIZER_RECALL: Final = 0.992
 """The recall to reach if all buckets are scanned. The rest of the permitted loss is left to the choice of buckets."""
@@ -74,9 +74,15 @@ def train(
             connection.execute("INSERT INTO sample (cmd, arg) VALUES ('rebuild', ?)", (model,))
             # The ten nearest rows of the table are as far away as fewer rows of the sample.
             k = max(1, round(TUNED_K * len(sample) / rows))
-            trial = _Trial(connection, queries, _nearest(queries, vectors, k, request.metric), k, check)
-            oversampling = _first(_OVERSAMPLINGS, lambda one: trial.recall(buckets, one) >= _QUANTIZER_RECALL)
-            probes = _first(range(1, buckets + 1), lambda one: trial.recall(one, oversampling) >= _RECALL)
+            trial = _RecallTrial(
+                connection, queries, _exact_neighbours(queries, vectors, k, request.metric), k, check
+            )
+            oversampling = _smallest_sufficient(
+                _OVERSAMPLINGS, lambda one: trial.recall(buckets, one) >= _QUANTIZER_RECALL
+            )
+            probes = _smallest_sufficient(
+                range(1, buckets + 1), lambda one: trial.recall(one, oversampling) >= _TARGET_RECALL
+            )
             recall = round(trial.recall(probes, oversampling), 3)
     except (apsw.Error, MemoryError) as error:
         check()
@@ -94,12 +100,12 @@ def _code_bytes(dimensions: int) -> int:
     return next(one for one in codes if (one - 1) * -(-dimensions // one) < dimensions)
 
 
-def _first(choices: Sequence[int], suffices: Callable[[int], bool]) -> int:
+def _smallest_sufficient(choices: Sequence[int], suffices: Callable[[int], bool]) -> int:
     """Return the smallest choice that suffices, or else the largest."""
     return choices[bisect_left(choices, True, hi=len(choices) - 1, key=suffices)]
 
 
-def _nearest(
+def _exact_neighbours(
     queries: NDArray[np.float32], vectors: NDArray[np.float32], k: int, metric: str
 ) -> list[set[int]]:
     """Return for each query the vectors that are at most as far as its k-th neighbour."""
@@ -120,7 +126,7 @@ def _nearest(
     return found
 
 
-class _Trial:
+class _RecallTrial:
     """Searches the index of the sample with held-out queries."""
 
     def __init__(

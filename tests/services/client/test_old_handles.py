@@ -5,7 +5,7 @@ from datetime import UTC, datetime
 import pytest
 
 import raylite
-from raylite.router.client.database import Desk
+from raylite.router.client.database import AdminOperations
 from raylite.router.client.process import process
 from raylite.router.execution.background import background
 
@@ -33,7 +33,7 @@ CALLS = {
 }
 
 
-@pytest.mark.parametrize("method", [name for name in vars(Desk) if not name.startswith("_")])
+@pytest.mark.parametrize("method", [name for name in vars(AdminOperations) if not name.startswith("_")])
 def test_administrative_call_compares_the_id(old, method):
     db, _, bookmark = old
     with pytest.raises(raylite.DatabaseNotFound, match="shop"):

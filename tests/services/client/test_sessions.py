@@ -20,7 +20,7 @@ from raylite.policies.errors import (
     StatementError,
 )
 from raylite.router.client.sync import Database
-from raylite.router.execution.parameters import Bindable
+from raylite.router.execution.conversion import Bindable
 
 
 @pytest.fixture

@@ -16,7 +16,7 @@ from raylite.actors.features.files import imports
 from raylite.actors.writer.file import PrimaryFile
 from raylite.policies import limits
 from raylite.policies.errors import DrainIncomplete, OutcomeUnknown, TransactionLost
-from raylite.router.features.files.transfer.moving import Way
+from raylite.router.features.files.transfer.moving import TransferPeer
 
 PRIMARY = "primary:shop"
 
@@ -214,15 +214,15 @@ def test_move_waits_for_the_checksum_of_an_import(tmp_path):
 def test_long_transfer_starts_again_after_a_move(request_, tmp_path):
     async def use(system, driver):
         database = await created(driver, "shop", placement="dedicated")
-        ask_way = Way.ask
+        ask_way = TransferPeer.ask
 
         async def opened_slowly(way, request, kind):
-            reply, Way.ask = await ask_way(way, request, kind), ask_way
+            reply, TransferPeer.ask = await ask_way(way, request, kind), ask_way
             await asyncio.sleep(1.5 * database.seconds)
             await move(system, driver)
             return reply
 
-        Way.ask = opened_slowly
+        TransferPeer.ask = opened_slowly
         await request_(database, 1, tmp_path)
         assert await rows(database) == [1]
 

@@ -18,13 +18,18 @@ from raylite.router.features.files.tables.batches import (
     EXACT_INTEGER,
     INTEGERS,
     PLAIN_TYPES,
-    Batch,
-    Kinds,
-    Values,
+    ColumnBatch,
+    ColumnValues,
+    ValueKinds,
 )
-from raylite.router.features.files.tables.options import ReadOptions, Wanted, shown, type_option
+from raylite.router.features.files.tables.options import (
+    ReadOptions,
+    TargetType,
+    excerpt,
+    type_option,
+)
 from raylite.router.features.files.tables.saved_index import SavedIndex
-from raylite.router.features.files.tables.target import Target, check_column_names
+from raylite.router.features.files.tables.target import TargetTable, check_column_names
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -47,13 +52,13 @@ class ArrowSource:
         notes: What was changed or assumed, once for each column. Each note is its own key.
     """
 
-    def __init__(self, target: Target, options: ReadOptions) -> None:
+    def __init__(self, target: TargetTable, options: ReadOptions) -> None:
         self._target, self._options = target, options
         self.notes: dict[str, str] = {}
 
     def from_stream(
         self, schema: pa.Schema, parts: Iterable[pa.RecordBatch | pa.Table], rows: int | None
-    ) -> Iterator[Batch]:
+    ) -> Iterator[ColumnBatch]:
         """Yield batches of bounded size, and at least one. `rows` is the length of the whole source, if known."""
         check_column_names(schema.names)
         index = SavedIndex(schema, rows, self._target)
@@ -64,7 +69,7 @@ class ArrowSource:
             batch for data in itertools.chain([empty], parts) for batch in from_arrow(data, self)
         )
 
-    def from_pandas(self, frame: pd.DataFrame) -> Iterator[Batch]:
+    def from_pandas(self, frame: pd.DataFrame) -> Iterator[ColumnBatch]:
         """Yield the rows in batches of bounded size, and at least one batch. Named index levels become columns."""
         levels = [
             at for at, name in enumerate(frame.index.names) if name is not None and name not in frame.columns
@@ -84,34 +89,34 @@ class ArrowSource:
 
     def note(self, column: str, text: str) -> None:
         """Add a note. `text` continues a sentence that starts with the column's name."""
-        note = f"Column {shown(column)} {text}"
+        note = f"Column {excerpt(column)} {text}"
         self.notes[note] = note
 
-    def _from_series(self, name: str, series: pd.Series[Any]) -> Values:
+    def _from_series(self, name: str, series: pd.Series[Any]) -> ColumnValues:
         if (
             series.dtype == object
         ):  # Arrow refuses a mix of types, or converts it silently; SQLite can keep it
             values = series.where(series.notna(), None).tolist()
             types = set(map(type, values))
             if types <= PLAIN_TYPES and all(one in INTEGERS for one in values if type(one) is int):
-                return Values.of(values)
+                return ColumnValues.of(values)
             if types <= {dict, list, type(None)}:
                 return self._as_json(name, values)
             groups = _positions_by_type(values)
             if len(groups) > 1:
-                kinds = Kinds.NONE
+                kinds = ValueKinds.NONE
                 for positions in groups:
                     part = self._from_series(name, series.iloc[positions])
                     kinds |= part.kinds
                     for at, value in zip(positions, part.values, strict=True):
                         values[at] = value
-                return Values(kinds, values)
+                return ColumnValues(kinds, values)
         try:
             return self.convert(name, pa.array(series, from_pandas=True))
         except (pa.ArrowException, OverflowError, TypeError) as error:
             raise _unconvertible(name, error) from error
 
-    def convert(self, name: str, column: Any) -> Values:
+    def convert(self, name: str, column: Any) -> ColumnValues:
         """Convert one array. Raise `ParameterError` if SQLite cannot store its values."""
         try:
             return self._convert(name, column)
@@ -120,11 +125,13 @@ class ArrowSource:
         except KeyError as error:
             raise _unconvertible(name, "a map has the same key twice, which JSON cannot hold") from error
 
-    def _convert(self, name: str, column: Any) -> Values:  # noqa: PLR0912 - one branch for each family of types
+    def _convert(self, name: str, column: Any) -> ColumnValues:  # noqa: PLR0912 - one branch for each family of types
         kind = column.type
         if isinstance(kind, pa.BaseExtensionType):
             if kind.extension_name == "arrow.uuid":
-                return Values(Kinds.TEXT, [None if one is None else str(one) for one in column.to_pylist()])
+                return ColumnValues(
+                    ValueKinds.TEXT, [None if one is None else str(one) for one in column.to_pylist()]
+                )
             if len(getattr(kind, "shape", ())) == 1 and _is_vector(kind.storage_type):
                 return self._convert(name, column.cast(kind.storage_type))
             if pa.types.is_nested(kind.storage_type):  # a tensor, for example
@@ -136,7 +143,7 @@ class ArrowSource:
         elif pa.types.is_run_end_encoded(kind):
             return self._convert(name, compute.run_end_decode(column))
         elif pa.types.is_null(kind):
-            return Values(Kinds.NONE, [None] * len(column))
+            return ColumnValues(ValueKinds.NONE, [None] * len(column))
         elif pa.types.is_integer(kind) or pa.types.is_boolean(kind):
             return integers(column.cast(pa.int64()))
         elif pa.types.is_floating(kind):
@@ -144,13 +151,13 @@ class ArrowSource:
             if compute.any(is_nan := compute.is_nan(reals)).as_py():
                 reals = compute.if_else(is_nan, None, reals)
                 self.note(name, "has NULL in place of NaN, which SQLite cannot store.")
-            return Values(Kinds.REAL, reals.to_pylist())
+            return ColumnValues(ValueKinds.REAL, reals.to_pylist())
         elif kind in (pa.string(), pa.large_string(), pa.string_view()):
-            return Values(Kinds.TEXT, column.to_pylist())
+            return ColumnValues(ValueKinds.TEXT, column.to_pylist())
         elif kind in (pa.binary(), pa.large_binary(), pa.binary_view()) or pa.types.is_fixed_size_binary(
             kind
         ):
-            return Values(Kinds.BLOB, column.to_pylist())
+            return ColumnValues(ValueKinds.BLOB, column.to_pylist())
         elif pa.types.is_decimal(kind):
             return self._from_decimal(name, column)
         elif pa.types.is_duration(kind):
@@ -159,24 +166,24 @@ class ArrowSource:
             return self._convert(name, compute.divide(ticks, _PER_SECOND[kind.unit]))
         elif pa.types.is_date(kind) or pa.types.is_time(kind) or pa.types.is_timestamp(kind):
             if (zone := getattr(kind, "tz", None)) not in (None, "UTC", "Etc/UTC", "+00:00"):
-                self.note(name, f"has times in the zone {shown(str(zone))}, which were stored in UTC.")
+                self.note(name, f"has times in the zone {excerpt(str(zone))}, which were stored in UTC.")
             return self._convert(name, _from_time(name, column))
-        elif _is_vector(kind) and self._target.wanted(name, self._options) is not Wanted.TEXT:
+        elif _is_vector(kind) and self._target.wanted(name, self._options) is not TargetType.TEXT:
             if any(one.null_count for one in leaves(column)):
                 self.note(name, "has vectors with missing elements, which were stored as NaN.")
-            return Values(Kinds.BLOB, [_packed(one.values) for one in column])
+            return ColumnValues(ValueKinds.BLOB, [_packed(one.values) for one in column])
         elif pa.types.is_nested(kind):
             return self._as_json(name, column.to_pylist(maps_as_pydicts="strict"))
         raise _unconvertible(name, f"SQLite has no equivalent of {kind}")
 
-    def _from_decimal(self, name: str, column: Any) -> Values:
+    def _from_decimal(self, name: str, column: Any) -> ColumnValues:
         """Return numbers if they keep all digits that the type can have, and otherwise text."""
         kind, wanted = column.type, self._target.wanted(name, self._options)
         text = column.cast(pa.string())  # Arrow's direct cast to a double can be off by one bit
         if kind.scale == 0 and kind.precision <= _INTEGER_DIGITS:
             return integers(text.cast(pa.int64()))
-        if kind.precision <= _REAL_DIGITS and wanted is not Wanted.TEXT:
-            return Values(Kinds.REAL, text.cast(pa.float64()).to_pylist())
+        if kind.precision <= _REAL_DIGITS and wanted is not TargetType.TEXT:
+            return ColumnValues(ValueKinds.REAL, text.cast(pa.float64()).to_pylist())
         plain = [f"{Decimal(one):f}" if one and "E" in one else one for one in text.to_pylist()]
         if wanted is None:
             self.note(
@@ -184,17 +191,21 @@ class ArrowSource:
                 "has decimals that can have more digits than SQLite's numbers, so they were stored as text. "
                 f"To store numbers, pass {type_option(name, 'REAL' if kind.scale > 0 else 'INTEGER')}.",
             )
-        elif self._options.decimal == "," and wanted in (Wanted.INTEGER, Wanted.REAL, Wanted.NUMERIC):
+        elif self._options.decimal == "," and wanted in (
+            TargetType.INTEGER,
+            TargetType.REAL,
+            TargetType.NUMERIC,
+        ):
             plain = [one and one.replace(".", ",") for one in plain]  # as the column's converter will read it
-        return Values(Kinds.TEXT, plain)
+        return ColumnValues(ValueKinds.TEXT, plain)
 
-    def _as_json(self, name: str, values: list[Any]) -> Values:
+    def _as_json(self, name: str, values: list[Any]) -> ColumnValues:
         try:
             texts = [None if one is None else _JSON.encode(one).decode() for one in values]
         except (TypeError, UnicodeError, RecursionError) as error:
             raise _unconvertible(name, error) from error
         first = next((one for one in texts if one not in (None, "[]")), None)
-        if first and self._target.wanted(name, self._options) is not Wanted.VECTOR:
+        if first and self._target.wanted(name, self._options) is not TargetType.VECTOR:
             if _FLOAT_LIST.fullmatch(first) and "." in first:
                 self.note(
                     name,
@@ -203,12 +214,12 @@ class ArrowSource:
                 )
             else:
                 self.note(name, "has nested values, which were stored as JSON text.")
-        return Values(Kinds.TEXT, texts)
+        return ColumnValues(ValueKinds.TEXT, texts)
 
 
-def from_arrow(data: pa.RecordBatch | pa.Table, source: ArrowSource | None = None) -> Iterator[Batch]:
+def from_arrow(data: pa.RecordBatch | pa.Table, source: ArrowSource | None = None) -> Iterator[ColumnBatch]:
     """Yield the rows in batches of bounded size, and at least one. Without `source`, convert as for a new table."""
-    source = source or ArrowSource(Target("", []), ReadOptions())
+    source = source or ArrowSource(TargetTable("", []), ReadOptions())
     for part in slices(data):
         yield {
             name: source.convert(name, one) for name, one in zip(data.schema.names, part.columns, strict=True)
@@ -250,10 +261,12 @@ def _packed(elements: Any) -> bytes | None:
     return None if elements is None else elements.to_numpy(zero_copy_only=False).tobytes()
 
 
-def integers(column: Any) -> Values:
+def integers(column: Any) -> ColumnValues:
     """Convert an array of 64-bit integers."""
     is_large = any(abs(one or 0) > EXACT_INTEGER for one in compute.min_max(column).as_py().values())
-    return Values(Kinds.INTEGER | Kinds.LARGE if is_large else Kinds.INTEGER, column.to_pylist())
+    return ColumnValues(
+        ValueKinds.INTEGER | ValueKinds.LARGE if is_large else ValueKinds.INTEGER, column.to_pylist()
+    )
 
 
 def _from_time(name: str, column: Any) -> Any:
@@ -285,6 +298,6 @@ _JSON: Final = msgspec.json.Encoder(enc_hook=_plain, decimal_format="number")
 
 def _unconvertible(name: str, reason: object) -> ParameterError:
     return ParameterError(
-        f"column {shown(name)} cannot be stored in SQLite: {shown(str(reason))}",
+        f"column {excerpt(name)} cannot be stored in SQLite: {excerpt(str(reason))}",
         "Convert the column to 64-bit integers, floats, text or bytes first.",
     )

@@ -13,8 +13,13 @@ from raylite.policies.errors import LimitExceeded, ParameterError
 from raylite.policies.features.table_load import Chunk, ColumnType, fold
 from raylite.policies.query import Value
 from raylite.router.features.files.tables.conversion import ColumnConverter
-from raylite.router.features.files.tables.options import NEW_COLUMN_TYPES, ReadOptions, Wanted, shown
-from raylite.router.features.files.tables.target import Target, check_column_names, listed
+from raylite.router.features.files.tables.options import (
+    NEW_COLUMN_TYPES,
+    ReadOptions,
+    TargetType,
+    excerpt,
+)
+from raylite.router.features.files.tables.target import TargetTable, check_column_names, listed_for_message
 
 EXACT_INTEGER: Final = 1 << 53
 """Every integer up to this magnitude converts to a REAL exactly."""
@@ -24,7 +29,7 @@ BLOB_PREFIX: Final = "\\x"
 _ENCODED_BYTES: Final = 4 * limits.LOAD_CHUNK_BYTES
 
 
-class Kinds(enum.Flag):
+class ValueKinds(enum.Flag):
     """The kinds of values in a column. LARGE is an integer that a REAL cannot hold exactly."""
 
     NONE = 0
@@ -41,27 +46,32 @@ class Kinds(enum.Flag):
 
 
 _COLUMN_TYPES: Final = {
-    Kinds.INTEGER: ColumnType.INTEGER,
-    Kinds.INTEGER | Kinds.LARGE: ColumnType.INTEGER,
-    Kinds.INTEGER | Kinds.REAL: ColumnType.REAL,
-    Kinds.REAL: ColumnType.REAL,
-    Kinds.TEXT: ColumnType.TEXT,
-    Kinds.BLOB: ColumnType.BLOB,
+    ValueKinds.INTEGER: ColumnType.INTEGER,
+    ValueKinds.INTEGER | ValueKinds.LARGE: ColumnType.INTEGER,
+    ValueKinds.INTEGER | ValueKinds.REAL: ColumnType.REAL,
+    ValueKinds.REAL: ColumnType.REAL,
+    ValueKinds.TEXT: ColumnType.TEXT,
+    ValueKinds.BLOB: ColumnType.BLOB,
 }
-_FITTING: Final = {
-    Wanted.INTEGER: Kinds.INTEGER | Kinds.LARGE,
-    Wanted.REAL: Kinds.INTEGER | Kinds.REAL,
-    Wanted.NUMERIC: Kinds.INTEGER | Kinds.LARGE | Kinds.REAL,
-    Wanted.TEXT: Kinds.INTEGER | Kinds.LARGE | Kinds.TEXT,
-    Wanted.BLOB: Kinds.BLOB,
-    Wanted.OTHER: ~Kinds.TEXT,
+_KINDS_WITHOUT_CONVERSION: Final = {
+    TargetType.INTEGER: ValueKinds.INTEGER | ValueKinds.LARGE,
+    TargetType.REAL: ValueKinds.INTEGER | ValueKinds.REAL,
+    TargetType.NUMERIC: ValueKinds.INTEGER | ValueKinds.LARGE | ValueKinds.REAL,
+    TargetType.TEXT: ValueKinds.INTEGER | ValueKinds.LARGE | ValueKinds.TEXT,
+    TargetType.BLOB: ValueKinds.BLOB,
+    TargetType.OTHER: ~ValueKinds.TEXT,
 }
 """The kinds of values that need no `ColumnConverter`, because SQLite stores them as the column's type demands."""
-_KINDS: Final = {int: Kinds.INTEGER, float: Kinds.REAL, str: Kinds.TEXT, bytes: Kinds.BLOB}
+_KINDS: Final = {
+    int: ValueKinds.INTEGER,
+    float: ValueKinds.REAL,
+    str: ValueKinds.TEXT,
+    bytes: ValueKinds.BLOB,
+}
 PLAIN_TYPES: Final = frozenset({*_KINDS, type(None)})
 
 
-class Values(msgspec.Struct, frozen=True):
+class ColumnValues(msgspec.Struct, frozen=True):
     """The values of one column in a batch.
 
     Attributes:
@@ -69,31 +79,33 @@ class Values(msgspec.Struct, frozen=True):
         absent: The positions of the rows that get the column's default. Their values are None.
     """
 
-    kinds: Kinds
+    kinds: ValueKinds
     values: Sequence[Value]
     decimal: str | None = None
     absent: Sequence[int] = ()
 
     @classmethod
-    def of(cls, values: Sequence[Value]) -> Values:
+    def of(cls, values: Sequence[Value]) -> ColumnValues:
         """Return the column for a list of SQLite values, with the kinds that occur among them."""
-        kinds, types = Kinds.NONE, set(map(type, values))
+        kinds, types = ValueKinds.NONE, set(map(type, values))
         for python_type in types:
-            kinds |= _KINDS.get(python_type, Kinds.NONE)
+            kinds |= _KINDS.get(python_type, ValueKinds.NONE)
         if int in types and any(type(one) is int and abs(one) > EXACT_INTEGER for one in values):
-            kinds |= Kinds.LARGE
+            kinds |= ValueKinds.LARGE
         return cls(kinds, values)
 
     def has_nul(self) -> bool:
         """Return whether some text has a NUL character."""
-        return Kinds.TEXT in self.kinds and "\0" in "".join([one for one in self.values if type(one) is str])
+        return ValueKinds.TEXT in self.kinds and "\0" in "".join(
+            [one for one in self.values if type(one) is str]
+        )
 
 
-Batch = Mapping[str, Values]
+ColumnBatch = Mapping[str, ColumnValues]
 """Columns of equal length, by name. A batch without rows still declares its columns."""
 
 
-class Encoder:
+class RowEncoder:
     """Converts the batches of one source to the types of their columns, and encodes them as chunks.
 
     Attributes:
@@ -101,11 +113,11 @@ class Encoder:
         kinds: The kinds of values in each column so far.
     """
 
-    def __init__(self, target: Target, options: ReadOptions | None = None) -> None:
+    def __init__(self, target: TargetTable, options: ReadOptions | None = None) -> None:
         self.target, self._options = target, options or ReadOptions()
         self._converters: dict[str, ColumnConverter | None] = {}
         self.rows = 0
-        self.kinds: dict[str, Kinds] = {}
+        self.kinds: dict[str, ValueKinds] = {}
         self._with_nul: set[str] = set()
 
     @property
@@ -114,22 +126,22 @@ class Encoder:
         converters = [one for one in self._converters.values() if one]
         notes = {f"{one.name} {kind}": note for one in converters for kind, note in one.notes.items()}
         for name, kinds in self.kinds.items():
-            if Kinds.TEXT in kinds and kinds & (Kinds.INTEGER | Kinds.REAL):
-                notes[f"{name} mixed"] = f"Column {shown(name)} has both numbers and text."
+            if ValueKinds.TEXT in kinds and kinds & (ValueKinds.INTEGER | ValueKinds.REAL):
+                notes[f"{name} mixed"] = f"Column {excerpt(name)} has both numbers and text."
             if name in self._with_nul:
                 notes[f"{name} NUL"] = (
-                    f"Column {shown(name)} has text with a NUL character, where SQLite's text functions stop."
+                    f"Column {excerpt(name)} has text with a NUL character, where SQLite's text functions stop."
                 )
         return notes
 
-    def encode(self, batch: Batch) -> Iterator[bytes]:
+    def encode(self, batch: ColumnBatch) -> Iterator[bytes]:
         """Yield encoded `Chunk`s of bounded size. Raise `ParameterError` for a value that does not fit its column."""
         batch = {name: self._converted(name, column) for name, column in batch.items()}
         self.declare({name: column.kinds for name, column in batch.items()})
         self._with_nul.update(name for name, column in batch.items() if column.has_nul())
         taken = {name: column for name, column in batch.items() if self.target.takes(name)}
         if batch and not taken:
-            raise ParameterError(f"the source has only generated columns of {shown(self.target.table)}")
+            raise ParameterError(f"the source has only generated columns of {excerpt(self.target.table)}")
         values: list[Value] = [None] * sum(len(column.values) for column in taken.values())
         absent: list[int] = []
         for position, column in enumerate(taken.values()):
@@ -138,25 +150,26 @@ class Encoder:
         if values:
             yield from self._split(tuple(taken), values, absent)
 
-    def declare(self, kinds: Mapping[str, Kinds]) -> None:
+    def declare(self, kinds: Mapping[str, ValueKinds]) -> None:
         """Record columns and the kinds of their values."""
         if new := [name for name in kinds if name not in self.kinds]:
             check_column_names([*self.kinds, *new])
         for name, found in kinds.items():
-            self.kinds[name] = self.kinds.get(name, Kinds.NONE) | found
+            self.kinds[name] = self.kinds.get(name, ValueKinds.NONE) | found
 
     def column_types(self) -> dict[str, ColumnType]:
         """Return the columns for a new table. Raise `ParameterError` if there are none, or `types` names another."""
         if not self.kinds and not self.target.columns:
             raise ParameterError(
-                f"cannot create table {shown(self.target.table)}, because the source has no columns",
+                f"cannot create table {excerpt(self.target.table)}, because the source has no columns",
                 "Create the table first if the source can be empty.",
             )
         known = {*map(fold, self.kinds), *self.target.columns}
         for name in self._options.types:
             if fold(name) not in known:
                 raise ParameterError(
-                    f"a type was given for {shown(name)}, but the source's columns are {listed([*self.kinds])}"
+                    f"a type was given for {excerpt(name)}, "
+                    f"but the source's columns are {listed_for_message([*self.kinds])}"
                 )
         return {
             name: NEW_COLUMN_TYPES[chosen] if (chosen := self._options.type_of(name)) else kinds.column_type
@@ -164,20 +177,22 @@ class Encoder:
             if self.target.takes(name)
         }
 
-    def _converted(self, name: str, column: Values) -> Values:
+    def _converted(self, name: str, column: ColumnValues) -> ColumnValues:
         if name not in self._converters:
             check_column_names([name])
             wanted = self.target.wanted(name, self._options) if self.target.takes(name) else None
             self._converters[name] = ColumnConverter(name, wanted) if wanted else None
         converter = self._converters[name]
-        if converter is None or column.kinds in _FITTING.get(converter.wanted, Kinds.NONE):
+        if converter is None or column.kinds in _KINDS_WITHOUT_CONVERSION.get(
+            converter.wanted, ValueKinds.NONE
+        ):
             return column
         decimal = column.decimal or self._options.decimal
         values = converter.convert(column.values, self.rows + 1, decimal)
         return (
             column
             if values is column.values
-            else Values(Values.of(values).kinds, values, absent=column.absent)
+            else ColumnValues(ColumnValues.of(values).kinds, values, absent=column.absent)
         )
 
     def _split(self, columns: tuple[str, ...], values: list[Value], absent: list[int]) -> Iterator[bytes]:

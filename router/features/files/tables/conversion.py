@@ -20,7 +20,7 @@ from raylite.policies.errors import ParameterError
 from raylite.policies.query import Value
 from raylite.router.features.files.tables import notation
 from raylite.router.features.files.tables.notes import date_note
-from raylite.router.features.files.tables.options import Wanted, shown, type_option
+from raylite.router.features.files.tables.options import TargetType, excerpt, type_option
 
 _BOOLEANS: Final = {
     **dict.fromkeys(("1", "1.0", "true", "t", "yes", "y", "on"), 1),
@@ -64,7 +64,7 @@ class ColumnConverter:
         notes: The first note of each kind about a value that was changed, or that is stored with another type.
     """
 
-    def __init__(self, name: str, wanted: Wanted) -> None:
+    def __init__(self, name: str, wanted: TargetType) -> None:
         self.name, self.wanted = name, wanted
         self._decimal: str | None = None
         self.notes: dict[str, str] = {}
@@ -76,10 +76,10 @@ class ColumnConverter:
         Without a `decimal` separator, a number in a text must be written as in SQL.
         """
         self._decimal = decimal
-        if self.wanted is Wanted.OTHER:  # SQLite does this conversion
+        if self.wanted is TargetType.OTHER:  # SQLite does this conversion
             self._note_unusual(values)
             return values
-        if self.wanted is Wanted.BOOLEAN and _SPELLINGS.keys() >= set(values):
+        if self.wanted is TargetType.BOOLEAN and _SPELLINGS.keys() >= set(values):
             return [_SPELLINGS[one] for one in values]
         convert, converted = _CONVERSIONS[self.wanted], list[Value]()
         for value in values:
@@ -88,7 +88,7 @@ class ColumnConverter:
                 converted.append(None if value is None or is_nan else convert(self, value))
             except _MisfitError as misfit:
                 reason, *advice = misfit.args
-                found = f"row {first_row + len(converted)} has {_shown(value)}, which {reason}"
+                found = f"row {first_row + len(converted)} has {_value_for_message(value)}, which {reason}"
                 raise misfit_error(self.name, self.wanted, found, *advice) from None
         return converted
 
@@ -133,7 +133,7 @@ class ColumnConverter:
         if isinstance(value, str):
             if (blob := notation.hex_blob(value)) is not None:
                 return blob
-            if _elements(value):
+            if _json_array_numbers(value):
                 advice = f"To store float32 vectors, pass {type_option(self.name, 'VECTOR')}."
                 raise _MisfitError("is a list of numbers", advice)
         if not isinstance(value, bytes):
@@ -145,7 +145,7 @@ class ColumnConverter:
         if isinstance(value, str) and blob is None:
             if self._is_missing(value):
                 return None
-            if elements := _elements(value):
+            if elements := _json_array_numbers(value):
                 try:
                     blob = struct.pack(f"<{len(elements)}f", *elements)
                 except OverflowError:
@@ -206,24 +206,24 @@ class ColumnConverter:
 
     def _note(self, template: str, value: Value) -> None:
         if template not in self.notes:
-            self.notes[template] = f"Column {shown(self.name)} {template.format(_shown(value))}"
+            self.notes[template] = f"Column {excerpt(self.name)} {template.format(_value_for_message(value))}"
 
 
-_CONVERSIONS: Final[dict[Wanted, Callable[[ColumnConverter, float | str | bytes], Value]]] = {
-    Wanted.INTEGER: ColumnConverter._integer,
-    Wanted.REAL: ColumnConverter._real,
-    Wanted.NUMERIC: ColumnConverter._numeric,
-    Wanted.BOOLEAN: ColumnConverter._boolean,
-    Wanted.TEXT: ColumnConverter._text,
-    Wanted.BLOB: ColumnConverter._blob,
-    Wanted.VECTOR: ColumnConverter._vector,
+_CONVERSIONS: Final[dict[TargetType, Callable[[ColumnConverter, float | str | bytes], Value]]] = {
+    TargetType.INTEGER: ColumnConverter._integer,
+    TargetType.REAL: ColumnConverter._real,
+    TargetType.NUMERIC: ColumnConverter._numeric,
+    TargetType.BOOLEAN: ColumnConverter._boolean,
+    TargetType.TEXT: ColumnConverter._text,
+    TargetType.BLOB: ColumnConverter._blob,
+    TargetType.VECTOR: ColumnConverter._vector,
 }
 
 
-def misfit_error(name: str, wanted: Wanted, found: str, advice: str = "") -> ParameterError:
+def misfit_error(name: str, wanted: TargetType, found: str, advice: str = "") -> ParameterError:
     """Return the error for a value that does not fit its column. `found` names the row, the value and the reason."""
     return ParameterError(
-        f"column {shown(name)} is {wanted}, but {found}",
+        f"column {excerpt(name)} is {wanted}, but {found}",
         advice or f"Correct the value, or load the column as text with {type_option(name, 'TEXT')}.",
     )
 
@@ -231,12 +231,13 @@ def misfit_error(name: str, wanted: Wanted, found: str, advice: str = "") -> Par
 def rounding_note(name: str, number: str) -> str:
     """Return the note for a number with more digits than a REAL keeps."""
     return (
-        f"Column {shown(name)} has numbers such as {shown(number)}, which were rounded to a REAL of about 16 digits. "
+        f"Column {excerpt(name)} has numbers such as {excerpt(number)}, "
+        "which were rounded to a REAL of about 16 digits. "
         f"To keep all digits, use a TEXT column, which {type_option(name, 'TEXT')} creates."
     )
 
 
-def _elements(text: str) -> list[float]:
+def _json_array_numbers(text: str) -> list[float]:
     """Return the numbers of a JSON array, or none if the text is anything else."""
     if text.lstrip().startswith("["):
         with contextlib.suppress(msgspec.DecodeError, UnicodeError):
@@ -251,7 +252,7 @@ def _is_plain_number(text: str) -> bool:
     return repr(float(text)) == text
 
 
-def _shown(value: Value) -> str:
+def _value_for_message(value: Value) -> str:
     if isinstance(value, bytes):
         return f"X'{value[:16].hex()}'" + "..." * (len(value) > 16)
-    return shown(value) if isinstance(value, str) else repr(value)
+    return excerpt(value) if isinstance(value, str) else repr(value)

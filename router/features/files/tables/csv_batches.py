@@ -11,13 +11,18 @@ import pyarrow as pa
 from raylite.actors.platform.transfer_files import translated
 from raylite.policies.errors import ParameterError
 from raylite.router.features.files.tables import csv_header, csv_layout
-from raylite.router.features.files.tables.batches import Batch
+from raylite.router.features.files.tables.batches import ColumnBatch
 from raylite.router.features.files.tables.csv_cells import CellReader, Lines
-from raylite.router.features.files.tables.csv_layout import Layout
+from raylite.router.features.files.tables.csv_layout import CsvLayout
 from raylite.router.features.files.tables.csv_separators import choose_notations
 from raylite.router.features.files.tables.csv_types import ColumnProfile
-from raylite.router.features.files.tables.options import ReadOptions, Wanted, shown
-from raylite.router.features.files.tables.target import Target, check_column_count, check_column_names, listed
+from raylite.router.features.files.tables.options import ReadOptions, TargetType, excerpt
+from raylite.router.features.files.tables.target import (
+    TargetTable,
+    check_column_count,
+    check_column_names,
+    listed_for_message,
+)
 from raylite.router.features.files.tables.text_files import TextFile
 from raylite.router.features.files.transfer.moving import Step
 
@@ -25,10 +30,12 @@ from raylite.router.features.files.transfer.moving import Step
 class CsvSource:
     """Reads one CSV or TSV file as batches. `notes` receives what was assumed about the file."""
 
-    def __init__(self, file: TextFile, target: Target, options: ReadOptions, notes: list[str]) -> None:
+    def __init__(self, file: TextFile, target: TargetTable, options: ReadOptions, notes: list[str]) -> None:
         self._file, self._target, self._options, self._notes = file, target, options, notes
 
-    def batches(self, usual_delimiter: str, scratch: Path, report: Callable[[Step], None]) -> Iterator[Batch]:
+    def batches(
+        self, usual_delimiter: str, scratch: Path, report: Callable[[Step], None]
+    ) -> Iterator[ColumnBatch]:
         """Yield the rows. `scratch` is the path for the temporary file."""
         layout = self._detect_layout(usual_delimiter)
         with self._file.open() as text:
@@ -45,7 +52,7 @@ class CsvSource:
             line = reader.first_joined_line
             joined = f", and they join line {line} with the next" if line else ""
             self._notes.append(
-                f"Quotes were removed from fields of {listed(quoted)}{joined}. "
+                f"Quotes were removed from fields of {listed_for_message(quoted)}{joined}. "
                 "If the file does not quote its fields, pass `quotes=False` or `--no-quotes`."
             )
         if reader.empty_rows:
@@ -60,7 +67,7 @@ class CsvSource:
                 report(Step("converting", source.tell(), source.size()))
         scratch.unlink()
 
-    def _detect_layout(self, usual_delimiter: str) -> Layout:
+    def _detect_layout(self, usual_delimiter: str) -> CsvLayout:
         skipped = self._options.skip_lines or 0
         with self._file.open() as text:
             lines = Lines(text, self._file.name)
@@ -82,18 +89,18 @@ class CsvSource:
             )
         if title := "".join(sample[: layout.title_lines - skipped]).strip():
             self._notes.append(
-                f"The table starts in line {layout.title_lines + 1}. The text above it was skipped: {shown(title)}."
+                f"The table starts in line {layout.title_lines + 1}. The text above it was skipped: {excerpt(title)}."
             )
         return layout
 
-    def _names(self, header: Sequence[str], layout: Layout) -> list[str]:
+    def _names(self, header: Sequence[str], layout: CsvLayout) -> list[str]:
         """Return a distinct name for each column."""
         if self._options.skip_lines is None and not self._target.column(header[0].strip()):
             self._notes += csv_header.check(layout, self._file.name)
         return csv_header.column_names(header, self._target, self._notes)
 
-    def _wanted(self, name: str) -> Wanted | None:
-        return self._target.wanted(name, self._options) if self._target.takes(name) else Wanted.TEXT
+    def _wanted(self, name: str) -> TargetType | None:
+        return self._target.wanted(name, self._options) if self._target.takes(name) else TargetType.TEXT
 
 
 def _spool(

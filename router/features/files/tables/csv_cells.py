@@ -13,8 +13,8 @@ import pyarrow.csv
 
 from raylite.policies import limits
 from raylite.policies.errors import LimitExceeded, ParameterError
-from raylite.router.features.files.tables.csv_layout import CsvError, Layout
-from raylite.router.features.files.tables.options import shown
+from raylite.router.features.files.tables.csv_layout import CsvError, CsvLayout
+from raylite.router.features.files.tables.options import excerpt
 from raylite.router.features.files.tables.text_files import check_empty_rows
 
 _SAMPLE_CHARACTERS: Final = 64 << 10
@@ -79,7 +79,7 @@ class CellReader:
         first_joined_line: The first line of the first row that has several lines, or 0.
     """
 
-    def __init__(self, lines: Lines, layout: Layout) -> None:
+    def __init__(self, lines: Lines, layout: CsvLayout) -> None:
         self._lines, self._layout = lines, layout
         self._lines_before = layout.title_lines
         self._quotes_everything = False
@@ -174,7 +174,7 @@ class CellReader:
                 is_closed = "expected after" in str(error)
                 problem = "has text after its closing quote" if is_closed else "is never closed"
                 raise ParameterError(
-                    f"a quoted field in line {line} of {self._lines.name} {problem}: {shown(lines[start])}",
+                    f"a quoted field in line {line} of {self._lines.name} {problem}: {excerpt(lines[start])}",
                     _QUOTING if is_closed else f"Check that the file is complete. {_QUOTING}",
                 ) from None
             end = reader.line_num
@@ -213,7 +213,7 @@ class CellReader:
             raise ParameterError(
                 f"line {line} of {self._lines.name} has {len(cells)} {'field' if len(cells) == 1 else 'fields'} "
                 f"separated by {self._layout.delimiter!r}, but line {self._layout.title_lines + 1} has {width}: "
-                f"{shown(text.rstrip())}",
+                f"{excerpt(text.rstrip())}",
                 "Correct or remove that line. If the header or the delimiter is wrong, "
                 "set `skip_lines=` or `delimiter=` (`--skip-lines`, `--delimiter`).",
             )

@@ -9,9 +9,9 @@ from typing import Final
 
 from raylite.policies.errors import ParameterError
 from raylite.policies.features.table_load import fold
-from raylite.router.features.files.tables.csv_layout import Layout, is_number
-from raylite.router.features.files.tables.options import shown
-from raylite.router.features.files.tables.target import Target
+from raylite.router.features.files.tables.csv_layout import CsvLayout, is_number
+from raylite.router.features.files.tables.options import excerpt
+from raylite.router.features.files.tables.target import TargetTable
 
 _FRACTION: Final = re.compile(r"-?\d+[.,]\d+")
 _YEAR: Final = re.compile(r"(?:1[89]|2[01])\d\d")
@@ -28,14 +28,14 @@ _TOTAL: Final = re.compile(r"\s*(?:(?:grand |sub)?totals?|sum|summe|gesamt)\s*:?
 _NO_HEADER: Final = "If the file has no header, pass `header=False` or `--no-header`."
 
 
-def check(layout: Layout, file: str) -> list[str]:
+def check(layout: CsvLayout, file: str) -> list[str]:
     """Raise `ParameterError` if the header looks like the rows below it. Return a note if it only might be data."""
     header, *rows = (
         [cell.strip()[:_CELL_CHARACTERS] for cell in row[: layout.width]] for row in layout.sample
     )
     columns = [[row[at] for row in rows if at < len(row) and row[at]] for at in range(len(header))]
     alike = [name for name, cells in zip(header, columns, strict=True) if _is_alike(name, cells)]
-    line, text = layout.title_lines + 1, shown(layout.delimiter.join(header))
+    line, text = layout.title_lines + 1, excerpt(layout.delimiter.join(header))
     if is_number(header[0]) or any(map(_FRACTION.fullmatch, header)) or not _could_be_labels(alike):
         raise ParameterError(
             f"line {line} of {file} looks like data, not like column names: {text}",
@@ -46,12 +46,12 @@ def check(layout: Layout, file: str) -> list[str]:
         return [f"Row {rows.index(header) + 1} repeats the header, and was loaded like any row."]
     if doubtful := alike or [name for name, cells in zip(header, columns, strict=True) if name in cells]:
         return [
-            f"Line {line} was read as the header, although {shown(doubtful[0])} looks like a value. {_NO_HEADER}"
+            f"Line {line} was read as the header, although {excerpt(doubtful[0])} looks like a value. {_NO_HEADER}"
         ]
     return []
 
 
-def column_names(header: Sequence[str], target: Target, notes: list[str]) -> list[str]:
+def column_names(header: Sequence[str], target: TargetTable, notes: list[str]) -> list[str]:
     """Return a distinct name for each column. `notes` receives the names that were made up."""
     given = [one.strip().lstrip("\ufeff") for one in header]
     reserved, taken = set(map(fold, given)), set[bytes]()
@@ -61,21 +61,21 @@ def column_names(header: Sequence[str], target: Target, notes: list[str]) -> lis
         while fold(name) in taken or (name not in (raw, trimmed) and fold(name) in reserved):
             name = f"{name}_{position}"
         if name not in (raw, trimmed):
-            reason = f"repeats the name {shown(trimmed)}" if trimmed else "has no name"
-            notes.append(f"Column {position} {reason}, so it was named {shown(name)}.")
+            reason = f"repeats the name {excerpt(trimmed)}" if trimmed else "has no name"
+            notes.append(f"Column {position} {reason}, so it was named {excerpt(name)}.")
         taken.add(fold(name))
         names.append(name)
     return names
 
 
-def positional_names(width: int, target: Target, file: str) -> list[str]:
+def positional_names(width: int, target: TargetTable, file: str) -> list[str]:
     """Return the names for a file without a header."""
     if not target.columns:
         return [f"column_{position}" for position in range(1, width + 1)]
     names = [one.name for one in target.columns.values() if not one.is_generated]
     if len(names) != width:
         raise ParameterError(
-            f"{file} has {width} columns, but table {shown(target.table)} has {len(names)}",
+            f"{file} has {width} columns, but table {excerpt(target.table)} has {len(names)}",
             "Add a header to the file, so that columns are matched by name.",
         )
     return names
@@ -84,7 +84,7 @@ def positional_names(width: int, target: Target, file: str) -> list[str]:
 def total_notes(last_row: Sequence[str]) -> list[str]:
     """Return a note if the last row is labelled as a total."""
     if total := next(filter(_TOTAL.fullmatch, last_row[:2]), ""):
-        return [f"The last row has {shown(total)}, so it may be a total. It was loaded like any row."]
+        return [f"The last row has {excerpt(total)}, so it may be a total. It was loaded like any row."]
     return []
 
 
@@ -104,11 +104,11 @@ def refuse_printed_table(lines: Sequence[str], file: str) -> None:
 
 def _is_alike(name: str, cells: Sequence[str]) -> bool:
     """Return whether a name has the form of a value, and most cells below it have the same form."""
-    form = _form(name)
-    return bool(form) and 2 * sum(_form(cell) == form for cell in cells) > len(cells)
+    form = _value_pattern(name)
+    return bool(form) and 2 * sum(_value_pattern(cell) == form for cell in cells) > len(cells)
 
 
-def _form(cell: str) -> str:
+def _value_pattern(cell: str) -> str:
     """Return what dates, numbers, codes or addresses of one kind have in common, or "" for plain words."""
     if kind := _KINDS.fullmatch(cell):
         return kind.lastgroup or ""

@@ -14,7 +14,7 @@ from raylite.policies import limits
 from raylite.policies.errors import ParameterError
 from raylite.router.features.files.tables.notation import MISSING
 from raylite.router.features.files.tables.options import ReadOptions
-from raylite.router.features.files.tables.target import Target
+from raylite.router.features.files.tables.target import TargetTable
 
 DELIMITERS: Final = ",;\t|"
 _SAMPLE_ROWS: Final = 200
@@ -41,7 +41,7 @@ _csv: Final = _private_csv_module()
 CsvError: Final[type[csv.Error]] = _csv.Error
 
 
-class Layout(NamedTuple):
+class CsvLayout(NamedTuple):
     """How a CSV file is laid out.
 
     Attributes:
@@ -73,7 +73,7 @@ class Layout(NamedTuple):
         return rows
 
 
-class _Row(NamedTuple):
+class _SampleRow(NamedTuple):
     line: int
     cells: list[str]
 
@@ -89,7 +89,7 @@ class _Row(NamedTuple):
 class _Candidate(NamedTuple):
     """The layout that a delimiter gives, and scores for how well it fits, the most important first."""
 
-    layout: Layout
+    layout: CsvLayout
     names_columns: bool = False
     fitting_share: float = 0
     stray_quotes: int = 0
@@ -104,7 +104,9 @@ def is_number(cell: str) -> bool:
     return _NUMBER.fullmatch(cell) is not None
 
 
-def detect(lines: Sequence[str], skipped: int, options: ReadOptions, usual: str, target: Target) -> Layout:
+def detect(
+    lines: Sequence[str], skipped: int, options: ReadOptions, usual: str, target: TargetTable
+) -> CsvLayout:
     """Return the layout. `lines` follow the `skipped` ones, and `usual` is the delimiter of the file's format.
 
     Raises:
@@ -113,7 +115,7 @@ def detect(lines: Sequence[str], skipped: int, options: ReadOptions, usual: str,
     delimiters = options.delimiter or usual + DELIMITERS.replace(usual, "")
     if lines and (hint := _EXCEL_HINT.fullmatch(lines[0])):
         lines, skipped, delimiters = lines[1:], skipped + 1, options.delimiter or hint[1]
-    candidates = [_try(lines, delimiter, options, target) for delimiter in delimiters]
+    candidates = [_candidate_for(lines, delimiter, options, target) for delimiter in delimiters]
     merit = max(one.merit for one in candidates)
     tied = [one.layout for one in candidates if one.merit == merit]
     # Commas are common within the fields of a TSV file, and tabs are rare within any field.
@@ -124,11 +126,11 @@ def detect(lines: Sequence[str], skipped: int, options: ReadOptions, usual: str,
     return best._replace(title_lines=skipped + best.title_lines)
 
 
-def _break_tie(tied: Sequence[Layout], options: ReadOptions, target: Target) -> Layout:
+def _break_tie(tied: Sequence[CsvLayout], options: ReadOptions, target: TargetTable) -> CsvLayout:
     """Choose among delimiters that each split every row into the same number of fields."""
     columns = sum(not one.is_generated for one in target.columns.values())
 
-    def merit(layout: Layout) -> tuple[int, ...]:
+    def merit(layout: CsvLayout) -> tuple[int, ...]:
         cells = [cell for row in layout.sample[options.header :] for cell in row if "," in cell]
         has_decimal_commas = options.decimal != "." and cells and not any(map(_LONE_COMMA.search, cells))
         return (
@@ -149,9 +151,11 @@ def _break_tie(tied: Sequence[Layout], options: ReadOptions, target: Target) -> 
     return best._replace(rival=second.delimiter)
 
 
-def _try(lines: Sequence[str], delimiter: str, options: ReadOptions, target: Target) -> _Candidate:
+def _candidate_for(
+    lines: Sequence[str], delimiter: str, options: ReadOptions, target: TargetTable
+) -> _Candidate:
     """Return the layout that follows from a delimiter, and how well it fits."""
-    layout = Layout(
+    layout = CsvLayout(
         delimiter, quotes=True if options.quotes is None and delimiter != "\t" else options.quotes
     )
     rows = _sample(lines, layout)
@@ -175,11 +179,11 @@ def _try(lines: Sequence[str], delimiter: str, options: ReadOptions, target: Tar
     return _Candidate(layout, names_columns, fitting / len(rows), stray_quotes)
 
 
-def _names_columns(row: _Row, target: Target) -> bool:
+def _names_columns(row: _SampleRow, target: TargetTable) -> bool:
     return all(target.column(row.cells[at]) or target.column(row.cells[at].strip()) for at in row.filled)
 
 
-def _table_start(rows: Sequence[_Row], options: ReadOptions, target: Target) -> int:
+def _table_start(rows: Sequence[_SampleRow], options: ReadOptions, target: TargetTable) -> int:
     """Return the position of the header, or of the first row if there is no header."""
     if options.skip_lines is not None:
         return 0
@@ -191,7 +195,7 @@ def _table_start(rows: Sequence[_Row], options: ReadOptions, target: Target) -> 
     return comments + _header_position(rows[comments:])
 
 
-def _comment_rows(rows: Sequence[_Row]) -> int:
+def _comment_rows(rows: Sequence[_SampleRow]) -> int:
     """Return the number of comments at the top. The last line that starts with # may be the header instead."""
     marked = next((at for at, row in enumerate(rows) if not row.cells[0].startswith("#")), 0)
     if len(rows) < 2:
@@ -211,27 +215,27 @@ def _comment_rows(rows: Sequence[_Row]) -> int:
     return marked if is_comment else marked - 1
 
 
-def _has_spaces(row: _Row) -> bool:
+def _has_spaces(row: _SampleRow) -> bool:
     return len(row.cells) > 1 and all(cell.startswith(" ") for cell in row.cells[1:])
 
 
-def _sample(lines: Sequence[str], layout: Layout) -> list[_Row]:
+def _sample(lines: Sequence[str], layout: CsvLayout) -> list[_SampleRow]:
     """Return the first rows that are not empty, each with the number of lines above it."""
-    rows: list[_Row] = []
+    rows: list[_SampleRow] = []
     reader: Any = layout.reader(lines, strict=False)
     line = 0
     with contextlib.suppress(CsvError):  # the error is reported, with its line, when the file is read
         for cells in reader:
             del cells[_SAMPLE_CELLS:]
             if any(map(str.strip, cells)):
-                rows.append(_Row(line, cells))
+                rows.append(_SampleRow(line, cells))
             if len(rows) == _SAMPLE_ROWS:
                 break
             line = reader.line_num
     return rows
 
 
-def _header_position(rows: Sequence[_Row]) -> int:
+def _header_position(rows: Sequence[_SampleRow]) -> int:
     """Return the position of the header. It is the first row, unless the rows above another are clearly a title."""
     body = rows[len(rows) // 2 :]
     [(width, _)] = Counter(len(row.cells) for row in reversed(body)).most_common(1)
@@ -249,7 +253,7 @@ def _header_position(rows: Sequence[_Row]) -> int:
     return 0
 
 
-def _follows_title(rows: Sequence[_Row], at: int, columns: int) -> bool:
+def _follows_title(rows: Sequence[_SampleRow], at: int, columns: int) -> bool:
     header, above = rows[at], rows[at - 1]
     if is_number(header.cells[0]):
         return False

@@ -11,7 +11,7 @@ from typing import Final
 from raylite.policies.errors import ParameterError
 from raylite.router.features.files.tables.csv_types import WITH_COMMA, WITH_POINT, ColumnProfile, Notation
 from raylite.router.features.files.tables.notation import SET_DECIMAL
-from raylite.router.features.files.tables.options import Wanted, shown
+from raylite.router.features.files.tables.options import TargetType, excerpt
 
 _READINGS: Final = {
     Notation.COMMA: "Commas were read as decimal separators",
@@ -23,24 +23,26 @@ _READINGS: Final = {
 
 def choose_notations(columns: Sequence[ColumnProfile], delimiter: str, decimal: str | None) -> list[str]:
     """Set the notation of each column and return notes. Raise `ParameterError` if a column is ambiguous."""
-    shown_by_file = {_shown_decimal(one, delimiter) for one in columns if one.is_numeric} - {""}
+    proven_by_file = {_proven_decimal(one, delimiter) for one in columns if one.is_numeric} - {""}
     notes, assumed = list[str](), dict[str, list[str]]()
     for column in columns:
         if column.notations == {Notation.HEX} and column.values:
             column.notation = Notation.HEX
         elif column.is_numeric:
             is_settled = Notation.INTEGER in column.notations or decimal is not None
-            usable = column.notations if is_settled else _usable(column, delimiter, shown_by_file)
+            usable = column.notations if is_settled else _usable_notations(column, delimiter, proven_by_file)
             column.notation = next((one for one in Notation if one in usable), None)
             if column.notation is None:
-                notes.append(f"Column {shown(column.name)} is TEXT, because {column.example}. {SET_DECIMAL}")
-            elif not is_settled and _is_assumption(column, shown_by_file):
-                assumed.setdefault(_READINGS[column.notation], []).append(shown(column.name))
+                notes.append(
+                    f"Column {excerpt(column.name)} is TEXT, because {column.example}. {SET_DECIMAL}"
+                )
+            elif not is_settled and _is_assumption(column, proven_by_file):
+                assumed.setdefault(_READINGS[column.notation], []).append(excerpt(column.name))
     notes += [f"{reading} in {', '.join(names)}." for reading, names in assumed.items()]
     return notes + [note for column in columns for note in column.notes()]
 
 
-def _shown_decimal(column: ColumnProfile, delimiter: str) -> str:
+def _proven_decimal(column: ColumnProfile, delimiter: str) -> str:
     """Return the file's decimal separator if this column's cells prove which it is, and otherwise ""."""
     if column.notations <= WITH_POINT:
         return "." if column.has_point or column.commas else ""
@@ -53,29 +55,29 @@ def _shown_decimal(column: ColumnProfile, delimiter: str) -> str:
     return "," if is_proof or (column.must_be_numeric and (column.commas or column.has_point)) else ""
 
 
-def _usable(column: ColumnProfile, delimiter: str, shown_by_file: set[str]) -> set[Notation]:
+def _usable_notations(column: ColumnProfile, delimiter: str, proven_by_file: set[str]) -> set[Notation]:
     """Return the notations in which to read a column that has more than plain integers. An empty set means text."""
     with_point, with_comma = column.notations & WITH_POINT, column.notations & WITH_COMMA
     if not (with_point and with_comma and (column.commas or column.has_point)):
         is_doubtful = Notation.WHOLE_COMMA in with_comma or not with_point
-        is_text = is_doubtful and not column.must_be_numeric and "," not in shown_by_file
+        is_text = is_doubtful and not column.must_be_numeric and "," not in proven_by_file
         return set() if is_text else column.notations
-    if shown_by_file == {"."}:
+    if proven_by_file == {"."}:
         return with_point
-    if shown_by_file == {","} and (delimiter != "," or column.commas):
+    if proven_by_file == {","} and (delimiter != "," or column.commas):
         return with_comma
-    if column.wanted is Wanted.INTEGER and not shown_by_file and (delimiter != "," or column.commas):
+    if column.wanted is TargetType.INTEGER and not proven_by_file and (delimiter != "," or column.commas):
         if column.has_nonzero_group and column.is_whole:
             return column.notations - {Notation.POINT, Notation.COMMA}
-    elif column.has_point and delimiter != ";" and "," not in shown_by_file:
+    elif column.has_point and delimiter != ";" and "," not in proven_by_file:
         return with_point
     raise ParameterError(
-        f"column {shown(column.name)} is ambiguous: {column.example}, "
+        f"column {excerpt(column.name)} is ambiguous: {column.example}, "
         "in which the separator can mark thousands or a fraction",
         SET_DECIMAL,
     )
 
 
-def _is_assumption(column: ColumnProfile, shown_by_file: set[str]) -> bool:
+def _is_assumption(column: ColumnProfile, proven_by_file: set[str]) -> bool:
     """Return whether the chosen notation deserves a note. Decimal points do only if nothing confirms them."""
-    return column.notation is not Notation.POINT or (column.has_point and "." not in shown_by_file)
+    return column.notation is not Notation.POINT or (column.has_point and "." not in proven_by_file)

@@ -15,7 +15,7 @@ from typing import Any, Final
 import pyarrow as pa
 
 from raylite.router.features.files.tables.arrow_batches import compute, integers
-from raylite.router.features.files.tables.batches import Kinds, Values
+from raylite.router.features.files.tables.batches import ColumnValues, ValueKinds
 from raylite.router.features.files.tables.conversion import misfit_error, rounding_note
 from raylite.router.features.files.tables.notation import (
     GROUPS,
@@ -27,16 +27,16 @@ from raylite.router.features.files.tables.notation import (
     number_pattern,
 )
 from raylite.router.features.files.tables.notes import boolean_note, date_note
-from raylite.router.features.files.tables.options import Wanted, shown, type_option
+from raylite.router.features.files.tables.options import TargetType, excerpt, type_option
 
 _CODE: Final = r"^-?0\d"
 _NEARLY_NUMBER: Final = r"^(?:[$€£¥] ?)?[-+(]?\p{Nd}[\p{Nd}.,．]*(?:[)-]| ?[%$€£¥]| \pL{1,3})?$"
-_CODEWITH_E: Final = r"^\d+(?:[eE]\d+)?$"
+_CODE_WITH_E: Final = r"^\d+(?:[eE]\d+)?$"
 _ADDRESS: Final = r"^(?:(?:25[0-5]|2[0-4]\d|1?\d?\d)\.){3}(?:25[0-5]|2[0-4]\d|1?\d?\d)$"
 _ZERO_FRACTION: Final = r"^[-+]?\d+(?:[.,]000)?$"
 _MANY_DIGITS: Final = r"^[-+]?[^eE]{16}|[eE][-+]?\d{3}"
 _SEPARATORS: Final = re.compile(f"[.,{GROUPS}]")
-_NUMERIC: Final = (Wanted.INTEGER, Wanted.REAL, Wanted.NUMERIC)
+_NUMERIC: Final = (TargetType.INTEGER, TargetType.REAL, TargetType.NUMERIC)
 
 
 class Notation(enum.Enum):
@@ -71,7 +71,7 @@ class ColumnProfile:
         notation: The notation that `choose_notations` settled on, or None for text.
     """
 
-    def __init__(self, name: str, wanted: Wanted | None, decimal: str | None) -> None:
+    def __init__(self, name: str, wanted: TargetType | None, decimal: str | None) -> None:
         """`wanted` is the type from the table or the caller, if there is one."""
         self.name, self.wanted = name, wanted
         self.notation: Notation | None = None
@@ -104,7 +104,7 @@ class ColumnProfile:
         self._missing += cleaned.null_count - cells.null_count
         if cleaned.null_count == len(cleaned):
             return
-        fitting = self._fitting(cleaned)
+        fitting = self._fitting_notations(cleaned)
         if self.notations and not fitting:
             self._misfit = self._describe_misfit(cleaned, first_row)
             if self.wanted is not None:
@@ -117,7 +117,7 @@ class ColumnProfile:
         elif Notation.HEX not in fitting:
             self._observe_numbers(cleaned, first_row)
 
-    def _fitting(self, cleaned: Any) -> set[Notation]:
+    def _fitting_notations(self, cleaned: Any) -> set[Notation]:
         if _are_digits(cleaned):
             return self.notations - {Notation.HEX}
         if Notation.INTEGER in self.notations and _all_match(cleaned, _PATTERNS[Notation.INTEGER]):
@@ -134,12 +134,16 @@ class ColumnProfile:
         else:
             self.commas += compute.sum(compute.match_substring(cleaned, ",")).as_py()
             self.has_point = self.has_point or _any(compute.match_substring(cleaned, "."))
-            self.example = self.example or _cell(cleaned, _PATTERNS[Notation.INTEGER], first_row)
+            self.example = self.example or _describe_first_mismatch(
+                cleaned, _PATTERNS[Notation.INTEGER], first_row
+            )
             self._may_be_addresses = self._may_be_addresses and _all_match(cleaned, _ADDRESS)
             self.has_nonzero_group = self.has_nonzero_group or not _all_match(cleaned, _ZERO_FRACTION)
         if self.wanted is None and self.has_point and not (self._version and self._has_one_decimal):
             self._observe_versions(cleaned)
-        self._may_be_codes = self._may_be_codes and (_are_digits(cleaned) or _all_match(cleaned, _CODEWITH_E))
+        self._may_be_codes = self._may_be_codes and (
+            _are_digits(cleaned) or _all_match(cleaned, _CODE_WITH_E)
+        )
         lengths = compute.min_max(compute.binary_length(cleaned)).as_py()
         self._lengths.update(lengths.values())
         if lengths["max"] > 15 or not self.is_whole:
@@ -170,7 +174,7 @@ class ColumnProfile:
         """Name the cell at which the last notation failed."""
         matches = {one: compute.match_substring_regex(cleaned, _PATTERNS[one]) for one in self.notations}
         last = max(matches, key=lambda one: compute.index(matches[one], False).as_py())
-        cell = _cell(cleaned, _PATTERNS[last], first_row)
+        cell = _describe_first_mismatch(cleaned, _PATTERNS[last], first_row)
         return f"{cell}, which is not a number" + (
             " in the notation of the other rows" if len(matches) < 3 else ""
         )
@@ -201,15 +205,15 @@ class ColumnProfile:
 
     def notes(self) -> Iterator[str]:
         """Yield what the user should know about the column."""
-        name = shown(self.name)
+        name = excerpt(self.name)
         if self.notation is Notation.HEX:
-            yield f"Column {name} was read as BLOBs in hexadecimal, such as {shown(self._first)}."
+            yield f"Column {name} was read as BLOBs in hexadecimal, such as {excerpt(self._first)}."
         elif self.notation is not None and not self._needs_converter:
             if self._missing:
                 yield f"Column {name} has NULL in place of NA or a similar marker."
             if self._version and self._has_one_decimal:
                 yield (
-                    f"Column {name} has {shown(self._version)}, which lost its zero. "
+                    f"Column {name} has {excerpt(self._version)}, which lost its zero. "
                     f"If it is a version, pass {type_option(self.name, 'TEXT')}."
                 )
             if self._inexact and not self.is_whole_notation:
@@ -229,7 +233,7 @@ class ColumnProfile:
     @property
     def _needs_converter(self) -> bool:
         """Whether the column's type may change or refuse a number, so that the `Encoder` must see the text."""
-        may_have_fraction = self.wanted is Wanted.INTEGER and not self.is_whole_notation
+        may_have_fraction = self.wanted is TargetType.INTEGER and not self.is_whole_notation
         return self.must_be_numeric and (
             self._is_code or bool(self._inexact) or self._overflows or may_have_fraction
         )
@@ -239,15 +243,15 @@ class ColumnProfile:
         """Whether the chosen notation has no fractions."""
         return self.notation not in (Notation.POINT, Notation.COMMA)
 
-    def convert(self, cells: Any) -> Values:
+    def convert(self, cells: Any) -> ColumnValues:
         """Return the cells as values of the chosen notation."""
         if self.notation is None or self._needs_converter:
-            kinds = Kinds.TEXT if cells.null_count < len(cells) else Kinds.NONE
+            kinds = ValueKinds.TEXT if cells.null_count < len(cells) else ValueKinds.NONE
             decimal = None if self.notation is None else "," if self.notation in WITH_COMMA else "."
-            return Values(kinds, cells.to_pylist(), decimal)
+            return ColumnValues(kinds, cells.to_pylist(), decimal)
         if self.notation is Notation.HEX:
-            return Values(
-                Kinds.BLOB, [None if one is None else hex_blob(one) for one in _clean(cells).to_pylist()]
+            return ColumnValues(
+                ValueKinds.BLOB, [None if one is None else hex_blob(one) for one in _clean(cells).to_pylist()]
             )
         if self.notation not in WITH_COMMA and not self._missing:
             with contextlib.suppress(pa.ArrowInvalid):  # most numbers need no rewriting
@@ -256,9 +260,9 @@ class ColumnProfile:
         cells = compute.replace_substring_regex(_clean(cells), rf"^\+|[{group}{GROUPS}]", "")
         return self._numbers(compute.replace_substring(cells, ",", "."))
 
-    def _numbers(self, cells: Any) -> Values:
+    def _numbers(self, cells: Any) -> ColumnValues:
         if not self.is_whole_notation:
-            return Values(Kinds.REAL, cells.cast(pa.float64()).to_pylist())
+            return ColumnValues(ValueKinds.REAL, cells.cast(pa.float64()).to_pylist())
         return integers(cells.cast(pa.int64()))
 
 
@@ -290,7 +294,7 @@ def _any(mask: Any) -> bool:
     return bool(compute.any(mask).as_py())
 
 
-def _cell(cells: Any, pattern: str, first_row: int) -> str:
+def _describe_first_mismatch(cells: Any, pattern: str, first_row: int) -> str:
     """Describe the first cell that does not match a pattern."""
     at = compute.index(compute.match_substring_regex(cells, pattern), False).as_py()
-    return f"row {first_row + at} has {shown(cells[at].as_py())}"
+    return f"row {first_row + at} has {excerpt(cells[at].as_py())}"

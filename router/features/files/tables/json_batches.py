@@ -15,20 +15,28 @@ from raylite.policies import limits
 from raylite.policies.errors import LimitExceeded, ParameterError
 from raylite.policies.features.table_load import fold
 from raylite.policies.query import Value
-from raylite.router.features.files.tables.batches import INTEGERS, PLAIN_TYPES, Batch, Kinds, Values
+from raylite.router.features.files.tables.batches import (
+    INTEGERS,
+    PLAIN_TYPES,
+    ColumnBatch,
+    ColumnValues,
+    ValueKinds,
+)
 from raylite.router.features.files.tables.conversion import misfit_error, rounding_note
-from raylite.router.features.files.tables.json_envelopes import Record, unwrapped
+from raylite.router.features.files.tables.json_envelopes import JsonObject, unwrapped
 from raylite.router.features.files.tables.notation import REAL_DIGITS, is_rounded
 from raylite.router.features.files.tables.notes import blob_note, date_note
-from raylite.router.features.files.tables.options import ReadOptions, Wanted, shown
-from raylite.router.features.files.tables.target import Target, check_column_count, check_column_names
+from raylite.router.features.files.tables.options import ReadOptions, TargetType, excerpt
+from raylite.router.features.files.tables.target import TargetTable, check_column_count, check_column_names
 from raylite.router.features.files.tables.text_files import TextFile, check_empty_rows
 
 _BLOCK_CHARACTERS: Final = limits.LOAD_CHUNK_BYTES // 2
 _TOKEN_CHARACTERS: Final = 16
 """A syntax error within this many characters of the buffer's end may come from a token that is still incomplete."""
 _NOT_SPACE: Final = re.compile(r"[^ \t\r\n\ufeff]")
-_SHAPE: Final = 'The file must hold an array of objects, or one object on each line, such as {"id": 1}.'
+_SHAPE_ADVICE: Final = (
+    'The file must hold an array of objects, or one object on each line, such as {"id": 1}.'
+)
 _BARE_HEX: Final = re.compile(r"(?=.*\d)(?:[0-9a-f]{8,}|[0-9A-F]{8,})")
 _LONG_NUMBER: Final = re.compile(rb" -?(?:[1-9]\d{15}|[0.]*+[1-9](?:\d{17}|(?=[\d.]{18})\d*\.))")
 """Finds, among numbers that each follow a space, those with more digits than a float may keep."""
@@ -40,7 +48,7 @@ class _RepeatedKeyError(Exception):
     """An object has a key twice, so that one of its values would be lost."""
 
 
-def _checked_object(pairs: list[tuple[str, Any]]) -> Record:
+def _checked_object(pairs: list[tuple[str, Any]]) -> JsonObject:
     record = dict(pairs)
     if len(record) < len(pairs):
         for key, value in pairs:
@@ -64,7 +72,7 @@ class _Scanner:
     def position(self) -> int:
         return self._dropped + self._at
 
-    def records(self) -> Iterator[Record]:
+    def records(self) -> Iterator[JsonObject]:
         """Yield the objects at the top level, and those in arrays at the top level."""
         while character := self.peek():
             if character != "[":
@@ -88,9 +96,9 @@ class _Scanner:
         self._at = found.start()
         return found[0]
 
-    def _object(self) -> Record:
+    def _object(self) -> JsonObject:
         if self.peek() != "{":
-            raise self._error("expected an object", self._at, _SHAPE)
+            raise self._error("expected an object", self._at, _SHAPE_ADVICE)
         while True:
             try:
                 record, self._at = _decode(self._buffer, self._at)
@@ -101,7 +109,7 @@ class _Scanner:
                 if not (is_cut and self._fill()):
                     raise self._error(error.msg.removesuffix(" at"), error.pos) from None
             except _RepeatedKeyError as error:
-                problem = f"the key {shown(error.args[0])} has two values in the object"
+                problem = f"the key {excerpt(error.args[0])} has two values in the object"
                 raise self._error(problem, self._at, "Rename or remove one of them.") from None
             except (ValueError, RecursionError):
                 raise self._error("a number is too long, or the nesting is too deep", self._at) from None
@@ -113,7 +121,9 @@ class _Scanner:
         """Read more text. Reading at least as much as is pending keeps the time for a large object linear."""
         pending = len(self._buffer) - self._at
         if pending > limits.ROW_BYTES:
-            raise LimitExceeded(f"an object in {self._name}", pending, limits.ROW_BYTES, "characters", _SHAPE)
+            raise LimitExceeded(
+                f"an object in {self._name}", pending, limits.ROW_BYTES, "characters", _SHAPE_ADVICE
+            )
         more = self._text.read(max(_BLOCK_CHARACTERS, pending))
         if more:
             self._lines += self._buffer.count("\n", 0, self._at)
@@ -127,14 +137,14 @@ class _Scanner:
                 f"{self._name} ends too early, in line {line}", "Check that the file is complete."
             )
         return ParameterError(
-            f"cannot read line {line} of {self._name} as JSON: {problem} at {shown(rest.splitlines()[0])}",
+            f"cannot read line {line} of {self._name} as JSON: {problem} at {excerpt(rest.splitlines()[0])}",
             advice,
         )
 
 
 def json_batches(
-    file: TextFile, target: Target, options: ReadOptions, notes: list[str], *, is_document: bool
-) -> Iterator[Batch]:
+    file: TextFile, target: TargetTable, options: ReadOptions, notes: list[str], *, is_document: bool
+) -> Iterator[ColumnBatch]:
     """Yield the rows. In a document, unlike in JSON Lines, a single object may be an envelope around the rows."""
     with file.open() as text:
         scanner = _Scanner(text, file.name)
@@ -142,7 +152,7 @@ def json_batches(
             raise ParameterError(f"there is nothing to load, because {file.name} is empty")
         is_object = is_document and scanner.peek() == "{"
         columns = _Columns(target, options, notes)
-        block: list[Record] = []
+        block: list[JsonObject] = []
         keys: set[str] = set()
         end, empty = _BLOCK_CHARACTERS, 0
         for record in unwrapped(scanner.records(), target, options.key, notes, is_object=is_object):
@@ -165,13 +175,13 @@ def json_batches(
 class _Columns:
     """Turns records into batches. Keys that differ only in case are one column, as in SQLite."""
 
-    def __init__(self, target: Target, options: ReadOptions, notes: list[str]) -> None:
+    def __init__(self, target: TargetTable, options: ReadOptions, notes: list[str]) -> None:
         self._target, self._options, self._notes = target, options, notes
         self._by_key: dict[str, _Column] = {}
         self._by_name: dict[bytes, _Column] = {}
         self.rows = 0
 
-    def batch(self, records: Sequence[Record]) -> Batch:
+    def batch(self, records: Sequence[JsonObject]) -> ColumnBatch:
         """Convert the next records."""
         spellings: dict[_Column, list[str]] = {}
         for key in dict.fromkeys(chain.from_iterable(records)):
@@ -182,7 +192,7 @@ class _Columns:
             values = column.convert(found, self.rows + 1)
             if (existing := self._target.column(column.name)) and existing.has_default:
                 absent = [at for at, one in enumerate(records) if one.keys().isdisjoint(keys)]
-                values = Values(values.kinds, values.values, absent=absent)
+                values = ColumnValues(values.kinds, values.values, absent=absent)
             batch[column.name] = values
         self.rows += len(records)
         return batch
@@ -190,7 +200,9 @@ class _Columns:
     def _add(self, key: str) -> _Column:
         check_column_names([key])
         if column := self._by_name.get(fold(key)):
-            self._notes.append(f"The keys {shown(column.name)} and {shown(key)} were loaded into one column.")
+            self._notes.append(
+                f"The keys {excerpt(column.name)} and {excerpt(key)} were loaded into one column."
+            )
         else:
             check_column_count(len(self._by_name) + 1)
             wanted = self._target.wanted(key, self._options)
@@ -198,13 +210,14 @@ class _Columns:
         self._by_key[key] = column
         return column
 
-    def _merged(self, records: Sequence[Record], keys: Sequence[str]) -> list[Any]:
+    def _merged(self, records: Sequence[JsonObject], keys: Sequence[str]) -> list[Any]:
         found = []
         for row, record in enumerate(records, self.rows + 1):
             present = [key for key in keys if key in record]
             if len(present) > 1:
                 raise ParameterError(
-                    f"row {row} has both {shown(present[0])} and {shown(present[1])}; SQLite ignores the case of names",
+                    f"row {row} has both {excerpt(present[0])} and {excerpt(present[1])}; "
+                    "SQLite ignores the case of names",
                     "Rename one of them.",
                 )
             found.append(record[present[0]] if present else None)
@@ -214,42 +227,45 @@ class _Columns:
 class _Column:
     """Decodes the JSON values of one column. The `Encoder` then converts them to the column's type."""
 
-    def __init__(self, name: str, wanted: Wanted | None, notes: list[str]) -> None:
+    def __init__(self, name: str, wanted: TargetType | None, notes: list[str]) -> None:
         self.name, self._wanted, self._notes = name, wanted, notes
         self._has_values = self._is_rounded = False
         self._has_encoded_blobs: bool | None = None
 
-    def convert(self, found: list[Any], first_row: int) -> Values:
+    def convert(self, found: list[Any], first_row: int) -> ColumnValues:
         """Convert the column's next values."""
         if not self._has_values and (first := next((one for one in found if one is not None), None)):
             self._has_values = True
             if self._wanted is None and (note := date_note(self.name, first) or blob_note(self.name, first)):
                 self._notes.append(note)
-        if self._wanted in (Wanted.BLOB, Wanted.VECTOR):
+        if self._wanted in (TargetType.BLOB, TargetType.VECTOR):
             found = self._with_blobs(found, first_row, self._wanted)
         types = set(map(type, found))
         if msgspec.Raw in types:
             found = self._with_numbers(found)
-        if types - {msgspec.Raw} <= PLAIN_TYPES and Kinds.LARGE not in (values := Values.of(found)).kinds:
+        if (
+            types - {msgspec.Raw} <= PLAIN_TYPES
+            and ValueKinds.LARGE not in (values := ColumnValues.of(found)).kinds
+        ):
             return values
         try:
-            return Values.of([_value(one) for one in found])
+            return ColumnValues.of([_value(one) for one in found])
         except (UnicodeError, RecursionError):
             raise ParameterError(
-                f"column {shown(self.name)} has a value with half of a Unicode surrogate pair, or nested too deeply"
+                f"column {excerpt(self.name)} has a value with half of a Unicode surrogate pair, or nested too deeply"
             ) from None
 
     def _with_numbers(self, found: list[Any]) -> list[Any]:
         """Convert the numbers that the parser left as raw JSON text. A TEXT column keeps their digits."""
-        if self._wanted is Wanted.TEXT:
-            return [_written(one) if type(one) is msgspec.Raw else one for one in found]
+        if self._wanted is TargetType.TEXT:
+            return [_number_text(one) if type(one) is msgspec.Raw else one for one in found]
         numbers: list[Any] = [one for one in found if type(one) is msgspec.Raw]
         if _LONG_NUMBER.search(joined := b" ".join([b"", *numbers])) or _LARGE_EXPONENT.search(
             joined.lower()
         ):
-            if self._wanted in (Wanted.INTEGER, Wanted.NUMERIC):
+            if self._wanted in (TargetType.INTEGER, TargetType.NUMERIC):
                 found = [_exact(one) if type(one) is msgspec.Raw else one for one in found]
-            written = (_written(one) for one in found if type(one) is msgspec.Raw)
+            written = (_number_text(one) for one in found if type(one) is msgspec.Raw)
             if not self._is_rounded and (rounded := next(filter(is_rounded, written), "")):
                 self._is_rounded = True
                 self._notes.append(rounding_note(self.name, rounded))
@@ -257,7 +273,7 @@ class _Column:
             return list(map(float, found))
         return [float(one) if type(one) is msgspec.Raw else one for one in found]
 
-    def _with_blobs(self, found: list[Any], first_row: int, wanted: Wanted) -> list[Any]:
+    def _with_blobs(self, found: list[Any], first_row: int, wanted: TargetType) -> list[Any]:
         """Decode base64, which the command line prints, and arrays of bytes, which the HTTP API sends.
 
         Ordinary words can be valid base64, so the column must use these notations in every row or in none.
@@ -267,7 +283,7 @@ class _Column:
             return found
         decoded = list(found)
         for at in present:
-            decoded[at] = _encoded_blob(found[at], has_byte_arrays=wanted is Wanted.BLOB)
+            decoded[at] = _encoded_blob(found[at], has_byte_arrays=wanted is TargetType.BLOB)
             if decoded[at] is None:
                 if self._has_encoded_blobs:
                     problem = f"row {first_row + at} is not in base64 or a list of bytes, as earlier rows are"
@@ -276,16 +292,14 @@ class _Column:
                 return found
         if self._has_encoded_blobs is None:
             if all(isinstance(found[at], str) and _BARE_HEX.fullmatch(found[at]) for at in present):
-                problem = (
-                    f"row {first_row + present[0]} has {shown(found[present[0]])}, which can be hex or base64"
-                )
+                problem = f"row {first_row + present[0]} has {excerpt(found[present[0]])}, which can be hex or base64"
                 raise misfit_error(
                     self.name, wanted, problem, "Write hexadecimal BLOBs as \\x00ff or X'00ff'."
                 )
             self._has_encoded_blobs = True
             notation = "base64" if isinstance(found[present[0]], str) else "lists of bytes"
             self._notes.append(
-                f"Column {shown(self.name)} is {wanted}, so its values were read as {notation}."
+                f"Column {excerpt(self.name)} is {wanted}, so its values were read as {notation}."
             )
         return decoded
 
@@ -299,7 +313,7 @@ def _encoded_blob(value: Any, *, has_byte_arrays: bool) -> bytes | None:
         return None
 
 
-def _written(number: msgspec.Raw) -> str:
+def _number_text(number: msgspec.Raw) -> str:
     return bytes(number).decode()
 
 
@@ -307,7 +321,7 @@ def _exact(number: msgspec.Raw) -> int | msgspec.Raw:
     """Return a long whole number such as 9007199254740993.0 as an integer, because a float would round it."""
     if len(number) <= REAL_DIGITS:
         return number
-    whole, _, fraction = _written(number).partition(".")
+    whole, _, fraction = _number_text(number).partition(".")
     return (
         int(whole) if fraction and not fraction.strip("0") and len(whole) <= _INTEGER_CHARACTERS else number
     )

@@ -7,10 +7,10 @@ from itertools import chain, islice
 from typing import Any, Final
 
 from raylite.policies.errors import ParameterError
-from raylite.router.features.files.tables.options import shown
-from raylite.router.features.files.tables.target import Target, check_column_names, listed
+from raylite.router.features.files.tables.options import excerpt
+from raylite.router.features.files.tables.target import TargetTable, check_column_names, listed_for_message
 
-Record = dict[str, Any]
+JsonObject = dict[str, Any]
 
 _USUAL_KEYS: Final = frozenset({"data", "items", "records", "result", "results", "rows"})
 _RESULT_KEYS: Final = frozenset({"results", "success", "meta"})
@@ -19,8 +19,8 @@ _ONE_ROW: Final = "To load the object as one row, pass `kind='jsonl'` or `--form
 
 
 def unwrapped(
-    records: Iterator[Record], target: Target, key: str | None, notes: list[str], *, is_object: bool
-) -> Iterator[Record]:
+    records: Iterator[JsonObject], target: TargetTable, key: str | None, notes: list[str], *, is_object: bool
+) -> Iterator[JsonObject]:
     """Return the rows of a file's top-level objects.
 
     Args:
@@ -42,18 +42,20 @@ def unwrapped(
     return records
 
 
-def _at_key(document: Record, key: str) -> list[Record]:
+def _at_key(document: JsonObject, key: str) -> list[JsonObject]:
     arrays = dict(_arrays(document, key.count(".") + 1))
     if key not in arrays:
         others = dict(_arrays(document, _DEPTH))
         raise ParameterError(
-            f"an object in the file has no array of objects under the key {shown(key)}",
-            f"The keys with such arrays are {listed([*others])}." if others else "Omit `key=` or `--key`.",
+            f"an object in the file has no array of objects under the key {excerpt(key)}",
+            f"The keys with such arrays are {listed_for_message([*others])}."
+            if others
+            else "Omit `key=` or `--key`.",
         )
     return arrays[key]
 
 
-def _search(document: Record, target: Target, notes: list[str]) -> list[Record]:
+def _search(document: JsonObject, target: TargetTable, notes: list[str]) -> list[JsonObject]:
     is_row = all(map(target.column, document))
     arrays = {} if is_row else dict(_arrays(document, _DEPTH))
     usual = [key for key in arrays if key in _USUAL_KEYS or len(document) == 1 == len(arrays)]
@@ -61,19 +63,19 @@ def _search(document: Record, target: Target, notes: list[str]) -> list[Record]:
     keys = [key for key in usual if key in filled] or filled or usual[:1]
     if len(keys) > 1:
         raise ParameterError(
-            f"the file's object has several arrays of objects: {listed(keys)}",
+            f"the file's object has several arrays of objects: {listed_for_message(keys)}",
             f"Choose one with `key=` or `--key`. {_ONE_ROW}",
         )
     if not keys:
         notes.append("The file holds a single object, which was loaded as one row.")
         return [document]
     notes.append(
-        f"The rows were taken from the key {shown(keys[0])}, and other keys were ignored. {_ONE_ROW}"
+        f"The rows were taken from the key {excerpt(keys[0])}, and other keys were ignored. {_ONE_ROW}"
     )
     return arrays[keys[0]]
 
 
-def _arrays(document: Record, depth: int) -> Iterator[tuple[str, list[Record]]]:
+def _arrays(document: JsonObject, depth: int) -> Iterator[tuple[str, list[JsonObject]]]:
     """Yield each array of objects with its key. The keys of nested objects are joined by points."""
     for key, value in document.items():
         if isinstance(value, list) and all(isinstance(one, dict) for one in value):
@@ -82,12 +84,12 @@ def _arrays(document: Record, depth: int) -> Iterator[tuple[str, list[Record]]]:
             yield from ((f"{key}.{inner}", rows) for inner, rows in _arrays(value, depth - 1))
 
 
-def _is_result(record: Record) -> bool:
+def _is_result(record: JsonObject) -> bool:
     """Return whether an object is the result of one statement, in the form of Cloudflare D1."""
     return record.keys() >= _RESULT_KEYS and isinstance(record["results"], list | dict)
 
 
-def _rows_of_results(results: Iterator[Record]) -> Iterator[Record]:
+def _rows_of_results(results: Iterator[JsonObject]) -> Iterator[JsonObject]:
     has_rows = False
     for result in results:
         rows = _rows_of_result(result)
@@ -100,7 +102,7 @@ def _rows_of_results(results: Iterator[Record]) -> Iterator[Record]:
         yield from rows
 
 
-def _rows_of_result(result: Record) -> list[Record]:
+def _rows_of_result(result: JsonObject) -> list[JsonObject]:
     match result:
         case {"columns": list(names), "rows": list(rows)} | {
             "results": {"columns": list(names), "rows": list(rows)}

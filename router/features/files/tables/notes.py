@@ -6,7 +6,7 @@ import re
 from typing import Final
 
 from raylite.router.features.files.tables.notation import hex_blob
-from raylite.router.features.files.tables.options import shown, type_option
+from raylite.router.features.files.tables.options import excerpt, type_option
 
 _LOCAL_DATE: Final = re.compile(
     r"(?:\d\d?[./-]\d\d?[./-]\d{4}|\d{4}/\d\d?/\d\d?|\d\d?[ -][A-Z][a-z]{2}[ -]\d{4})\b"
@@ -19,7 +19,7 @@ def date_note(column: str, value: object) -> str:
     if not (isinstance(value, str) and _LOCAL_DATE.match(value)):
         return ""
     return (
-        f"Column {shown(column)} keeps dates such as {shown(value)} as they are written. "
+        f"Column {excerpt(column)} keeps dates such as {excerpt(value)} as they are written. "
         "SQLite's date functions and sorting need YYYY-MM-DD."
     )
 
@@ -29,7 +29,7 @@ def blob_note(column: str, value: object) -> str:
     if not (isinstance(value, str) and (hex_blob(value) is not None or _PADDED_BASE64.fullmatch(value))):
         return ""
     return (
-        f"Column {shown(column)} keeps text such as {shown(value)} as it is written. "
+        f"Column {excerpt(column)} keeps text such as {excerpt(value)} as it is written. "
         f"To decode BLOBs, pass {type_option(column, 'BLOB')}."
     )
 
@@ -39,6 +39,6 @@ def boolean_note(column: str, value: object) -> str:
     if not (isinstance(value, str) and value.lower() in ("true", "false")):
         return ""
     return (
-        f"Column {shown(column)} keeps {shown(value)} as text. "
+        f"Column {excerpt(column)} keeps {excerpt(value)} as text. "
         f"To store 1 and 0, pass {type_option(column, 'BOOLEAN')}."
     )

@@ -15,7 +15,7 @@ _DELIMITER_NAMES: Final = {"tab": "\t", "\\t": "\t"}
 _SHOWN_CHARACTERS: Final = 60
 
 
-class Wanted(enum.StrEnum):
+class TargetType(enum.StrEnum):
     """What a column holds, according to its table or to the `types` option. It decides how values are read.
 
     NUMERIC is a number with or without a fraction, as in a DECIMAL column. VECTOR is a BLOB of float32 values.
@@ -33,12 +33,12 @@ class Wanted(enum.StrEnum):
 
 
 NEW_COLUMN_TYPES: Final = {
-    Wanted.INTEGER: ColumnType.INTEGER,
-    Wanted.REAL: ColumnType.REAL,
-    Wanted.TEXT: ColumnType.TEXT,
-    Wanted.BLOB: ColumnType.BLOB,
-    Wanted.BOOLEAN: ColumnType.INTEGER,
-    Wanted.VECTOR: ColumnType.BLOB,
+    TargetType.INTEGER: ColumnType.INTEGER,
+    TargetType.REAL: ColumnType.REAL,
+    TargetType.TEXT: ColumnType.TEXT,
+    TargetType.BLOB: ColumnType.BLOB,
+    TargetType.BOOLEAN: ColumnType.INTEGER,
+    TargetType.VECTOR: ColumnType.BLOB,
 }
 """The values of the `types` option, each with the type that its column has in a new table."""
 
@@ -105,17 +105,17 @@ class ReadOptions(msgspec.Struct):
             if not isinstance(value, str | None):
                 raise ParameterError(f"the {option} must be a name, not {value!r}")
 
-    def type_of(self, column: str) -> Wanted | None:
+    def type_of(self, column: str) -> TargetType | None:
         """Return the type that the caller chose for a column, if any."""
         chosen = (kind for name, kind in self.types.items() if fold(name) == fold(column))
-        return next((Wanted(kind.upper()) for kind in chosen), None)
+        return next((TargetType(kind.upper()) for kind in chosen), None)
 
 
 def type_option(column: str, kind: str) -> str:
     """Show how to choose the type of a column, for a message."""
-    return f"`types={{{shown(column)}: {kind!r}}}` or `--type`"
+    return f"`types={{{excerpt(column)}: {kind!r}}}` or `--type`"
 
 
-def shown(text: str) -> str:
+def excerpt(text: str) -> str:
     """Quote a user's text for a message, shortened and with control characters escaped."""
     return repr(text) if len(text) <= _SHOWN_CHARACTERS else f"{text[:_SHOWN_CHARACTERS]!r}..."

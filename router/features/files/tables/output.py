@@ -12,12 +12,12 @@ from raylite.actors.platform.stop import Stop
 from raylite.actors.platform.transfer_files import translated
 from raylite.policies.features.table_load import ColumnType
 from raylite.router.features.files.tables.formats import Format
-from raylite.router.features.files.tables.target import Target
+from raylite.router.features.files.tables.target import TargetTable
 from raylite.router.features.files.tables.writers import CsvWriter, JsonWriter, ParquetWriter, Rows, Writer
 from raylite.router.features.files.transfer.local_files import Destination, compressing
 
 
-class Output:
+class TableOutput:
     """Writes an exported table through a temporary file, which the end of the `with` block deletes. Methods block."""
 
     _writer: Writer
@@ -38,7 +38,7 @@ class Output:
         with self._cleanup, contextlib.suppress(OSError):  # files are open here only after an earlier error
             self._files.close()
 
-    def start(self, table: Target, columns: Sequence[str], escape_formulas: bool) -> None:
+    def start(self, table: TargetTable, columns: Sequence[str], escape_formulas: bool) -> None:
         """Create the file and write what precedes the rows."""
         with translated(self._path):
             self._raw = self._files.enter_context(self._temporary.open("xb"))

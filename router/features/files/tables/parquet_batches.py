@@ -19,8 +19,8 @@ from raylite.router.features.files.tables.arrow_sizes import (
     rows_at_a_time,
     widest_bytes,
 )
-from raylite.router.features.files.tables.batches import Batch
-from raylite.router.features.files.tables.options import shown
+from raylite.router.features.files.tables.batches import ColumnBatch
+from raylite.router.features.files.tables.options import excerpt
 
 _BUFFER_BYTES: Final = 64 << 10
 _DECODED_BYTES: Final = 16 << 20
@@ -31,7 +31,7 @@ _LENGTH_BYTES: Final = 5
 """An upper bound on the bytes that the length of a text value and its null flag take in a Parquet page."""
 
 
-class _Group(NamedTuple):
+class _RowGroupSize(NamedTuple):
     """The decoded size of a row group, as far as its metadata and its dictionaries tell."""
 
     least_bytes: int
@@ -50,7 +50,7 @@ class ParquetFile:
     def __init__(self, path: Path, name: str, source: ArrowSource, advance: Callable[[float], None]) -> None:
         self._path, self._name, self._source, self._advance = path, name, source, advance
 
-    def batches(self) -> Iterator[Batch]:
+    def batches(self) -> Iterator[ColumnBatch]:
         """Yield the rows. Raise `ParameterError` if the file is corrupt, and `LimitExceeded` if it is too large."""
         try:
             with pa.OSFile(str(self._path), "rb") as self._file:
@@ -73,7 +73,7 @@ class ParquetFile:
         )  # fmt: skip
 
     def _record_batches(self, reader: Any) -> Iterator[pa.RecordBatch]:
-        groups = [self._measure(number) for number in range(self._metadata.num_row_groups)]
+        groups = [self._row_group_size(number) for number in range(self._metadata.num_row_groups)]
         self._check_size(groups, len(reader.schema_arrow))
         int96, done = self._int96_columns(reader.schema_arrow), 0
         is_from_arrow = (self._metadata.created_by or "").startswith("parquet-cpp")
@@ -103,7 +103,7 @@ class ParquetFile:
                 self._source.note(path, "has nested INT96 timestamps, which were cut to microseconds.")
         return plain
 
-    def _measure(self, number: int) -> _Group:
+    def _row_group_size(self, number: int) -> _RowGroupSize:
         self._advance(0)
         stored = self._metadata.row_group(number)
         chunks = [stored.column(at) for at in range(stored.num_columns)]
@@ -112,7 +112,7 @@ class ParquetFile:
             if chunk.physical_type == "BYTE_ARRAY" and not chunk.has_dictionary_page:
                 size = max(0, chunk.total_uncompressed_size - _LENGTH_BYTES * chunk.num_values)
                 if stored.num_rows and (average := size // stored.num_rows) > limits.VALUE_BYTES:
-                    what = f"a value in column {shown(chunk.path_in_schema)} of {self._name}"
+                    what = f"a value in column {excerpt(chunk.path_in_schema)} of {self._name}"
                     advice = "Store large values outside the database."
                     raise LimitExceeded(what, average, limits.VALUE_BYTES, "bytes", advice)
                 least += size
@@ -124,7 +124,7 @@ class ParquetFile:
             most += max(size, chunk.total_uncompressed_size)
             if _has_dictionary(chunk) and size > _NUMBER_BYTES * chunk.total_uncompressed_size:
                 repetitive.append(chunk.path_in_schema)
-        return _Group(least, most, repetitive)
+        return _RowGroupSize(least, most, repetitive)
 
     def _encoded_reader(self, number: int) -> Any:
         """Open the file so that the dictionaries of a row group are not expanded."""
@@ -132,7 +132,7 @@ class ParquetFile:
         columns = [at for at in range(stored.num_columns) if _has_dictionary(stored.column(at))]
         return self._reader(read_dictionary=columns)
 
-    def _check_size(self, groups: list[_Group], columns: int) -> None:
+    def _check_size(self, groups: list[_RowGroupSize], columns: int) -> None:
         """Refuse a file that is too large to load, before its rows fill the temporary disk."""
         least = self._rows * columns + sum(one.least_bytes for one in groups)
         may_exceed = sum(one.most_bytes for one in groups) > limits.TRANSFER_BYTES

@@ -13,9 +13,9 @@ import msgspec
 import pyarrow as pa
 
 from raylite.policies.features.table_load import fold
-from raylite.router.features.files.tables.batches import INTEGERS, Batch, Values
-from raylite.router.features.files.tables.options import shown
-from raylite.router.features.files.tables.target import Target
+from raylite.router.features.files.tables.batches import INTEGERS, ColumnBatch, ColumnValues
+from raylite.router.features.files.tables.options import excerpt
+from raylite.router.features.files.tables.target import TargetTable
 
 _UNNAMED: Final = re.compile(r"__index_level_\d+__")
 
@@ -38,7 +38,7 @@ class SavedIndex:
         notes: What is done with the index.
     """
 
-    def __init__(self, schema: pa.Schema, rows: int | None, target: Target) -> None:
+    def __init__(self, schema: pa.Schema, rows: int | None, target: TargetTable) -> None:
         self.notes: list[str] = []
         self._skipped: set[str] = set()
         self._ranges: dict[str, range] = {}
@@ -54,30 +54,30 @@ class SavedIndex:
             elif _UNNAMED.fullmatch(level) and level in schema.names and not target.column(level):
                 self._skipped.add(level)
                 self.notes.append(
-                    f"Column {shown(level)} is a pandas index without a name, so it was skipped."
+                    f"Column {excerpt(level)} is a pandas index without a name, so it was skipped."
                 )
 
-    def applied(self, batches: Iterable[Batch]) -> Iterator[Batch]:
+    def applied(self, batches: Iterable[ColumnBatch]) -> Iterator[ColumnBatch]:
         """Yield the batches of the source with the named index, and without an unnamed one."""
         start = 0
         for batch in batches:
             end = start + max((len(one.values) for one in batch.values()), default=0)
-            index = {name: Values.of(list(keys[start:end])) for name, keys in self._ranges.items()}
+            index = {name: ColumnValues.of(list(keys[start:end])) for name, keys in self._ranges.items()}
             yield index | {name: column for name, column in batch.items() if name not in self._skipped}
             start = end
 
-    def _add_range(self, name: str, level: _Range, rows: int | None, target: Target) -> None:
+    def _add_range(self, name: str, level: _Range, rows: int | None, target: TargetTable) -> None:
         keys = range(level.start, level.stop, level.step or 1)
         fits = rows is not None and not keys[rows:] and len(keys) == rows
         if target.columns and not target.column(name):
             self.notes.append(
-                f"The pandas index {shown(name)} was skipped, because the table lacks the column."
+                f"The pandas index {excerpt(name)} was skipped, because the table lacks the column."
             )
         elif fits and level.step and all(one in INTEGERS for one in (*keys[:1], *keys[-1:])):
             self._ranges[name] = keys
-            self.notes.append(f"Column {shown(name)} is the pandas index, which was saved as {keys}.")
+            self.notes.append(f"Column {excerpt(name)} is the pandas index, which was saved as {keys}.")
         else:  # Arrow keeps the metadata when rows are filtered or split
             self.notes.append(
-                f"The pandas index {shown(name)} was not loaded. It was saved as {keys}, which may not match these "
+                f"The pandas index {excerpt(name)} was not loaded. It was saved as {keys}, which may not match these "
                 "rows. Call `reset_index()` before you save or convert the data frame."
             )

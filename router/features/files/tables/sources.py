@@ -11,12 +11,12 @@ import pyarrow as pa
 
 from raylite.policies.errors import ParameterError
 from raylite.router.features.files.tables.arrow_batches import ArrowSource
-from raylite.router.features.files.tables.batches import Batch
+from raylite.router.features.files.tables.batches import ColumnBatch
 from raylite.router.features.files.tables.csv_batches import CsvSource
 from raylite.router.features.files.tables.formats import Format, load_format, require_extra
 from raylite.router.features.files.tables.json_batches import json_batches
 from raylite.router.features.files.tables.options import ReadOptions
-from raylite.router.features.files.tables.target import Target
+from raylite.router.features.files.tables.target import TargetTable
 from raylite.router.features.files.tables.text_files import TextFile
 from raylite.router.features.files.transfer.moving import Step
 
@@ -48,15 +48,15 @@ _OPTION_FORMATS: Final = {
 }
 
 
-class Reading:
+class SourceReader:
     """Reads the source of one load. `report` receives progress and may raise. `notes` collects what was assumed."""
 
-    def __init__(self, target: Target, options: ReadOptions, report: Callable[[Step], None]) -> None:
+    def __init__(self, target: TargetTable, options: ReadOptions, report: Callable[[Step], None]) -> None:
         self._target, self._options, self._report = target, options, report
         self._arrow = ArrowSource(target, options)
         self.notes: list[str] = []
 
-    def from_file(self, path: Path, name: str, scratch: Path) -> Iterator[Batch]:
+    def from_file(self, path: Path, name: str, scratch: Path) -> Iterator[ColumnBatch]:
         """Read a regular file. `name` is the path that the caller gave, and `scratch` a path for a temporary file."""
         try:
             size = path.stat().st_size
@@ -86,16 +86,16 @@ class Reading:
         source = CsvSource(file, self._target, self._options, self.notes)
         return source.batches("\t" if found is Format.TSV else ",", scratch, self._report)
 
-    def from_object(self, source: Any) -> Iterator[Batch]:
+    def from_object(self, source: Any) -> Iterator[ColumnBatch]:
         """Read a data frame or Arrow data."""
         self._check_options(None, f"a {type(source).__name__}")
         pandas = sys.modules.get("pandas")
         if pandas is not None and isinstance(source, pandas.DataFrame):
-            return self._noted(self._arrow.from_pandas(source))
+            return self._collecting_notes(self._arrow.from_pandas(source))
         if isinstance(source, pa.Table | pa.RecordBatch):
-            return self._noted(self._arrow.from_stream(source.schema, [source], source.num_rows))
+            return self._collecting_notes(self._arrow.from_stream(source.schema, [source], source.num_rows))
         if hasattr(source, "__arrow_c_stream__"):
-            return self._noted(_from_stream(source, self._arrow))
+            return self._collecting_notes(_from_stream(source, self._arrow))
         is_dataset = type(source).__module__.startswith("ray.data")
         raise ParameterError(
             f"the source must be a path, a pandas DataFrame or Arrow data, not {type(source).__name__}",
@@ -104,19 +104,19 @@ class Reading:
             else "Pass a list of dictionaries as `pyarrow.Table.from_pylist(rows)`.",
         )
 
-    def _from_parquet(self, path: Path, name: str, advance: Callable[[float], None]) -> Iterator[Batch]:
+    def _from_parquet(self, path: Path, name: str, advance: Callable[[float], None]) -> Iterator[ColumnBatch]:
         # Only this format needs the memory and time of the import.
         from raylite.router.features.files.tables.parquet_batches import ParquetFile  # noqa: PLC0415
 
-        return self._noted(ParquetFile(path, name, self._arrow, advance).batches())
+        return self._collecting_notes(ParquetFile(path, name, self._arrow, advance).batches())
 
-    def _from_xlsx(self, path: Path, name: str, advance: Callable[[float], None]) -> Iterator[Batch]:
+    def _from_xlsx(self, path: Path, name: str, advance: Callable[[float], None]) -> Iterator[ColumnBatch]:
         require_extra("reading an Excel workbook", "openpyxl")
         from raylite.router.features.files.tables.xlsx_batches import XlsxSource  # noqa: PLC0415 - as for Parquet
 
         return XlsxSource(path, name, self._target, self._options, self.notes).batches(advance)
 
-    def _noted(self, batches: Iterator[Batch]) -> Iterator[Batch]:
+    def _collecting_notes(self, batches: Iterator[ColumnBatch]) -> Iterator[ColumnBatch]:
         yield from batches
         self.notes += self._arrow.notes.values()
 
@@ -128,7 +128,7 @@ class Reading:
                 raise ParameterError(f"the option `{option}` applies to {', '.join(formats)}, not to {what}")
 
 
-def _from_stream(source: Any, arrow: ArrowSource) -> Iterator[Batch]:
+def _from_stream(source: Any, arrow: ArrowSource) -> Iterator[ColumnBatch]:
     try:
         reader = (
             source if isinstance(source, pa.RecordBatchReader) else pa.RecordBatchReader.from_stream(source)

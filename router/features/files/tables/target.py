@@ -13,7 +13,7 @@ from raylite.policies.errors import LimitExceeded, ParameterError
 from raylite.policies.features import vectors
 from raylite.policies.features.table_load import ColumnType, fold
 from raylite.policies.query import Value
-from raylite.router.features.files.tables.options import ReadOptions, Wanted, shown
+from raylite.router.features.files.tables.options import ReadOptions, TargetType, excerpt
 
 COLUMNS_SQL: Final = f"""
     SELECT name, type, dflt_value IS NOT NULL, hidden, name IN (
@@ -28,13 +28,13 @@ _AFFINITIES: Final = (
     (("REAL", "FLOA", "DOUB"), ColumnType.REAL),
 )
 _WANTED: Final = (
-    (re.compile(r"(?<!PO)INT(?!ERVAL)"), Wanted.INTEGER),
-    (re.compile(r"CHAR|CLOB|TEXT"), Wanted.TEXT),
-    (re.compile(r"BLOB|BINARY|BYTEA"), Wanted.BLOB),
-    (re.compile(r"REAL|FLOA|DOUB"), Wanted.REAL),
-    (re.compile(r"BOOL"), Wanted.BOOLEAN),
-    (re.compile(r"\b(?:DEC|DECIMAL|NUMERIC|NUMBER|MONEY)\b"), Wanted.NUMERIC),
-    (re.compile(r"^(?!ANY$)."), Wanted.OTHER),
+    (re.compile(r"(?<!PO)INT(?!ERVAL)"), TargetType.INTEGER),
+    (re.compile(r"CHAR|CLOB|TEXT"), TargetType.TEXT),
+    (re.compile(r"BLOB|BINARY|BYTEA"), TargetType.BLOB),
+    (re.compile(r"REAL|FLOA|DOUB"), TargetType.REAL),
+    (re.compile(r"BOOL"), TargetType.BOOLEAN),
+    (re.compile(r"\b(?:DEC|DECIMAL|NUMERIC|NUMBER|MONEY)\b"), TargetType.NUMERIC),
+    (re.compile(r"^(?!ANY$)."), TargetType.OTHER),
 )
 """How to read values for each declared column type. The first match counts, as in SQLite's rules of affinity."""
 
@@ -49,10 +49,10 @@ class Column(msgspec.Struct, frozen=True):
     has_vector_index: bool
 
     @property
-    def wanted(self) -> Wanted | None:
+    def wanted(self) -> TargetType | None:
         """What the column holds, or None if it has no type."""
         if self.has_vector_index:
-            return Wanted.VECTOR
+            return TargetType.VECTOR
         return next((kind for pattern, kind in _WANTED if pattern.search(self.declared.upper())), None)
 
     @property
@@ -62,7 +62,7 @@ class Column(msgspec.Struct, frozen=True):
         return next((kind for words, kind in _AFFINITIES if any(one in declared for one in words)), None)
 
 
-class Target:
+class TargetTable:
     """A table and its columns. `columns` is empty if the table does not exist yet."""
 
     def __init__(self, table: str, described: Iterable[Sequence[Value]]) -> None:
@@ -77,7 +77,7 @@ class Target:
         """Return the column of this name, or None if there is none."""
         return self.columns.get(fold(name))
 
-    def wanted(self, name: str, options: ReadOptions) -> Wanted | None:
+    def wanted(self, name: str, options: ReadOptions) -> TargetType | None:
         """Return the type that decides how a column of the source is read, or None if its values decide."""
         column = self.column(name)
         return options.type_of(name) or (column.wanted if column else None)
@@ -88,8 +88,8 @@ class Target:
             return not column.is_generated
         if self.columns:
             raise ParameterError(
-                f"table {shown(self.table)} has no column {shown(name)}; its columns are "
-                f"{listed([one.name for one in self.columns.values()])}",
+                f"table {excerpt(self.table)} has no column {excerpt(name)}; its columns are "
+                f"{listed_for_message([one.name for one in self.columns.values()])}",
                 "Add the column to the table, or rename or remove it in the source.",
             )
         return True
@@ -115,18 +115,22 @@ def check_column_names(names: Sequence[str]) -> None:
     seen: set[bytes] = set()
     for name in names:
         if not _is_identifier(name):
-            raise ParameterError(f"the column name {shown(name)} has a NUL character or is not valid Unicode")
+            raise ParameterError(
+                f"the column name {excerpt(name)} has a NUL character or is not valid Unicode"
+            )
         if fold(name) in seen:
             raise ParameterError(
-                f"the source has several columns named {shown(name)}; SQLite ignores the case of names",
+                f"the source has several columns named {excerpt(name)}; SQLite ignores the case of names",
                 "Rename one of them.",
             )
         seen.add(fold(name))
 
 
-def listed(names: Sequence[str]) -> str:
+def listed_for_message(names: Sequence[str]) -> str:
     """List column names for a message."""
-    return ", ".join(map(shown, names[:_LISTED_COLUMNS])) + (", ..." if len(names) > _LISTED_COLUMNS else "")
+    return ", ".join(map(excerpt, names[:_LISTED_COLUMNS])) + (
+        ", ..." if len(names) > _LISTED_COLUMNS else ""
+    )
 
 
 def _is_identifier(name: str) -> bool:

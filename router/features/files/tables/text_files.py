@@ -11,14 +11,14 @@ from pathlib import Path
 from typing import BinaryIO, Final, TextIO
 
 from raylite.policies.errors import LimitExceeded, ParameterError
-from raylite.router.features.files.tables.options import shown
+from raylite.router.features.files.tables.options import excerpt
 from raylite.router.features.files.transfer.local_files import GZIP_ERRORS, decompressing
 
 _BLOCK_BYTES: Final = 1 << 20
 _HEAD_BYTES: Final = 4096
 _EMPTY_ROWS: Final = 1 << 21
 """The number of empty rows that any file may have: twice the rows of an Excel sheet, which can all be empty."""
-_MARKS: Final = (
+_BYTE_ORDER_MARKS: Final = (
     (codecs.BOM_UTF32_LE, "utf-32"),
     (codecs.BOM_UTF32_BE, "utf-32"),
     (codecs.BOM_UTF16_LE, "utf-16"),
@@ -35,7 +35,7 @@ _NOT_WESTERN: Final = re.compile(
 """Character sequences that appear when text in another encoding is read as Windows-1252."""
 _UTF8_CHARACTER: Final = re.compile(rb"[\xc2-\xc5][\x80-\xbf]|\xe2\x80[\x80-\xbf]")
 """Latin letters and punctuation in UTF-8, which Windows-1252 text does not have by chance."""
-_CHOOSE: Final = "Save the file as UTF-8, or name its encoding with `encoding=` or `--encoding`."
+_ENCODING_ADVICE: Final = "Save the file as UTF-8, or name its encoding with `encoding=` or `--encoding`."
 
 
 class TextFile:
@@ -54,7 +54,7 @@ class TextFile:
     def choose_encoding(self, given: str | None, notes: list[str]) -> None:
         """Choose the encoding for `open`. Raise `ParameterError` if the text is neither Unicode nor Western."""
         head = self.head()
-        if marked := next((name for mark, name in _MARKS if head.startswith(mark)), None):
+        if marked := next((name for mark, name in _BYTE_ORDER_MARKS if head.startswith(mark)), None):
             self._encoding = marked
         elif given is not None:
             self._encoding = given
@@ -78,7 +78,7 @@ class TextFile:
             line = self._first_bad_line(self._encoding)
             encoding = self._encoding.removesuffix("-sig")
             raise ParameterError(
-                f"line {line} of {self.name} is not valid {encoding} text", _CHOOSE
+                f"line {line} of {self.name} is not valid {encoding} text", _ENCODING_ADVICE
             ) from error
 
     def report(self) -> None:
@@ -122,7 +122,8 @@ class TextFile:
                     continue
                 if _NOT_WESTERN.search(block.decode("cp1252", "replace")) or _UTF8_CHARACTER.search(block):
                     raise ParameterError(
-                        f"line {line} of {self.name} is not UTF-8 text{_hint(block)}", _CHOOSE
+                        f"line {line} of {self.name} is not UTF-8 text{_encoding_hint(block)}",
+                        _ENCODING_ADVICE,
                     )
 
 
@@ -134,12 +135,12 @@ def check_empty_rows(name: str, empty: int, rows: int) -> None:
         )
 
 
-def _hint(block: bytes) -> str:
+def _encoding_hint(block: bytes) -> str:
     """Suggest an encoding. A guess from a few words is often wrong, so raylite never acts on it."""
     lines = [one for one in block.splitlines() if not one.isascii()]
     for line in lines:
         with contextlib.suppress(UnicodeDecodeError):
-            return f", although other lines are, such as {shown(line.decode())}"
+            return f", although other lines are, such as {excerpt(line.decode())}"
     try:
         from charset_normalizer import from_bytes  # noqa: PLC0415 - it is in an extra
     except ImportError:
@@ -147,4 +148,4 @@ def _hint(block: bytes) -> str:
     guess = from_bytes(b"\n".join(lines[:1000]), cp_isolation=_WINDOWS_ENCODINGS).best()
     if guess is None:
         return ""
-    return f"; the encoding may be {guess.encoding!r}, which gives {shown(str(guess).splitlines()[0])}"
+    return f"; the encoding may be {guess.encoding!r}, which gives {excerpt(str(guess).splitlines()[0])}"

@@ -12,8 +12,8 @@ import msgspec
 from raylite.policies.errors import ParameterError
 from raylite.policies.features.table_load import LENGTH_BYTES, ColumnType
 from raylite.policies.query import Value
-from raylite.router.features.files.tables.batches import BLOB_PREFIX, Kinds, Values
-from raylite.router.features.files.tables.options import shown
+from raylite.router.features.files.tables.batches import BLOB_PREFIX, ColumnValues, ValueKinds
+from raylite.router.features.files.tables.options import excerpt
 
 Rows = Sequence[Sequence[Value]]
 
@@ -101,7 +101,7 @@ class ParquetWriter:
 
     def __init__(self, file: BinaryIO, columns: dict[str, ColumnType], spool: BinaryIO) -> None:
         self._file, self._columns, self._spool = file, columns, spool
-        self._kinds = dict.fromkeys(columns, Kinds.NONE)
+        self._kinds = dict.fromkeys(columns, ValueKinds.NONE)
 
     def write(self, rows: Rows) -> None:
         """Append rows to the spool file, and record the types of their values."""
@@ -109,11 +109,11 @@ class ParquetWriter:
             return
         columns = list(zip(*rows, strict=True))
         for name, values in zip(self._columns, columns, strict=True):
-            kinds = self._kinds[name] = self._kinds[name] | Values.of(values).kinds
+            kinds = self._kinds[name] = self._kinds[name] | ColumnValues.of(values).kinds
             if kinds and kinds.column_type is ColumnType.ANY:
                 found = [f"{one.name}".replace("LARGE", "INTEGER beyond 2^53") for one in kinds]
                 raise ParameterError(
-                    f"column {shown(name)} has values of several types ({', '.join(found)}), "
+                    f"column {excerpt(name)} has values of several types ({', '.join(found)}), "
                     "but a Parquet column has one type",
                     "Export a view that uses CAST, or export as CSV or JSON.",
                 )

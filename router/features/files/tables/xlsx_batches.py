@@ -21,11 +21,16 @@ from raylite.policies import limits
 from raylite.policies.errors import ParameterError
 from raylite.policies.query import Value
 from raylite.router.features.files.tables import csv_header, csv_layout
-from raylite.router.features.files.tables.batches import EXACT_INTEGER, INTEGERS, Batch, Values
-from raylite.router.features.files.tables.csv_layout import Layout
+from raylite.router.features.files.tables.batches import EXACT_INTEGER, INTEGERS, ColumnBatch, ColumnValues
+from raylite.router.features.files.tables.csv_layout import CsvLayout
 from raylite.router.features.files.tables.notes import date_note
-from raylite.router.features.files.tables.options import ReadOptions, Wanted, shown
-from raylite.router.features.files.tables.target import Target, check_column_count, check_column_names, listed
+from raylite.router.features.files.tables.options import ReadOptions, TargetType, excerpt
+from raylite.router.features.files.tables.target import (
+    TargetTable,
+    check_column_count,
+    check_column_names,
+    listed_for_message,
+)
 from raylite.router.features.files.tables.xlsx_cells import Cell, Sheet, Workbook, open_workbook
 
 _SAMPLE_ROWS: Final = 200
@@ -36,10 +41,10 @@ _LITERALS: Final = re.compile(r'"[^"]*"|\[[^\]]*\]|[\\_*].')
 _PADDED: Final = re.compile(r"0{2,}(?:\\?[- ]0+)*")
 _NUMBER_TEXT: Final = re.compile(r"\s*-?(?!0\d)\d[\d.,\s]*")
 _BREAKS: Final = str.maketrans("\t\r\n\0", "    ")
-_NUMERIC: Final = (Wanted.INTEGER, Wanted.REAL, Wanted.NUMERIC, Wanted.BOOLEAN)
+_NUMERIC: Final = (TargetType.INTEGER, TargetType.REAL, TargetType.NUMERIC, TargetType.BOOLEAN)
 
 
-class _Shown(enum.Enum):
+class _NumberDisplay(enum.Enum):
     """How an Excel number format displays a number."""
 
     NUMBER = enum.auto()
@@ -55,11 +60,13 @@ class XlsxSource:
 
     _workbook: Workbook
 
-    def __init__(self, path: Path, name: str, target: Target, options: ReadOptions, notes: list[str]) -> None:
+    def __init__(
+        self, path: Path, name: str, target: TargetTable, options: ReadOptions, notes: list[str]
+    ) -> None:
         self._path, self._name, self._target, self._options, self._notes = path, name, target, options, notes
         self._noted: set[tuple[str, str]] = set()
 
-    def batches(self, advance: Callable[[float], None]) -> Iterator[Batch]:
+    def batches(self, advance: Callable[[float], None]) -> Iterator[ColumnBatch]:
         """Yield the rows. `advance` receives the fraction that was read, and may raise."""
         with open_workbook(self._path, self._name, advance) as self._workbook:
             sheet = self._choose_sheet()
@@ -77,18 +84,20 @@ class XlsxSource:
         if chosen is not None:
             if found := [one for one in sheets if one.name.casefold() == chosen.casefold()]:
                 return found[0]
-            names = listed([one.name for one in sheets])
-            raise ParameterError(f"{self._name} has no sheet {shown(chosen)}; its sheets are {names}", advice)
+            names = listed_for_message([one.name for one in sheets])
+            raise ParameterError(
+                f"{self._name} has no sheet {excerpt(chosen)}; its sheets are {names}", advice
+            )
         filled = [one for one in sheets if len(sheets) == 1 or self._has_cells(one)]
         visible = [one for one in filled if not one.is_hidden] or filled
         if not visible:
             raise ParameterError(f"there is nothing to load, because {self._name} has no sheet with data")
         if len(visible) > 1:
-            names = listed([one.name for one in visible])
+            names = listed_for_message([one.name for one in visible])
             raise ParameterError(f"{self._name} has several sheets with data: {names}", advice)
         if hidden := [one.name for one in filled if one is not visible[0]]:
             self._notes.append(
-                f"Sheet {shown(visible[0].name)} was loaded, but not the hidden {listed(hidden)}."
+                f"Sheet {excerpt(visible[0].name)} was loaded, but not the hidden {listed_for_message(hidden)}."
             )
         return visible[0]
 
@@ -106,12 +115,12 @@ class XlsxSource:
         texts = {number: row for number, row in texts.items() if any(map(str.strip, row.values()))}
         if not texts:
             raise ParameterError(
-                f"there is nothing to load, because sheet {shown(sheet.name)} has no header or rows"
+                f"there is nothing to load, because sheet {excerpt(sheet.name)} has no header or rows"
             )
         top = _layout(texts, options, self._target).title_lines + 1
         if title := " ".join(text for number, row in texts.items() if number < top for text in row.values()):
             self._notes.append(
-                f"The table starts in row {top}. The text above it was skipped: {shown(title)}."
+                f"The table starts in row {top}. The text above it was skipped: {excerpt(title)}."
             )
         # Without its title, the table may start further to the right.
         table = {number: row for number, row in texts.items() if number >= top}
@@ -133,17 +142,20 @@ class XlsxSource:
     def _label(self, cell: Cell) -> str:
         """Return a cell as text, for finding and naming the columns."""
         value = cell.value
-        if type(value) in (int, float) and (form := _form(cell.number_format)) in (_Shown.DATE, _Shown.TIME):
+        if type(value) in (int, float) and (form := _display_of(cell.number_format)) in (
+            _NumberDisplay.DATE,
+            _NumberDisplay.TIME,
+        ):
             value = self._time(value, form) or value
         return str(value)
 
-    def _batches(self, rows: Iterable[Sequence[Cell]], names: dict[int, str]) -> Iterator[Batch]:
+    def _batches(self, rows: Iterable[Sequence[Cell]], names: dict[int, str]) -> Iterator[ColumnBatch]:
         wanted = {number: self._target.wanted(name, self._options) for number, name in names.items()}
         block, size, last = list[dict[int, Value]](), 0, dict[int, Value]()
         for row in rows:
             if outside := [one for one in row if one.column not in names and str(one.value).strip()]:
                 raise ParameterError(
-                    f"cell {outside[0].reference} of {self._name} has {shown(str(outside[0].value))}, "
+                    f"cell {outside[0].reference} of {self._name} has {excerpt(str(outside[0].value))}, "
                     "but is outside the table's columns",
                     "Give its column a name in the header, or clear the cell.",
                 )
@@ -159,7 +171,7 @@ class XlsxSource:
         yield _batch(block, names)
         self._notes += csv_header.total_notes([str(last.get(one, "")) for one in names])
 
-    def _value(self, cell: Cell, name: str, wanted: Wanted | None) -> Value:
+    def _value(self, cell: Cell, name: str, wanted: TargetType | None) -> Value:
         value = cell.value
         if cell.is_formula and self._workbook.is_stale:
             self._note(cell, name, "has formulas whose saved results may be outdated or placeholders")
@@ -174,35 +186,37 @@ class XlsxSource:
                 self._note(cell, name, "has text that looks like a number, which stays text", value)
             return value
         if isinstance(value, bool):
-            return str(value).upper() if wanted is Wanted.TEXT else int(value)
+            return str(value).upper() if wanted is TargetType.TEXT else int(value)
         if isinstance(value, dt.timedelta):
             self._note(cell, name, "has durations, which were stored in seconds")
             return value.total_seconds()
         if isinstance(value, dt.date | dt.time):
-            return _iso(value, _form(cell.number_format))
+            return _iso(value, _display_of(cell.number_format))
         return self._number(cell, name, wanted)
 
-    def _number(self, cell: Cell, name: str, wanted: Wanted | None) -> Value:
+    def _number(self, cell: Cell, name: str, wanted: TargetType | None) -> Value:
         """Return a numeric cell as a number, or as the date, time or text that its format displays."""
         value: float = cell.value
-        form = _form(cell.number_format)
+        form = _display_of(cell.number_format)
         if isinstance(value, float) and value.is_integer() and abs(value) <= EXACT_INTEGER:
             value = int(value)
         if isinstance(value, int) and value not in INTEGERS:
             self._note(cell, name, "has integers beyond 64 bits, which were read as text")
             return str(value)
-        if form is _Shown.DURATION:
+        if form is _NumberDisplay.DURATION:
             self._note(cell, name, "has durations, which were stored in seconds")
             return round(value * 86_400.0, 3)
-        if form in (_Shown.DATE, _Shown.TIME):
+        if form in (_NumberDisplay.DATE, _NumberDisplay.TIME):
             if (text := self._time(value, form)) is not None:
                 return text
             self._note(
                 cell, name, "has numbers in a date's format that are no dates, and stay numbers", value
             )
-        elif form is _Shown.PERCENT:
+        elif form is _NumberDisplay.PERCENT:
             self._note(cell, name, "has percentages, which were stored as fractions", value)
-        elif form is _Shown.PADDED and isinstance(value, int) and value >= 0 and wanted not in _NUMERIC:
+        elif (
+            form is _NumberDisplay.PADDED and isinstance(value, int) and value >= 0 and wanted not in _NUMERIC
+        ):
             text = _padded(value, cell.number_format)
             self._note(
                 cell, name, "has numbers in a format with leading zeros, which were stored as text", text
@@ -210,7 +224,7 @@ class XlsxSource:
             return text
         return value
 
-    def _time(self, number: float, form: _Shown) -> str | None:
+    def _time(self, number: float, form: _NumberDisplay) -> str | None:
         """Return the date or time that a number stands for, if any."""
         epoch = self._workbook.epoch
         if number < 0 or (number // 1 == _MISSING_LEAP_DAY and epoch == WINDOWS_EPOCH):
@@ -219,22 +233,22 @@ class XlsxSource:
             moment: Any = from_excel(number, epoch)
         except (OverflowError, ValueError):
             return None
-        if isinstance(moment, dt.time) and form is _Shown.DATE:
+        if isinstance(moment, dt.time) and form is _NumberDisplay.DATE:
             return None if epoch == WINDOWS_EPOCH else _iso(dt.datetime.combine(epoch, moment), form)
         return _iso(moment, form)
 
     def _note(self, cell: Cell, name: str, text: str, example: Value = None) -> None:
         if (name, text) not in self._noted:
             self._noted.add((name, text))
-            value = "" if example is None else f"{shown(str(example))} in "
-            self._notes.append(f"Column {shown(name)} {text}, such as {value}cell {cell.reference}.")
+            value = "" if example is None else f"{excerpt(str(example))} in "
+            self._notes.append(f"Column {excerpt(name)} {text}, such as {value}cell {cell.reference}.")
 
     def _note_layout(self, sheet: Sheet, names: dict[int, str], top: int) -> None:
         for number, name in names.items():
             cells = sheet.merged.get(get_column_letter(number), "")
             if (last_row := re.search(r"\d{1,7}$", cells)) and int(last_row[0]) >= top:
                 self._notes.append(
-                    f"Column {shown(name)} has merged cells, such as {shown(cells)}. Only the first has the value."
+                    f"Column {excerpt(name)} has merged cells, such as {excerpt(cells)}. Only the first has the value."
                 )
         if sheet.hidden_rows:
             self._notes.append(f"Hidden or filtered rows were loaded like any row: {sheet.hidden_rows:,}.")
@@ -246,7 +260,7 @@ def _column_numbers(rows: dict[int, dict[int, str]]) -> range:
     return range(min(used), max(used) + 1)
 
 
-def _layout(rows: dict[int, dict[int, str]], options: ReadOptions, target: Target) -> Layout:
+def _layout(rows: dict[int, dict[int, str]], options: ReadOptions, target: TargetTable) -> CsvLayout:
     """Return the layout that the rows would have in a TSV file."""
     numbers, lines = _column_numbers(rows), ["\n"] * max(rows)
     for number, row in rows.items():
@@ -255,20 +269,20 @@ def _layout(rows: dict[int, dict[int, str]], options: ReadOptions, target: Targe
     return csv_layout.detect(lines, 0, options, "\t", target)
 
 
-def _batch(rows: Sequence[dict[int, Value]], names: dict[int, str]) -> Batch:
-    return {name: Values.of([row.get(number) for row in rows]) for number, name in names.items()}
+def _batch(rows: Sequence[dict[int, Value]], names: dict[int, str]) -> ColumnBatch:
+    return {name: ColumnValues.of([row.get(number) for row in rows]) for number, name in names.items()}
 
 
 @functools.lru_cache(maxsize=1024)
-def _form(number_format: str) -> _Shown:
+def _display_of(number_format: str) -> _NumberDisplay:
     symbols = _LITERALS.sub("", number_format.partition(";")[0]).lower()
     if is_timedelta_format(number_format):
-        return _Shown.DURATION
+        return _NumberDisplay.DURATION
     if is_date_format(number_format):
-        return _Shown.TIME if "h" in symbols or "s" in symbols else _Shown.DATE
+        return _NumberDisplay.TIME if "h" in symbols or "s" in symbols else _NumberDisplay.DATE
     if _PADDED.fullmatch(number_format):
-        return _Shown.PADDED
-    return _Shown.PERCENT if "%" in symbols else _Shown.NUMBER
+        return _NumberDisplay.PADDED
+    return _NumberDisplay.PERCENT if "%" in symbols else _NumberDisplay.NUMBER
 
 
 def _padded(number: int, number_format: str) -> str:
@@ -279,9 +293,9 @@ def _padded(number: int, number_format: str) -> str:
     return "".join(digits) + text
 
 
-def _iso(moment: dt.date | dt.time, form: _Shown) -> str:
+def _iso(moment: dt.date | dt.time, form: _NumberDisplay) -> str:
     """Return text for SQLite's date functions. A time of day is kept even if the cell's format hides it."""
-    if isinstance(moment, dt.datetime) and form is _Shown.DATE and moment.time() == dt.time():
+    if isinstance(moment, dt.datetime) and form is _NumberDisplay.DATE and moment.time() == dt.time():
         return str(moment.date())
     text = str(moment)
     return text.rstrip("0") if "." in text else text

@@ -24,7 +24,7 @@ from openpyxl.xml.constants import ARC_CONTENT_TYPES, ARC_STYLE, SHARED_STRINGS,
 
 from raylite.policies import limits
 from raylite.policies.errors import Error, LimitExceeded, ParameterError
-from raylite.router.features.files.tables.options import shown
+from raylite.router.features.files.tables.options import excerpt
 
 _NS: Final = f"{{{SHEET_MAIN_NS}}}"
 _BLOCK_BYTES: Final = 64 << 10
@@ -36,7 +36,7 @@ _ASIAN_FORMATS: Final = dict.fromkeys((*range(27, 37), *range(50, 59)), "yyyy-mm
 )
 """Built-in formats whose exact form depends on the locale. openpyxl takes them for numbers."""
 _RECALCULATES: Final = re.compile(rb"""fullCalcOnLoad=["'](?:1|true)""")
-_DAMAGE: Final = (
+_MALFORMED_ERRORS: Final = (
     zipfile.BadZipFile, zlib.error, EOFError, OSError, SyntaxError, LookupError, ValueError, TypeError,
     AttributeError, RuntimeError,
 )  # fmt: skip
@@ -77,7 +77,7 @@ class Sheet:
 def open_workbook(path: Path, name: str, advance: Callable[[float], None]) -> Generator[Workbook]:
     """Open a workbook. `advance` receives the fraction of a part that was read, and may raise."""
     with contextlib.ExitStack() as stack:
-        with _reading(name):
+        with _translating_read_errors(name):
             workbook = Workbook(stack.enter_context(path.open("rb")), name, advance)
         yield workbook
 
@@ -120,7 +120,7 @@ class Workbook:
         """Yield the cells of each row that has any."""
         parser: Any = WorkSheetParser(None, self._strings, data_only=True)  # type: ignore[arg-type]
         last, sheet.hidden_rows = 0, 0
-        with _reading(self._name):
+        with _translating_read_errors(self._name):
             for _, element in self._elements(sheet.part, limits.TRANSFER_BYTES, depth=3):
                 if element.tag == f"{_NS}mergeCell":
                     cells = element.get("ref", "")
@@ -148,7 +148,7 @@ class Workbook:
         has_empty_result = stored_type == "str" and element.find(f"{_NS}v") is not None
         if value is None and is_formula and not has_empty_result:
             raise ParameterError(
-                f"cell {cell.reference} in sheet {shown(sheet.name)} of {self._name} has a formula without a result",
+                f"cell {cell.reference} in sheet {excerpt(sheet.name)} of {self._name} has a formula without a result",
                 "Open the file in Excel or LibreOffice and save it, so that the formulas are calculated.",
             )
         return None if value is None or value == "" else cell
@@ -206,7 +206,7 @@ class Workbook:
         info = self._archive.getinfo(part)
         limit_bytes = min(limit_bytes, max(_ELEMENT_BYTES, limits.WORKBOOK_EXPANSION * info.compress_size))
         if info.file_size > limit_bytes:
-            what = f"the uncompressed size of {shown(part)} in {self._name}"
+            what = f"the uncompressed size of {excerpt(part)} in {self._name}"
             raise LimitExceeded(what, info.file_size, limit_bytes, "bytes", "Save the sheet as CSV.")
         return info.file_size
 
@@ -219,11 +219,11 @@ def _decoded(text: str) -> str:
 
 
 @contextlib.contextmanager
-def _reading(name: str) -> Generator[None]:
+def _translating_read_errors(name: str) -> Generator[None]:
     try:
         yield
     except Error:
         raise
-    except _DAMAGE as error:
+    except _MALFORMED_ERRORS as error:
         reason = " ".join(str(error).split())[:200]
         raise ParameterError(f"cannot read {name} as an Excel workbook: {reason!r}", _SAVE_AGAIN) from error

@@ -93,7 +93,7 @@ def _statements(connection: Connection, selection: Selection) -> Iterator[str]:
     stored = [one for one in tables if one.kind != "virtual"]
     virtual = [one for one in tables if one.kind == "virtual"]
     others = [
-        _ended(str(sql))
+        _with_semicolon(str(sql))
         for table, sql in connection.execute(_OTHER_OBJECTS)
         if selection.schema and selection.has(str(table))
     ]
@@ -109,7 +109,7 @@ def _statements(connection: Connection, selection: Selection) -> Iterator[str]:
     if selection.data:
         for table in stored:
             # A full-text index can refer to the rowids of an ordinary table.
-            yield from _rows(connection, table, keeps_rowids=bool(virtual))
+            yield from _insert_statements(connection, table, keeps_rowids=bool(virtual))
         yield from _sequence(connection, stored)
         yield from _virtual_tables(virtual)
     if violates_checks:
@@ -172,11 +172,11 @@ def _create_table(table: _Table) -> str:
         return "ANALYZE sqlite_schema;"
     # As in the sqlite3 shell, a table with a quoted name is created only if it does not exist.
     if table.sql.startswith(('CREATE TABLE "', "CREATE TABLE '")):
-        return _ended(f"CREATE TABLE IF NOT EXISTS {table.sql.removeprefix('CREATE TABLE ')}")
-    return _ended(table.sql)
+        return _with_semicolon(f"CREATE TABLE IF NOT EXISTS {table.sql.removeprefix('CREATE TABLE ')}")
+    return _with_semicolon(table.sql)
 
 
-def _ended(sql: str) -> str:
+def _with_semicolon(sql: str) -> str:
     """Add a semicolon outside any trailing comment. A carriage return in a comment would end that comment on import."""
     for comment in tokens_of(sql, TokenKind.COMMENT) if "\r" in sql else ():
         if comment.text.startswith("--") and "\r" in (text := comment.text.rstrip("\r")):
@@ -216,7 +216,7 @@ def _sequence(connection: Connection, tables: Sequence[_Table]) -> Iterator[str]
         yield f'INSERT INTO "{_SEQUENCE}" ("name","seq") VALUES({literal(name)},{literal(counter)});'
 
 
-def _rows(connection: Connection, table: _Table, *, keeps_rowids: bool) -> Iterator[str]:
+def _insert_statements(connection: Connection, table: _Table, *, keeps_rowids: bool) -> Iterator[str]:
     columns = list(connection.execute("SELECT name, hidden, pk FROM pragma_table_xinfo(?)", (table.name,)))
     names = [str(name) for name, is_generated, _ in columns if not is_generated]
     if keeps_rowids and table.has_rowid and table.name != _STATISTICS:
@@ -233,11 +233,11 @@ def _rows(connection: Connection, table: _Table, *, keeps_rowids: bool) -> Itera
         for name in map(quoted, names)
     )
     for row in connection.execute(f"SELECT {values} FROM {quoted(table.name)} NOT INDEXED"):
-        yield f"{insert}{','.join(map(_swapped_literal, row))});"
+        yield f"{insert}{','.join(map(_selected_value_literal, row))});"
 
 
-def _swapped_literal(value: Value) -> str:
-    """Return a value from the query of `_rows` as SQL. That query returns text as bytes, and a blob in hexadecimal."""
+def _selected_value_literal(value: Value) -> str:
+    """Return a selected value as SQL. The dump selects text as bytes, and a blob as hexadecimal text."""
     if isinstance(value, bytes):
         return text_literal(value)
     return f"X'{value}'" if isinstance(value, str) else literal(value)

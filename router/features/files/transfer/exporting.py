@@ -21,17 +21,17 @@ from raylite.router.features.files.transfer.formats import Selection, is_gzip_na
 from raylite.router.features.files.transfer.local_files import Destination, compressing
 from raylite.router.features.files.transfer.moving import (
     Exported,
+    ProgressCallback,
     Step,
-    Watch,
-    Way,
-    closing,
+    TransferPeer,
+    closing_transfer,
     in_parallel,
     on_thread,
-    restarting,
+    run_with_restarts,
 )
 from raylite.router.query.router import Router
 
-_TELL_BYTES: Final = 1 << 20
+_REPORT_BYTES: Final = 1 << 20
 _BUFFER_BYTES: Final = 1 << 20
 
 
@@ -43,23 +43,25 @@ class Exporter:
         database_id: The database's id.
         bookmark: The oldest state that the export may have.
         stop: The export's deadline and cancellation.
-        watch: Receives progress reports.
+        progress: Receives progress reports.
     """
 
-    def __init__(self, router: Router, database_id: str, bookmark: str, stop: Stop, watch: Watch) -> None:
+    def __init__(
+        self, router: Router, database_id: str, bookmark: str, stop: Stop, progress: ProgressCallback
+    ) -> None:
         self._router, self._database_id, self._bookmark = router, database_id, bookmark
-        self._stop, self._watch = stop, watch
+        self._stop, self._progress = stop, progress
 
     async def run(self, path: Path, kind: Kind, selection: Selection) -> Exported:
         """Export to a file or a stream. Nothing is written there until the whole export is on this machine."""
         with Destination(path, self._stop) as destination:
             ready = image = destination.temporary()
-            actor, bookmark = await restarting(
+            actor, bookmark = await run_with_restarts(
                 self._router, self._database_id, self._stop, partial(self._fetch, image)
             )
             if kind is Kind.SQL:
                 ready = destination.temporary()
-                await on_thread(partial(self._write, image, ready, selection), self._stop)
+                await on_thread(partial(self._write_sql, image, ready, selection), self._stop)
             else:
                 await on_thread(partial(self._finish_sqlite_file, image), self._stop)
             if is_gzip_name(path):
@@ -75,62 +77,62 @@ class Exporter:
         )
         for actor in await self._router.copies():
             try:
-                return actor, await self._fetch_from(Way(self._router, actor, self._stop), image)
+                return actor, await self._fetch_from(TransferPeer(self._router, actor, self._stop), image)
             except Unavailable as error:
                 last = error
         raise last
 
-    async def _fetch_from(self, way: Way, image: Path) -> str:
+    async def _fetch_from(self, peer: TransferPeer, image: Path) -> str:
         request = OpenExport(self._database_id, self._bookmark, self._stop.seconds_left)
-        opened = await way.ask(request, Opened)
-        async with closing(way, opened.transfer):
-            digest = await self._wait(way, opened)
-            await self._read_all(way, opened, image)
-        await on_thread(partial(self._compare, way.actor, image, digest), self._stop)
+        opened = await peer.ask(request, Opened)
+        async with closing_transfer(peer, opened.transfer):
+            digest = await self._wait_for_server_copy(peer, opened)
+            await self._download(peer, opened, image)
+        await on_thread(partial(self._verify_digest, peer.actor, image, digest), self._stop)
         return opened.bookmark
 
-    async def _wait(self, way: Way, opened: Opened) -> str:
+    async def _wait_for_server_copy(self, peer: TransferPeer, opened: Opened) -> str:
         """Wait until the server has copied the snapshot to its disk, and return the file's digest."""
         while True:
-            part = await way.ask(ReadExport(opened.transfer, opened.size), Part)
-            self._watch(Step("copying on the server", part.copied, opened.size))
+            part = await peer.ask(ReadExport(opened.transfer, opened.size), Part)
+            self._progress(Step("copying on the server", part.copied, opened.size))
             if part.digest:
                 return part.digest
 
-    async def _read_all(self, way: Way, opened: Opened, image: Path) -> None:
+    async def _download(self, peer: TransferPeer, opened: Opened, image: Path) -> None:
         done = 0
 
         async def read(offset: int) -> None:
             nonlocal done
-            part = await way.ask(ReadExport(opened.transfer, offset), Part)
+            part = await peer.ask(ReadExport(opened.transfer, offset), Part)
             if len(part.data) != min(limits.TRANSFER_PART_BYTES, opened.size - offset):
                 reason = f"the export chunk at offset {offset} has the wrong size ({len(part.data)} bytes)"
-                raise Unreachable(way.actor, reason)
-            await on_thread(partial(_put, image, part.data, offset))
+                raise Unreachable(peer.actor, reason)
+            await on_thread(partial(_write_at, image, part.data, offset))
             done += len(part.data)
-            self._watch(Step("fetching", done, opened.size))
+            self._progress(Step("fetching", done, opened.size))
 
-        await on_thread(partial(_make, image))
+        await on_thread(partial(_create_empty, image))
         await in_parallel(read(offset) for offset in range(0, opened.size, limits.TRANSFER_PART_BYTES))
 
-    def _compare(self, actor: str, image: Path, digest: str) -> None:
+    def _verify_digest(self, actor: str, image: Path, digest: str) -> None:
         with translated(image):
             found = digest_of(image, self._stop.check)
         if found != digest:
             raise Unreachable(actor, "the exported data failed its checksum after the download")
 
-    def _write(self, image: Path, text: Path, selection: Selection) -> None:
+    def _write_sql(self, image: Path, text: Path, selection: Selection) -> None:
         from raylite.router.features.files.transfer.dump import dump  # noqa: PLC0415 - it imports SQLite
 
-        done = told = 0
+        done = reported = 0
         with translated(text), text.open("xb", buffering=_BUFFER_BYTES) as file:
             statements = dump(image, selection, lambda: self._stop.is_due)
             for statement in chain([EXPORT_START], statements, [EXPORT_END]):
                 done += file.write(statement.encode() + b"\n")
-                if done - told >= _TELL_BYTES:
-                    told = done
+                if done - reported >= _REPORT_BYTES:
+                    reported = done
                     self._stop.check()
-                    self._watch(Step("writing SQL", done, 0))
+                    self._progress(Step("writing SQL", done, 0))
 
     def _finish_sqlite_file(self, image: Path) -> None:
         from raylite.router.features.files.transfer import sqlite_files  # noqa: PLC0415 - it imports SQLite
@@ -149,15 +151,15 @@ class Exporter:
             while block := plain.read(_BUFFER_BYTES):
                 self._stop.check()
                 packed.write(block)
-                self._watch(Step("compressing", plain.tell(), size))
+                self._progress(Step("compressing", plain.tell(), size))
 
 
-def _make(path: Path) -> None:
+def _create_empty(path: Path) -> None:
     with translated(path):
         path.write_bytes(b"")
 
 
-def _put(path: Path, data: bytes, offset: int) -> None:
+def _write_at(path: Path, data: bytes, offset: int) -> None:
     with translated(path), path.open("r+b") as file:
         file.seek(offset)
         file.write(data)

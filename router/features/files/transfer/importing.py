@@ -36,22 +36,22 @@ from raylite.router.features.files.transfer.input_files import prepare
 from raylite.router.features.files.transfer.local_files import regular_input, temporary_folder
 from raylite.router.features.files.transfer.moving import (
     ImportedFile,
+    ProgressCallback,
     Step,
-    Watch,
-    Way,
-    closing,
+    TransferPeer,
+    closing_transfer,
     in_parallel,
     on_thread,
-    restarting,
+    run_with_restarts,
 )
 from raylite.router.query.router import Router
 
 
 class Importer:
-    """Runs one import. `stop` holds its deadline and cancellation, and `watch` receives progress reports."""
+    """Runs one import. `stop` holds its deadline and cancellation, and `progress` receives progress reports."""
 
-    def __init__(self, router: Router, database_id: str, stop: Stop, watch: Watch) -> None:
-        self._router, self._database_id, self._stop, self._watch = router, database_id, stop, watch
+    def __init__(self, router: Router, database_id: str, stop: Stop, progress: ProgressCallback) -> None:
+        self._router, self._database_id, self._stop, self._progress = router, database_id, stop, progress
 
     async def run(self, path: Path, name: str | None = None) -> ImportedFile:
         """Import a SQL or SQLite file. Error messages call it `name`, which defaults to its path.
@@ -73,7 +73,7 @@ class Importer:
         """Return the size of the decompressed input, and the primary's response."""
         stop = self._stop
         with temporary_folder() as folder:
-            path = await on_thread(partial(regular_input, path, folder, stop, self._watch), stop)
+            path = await on_thread(partial(regular_input, path, folder, stop, self._progress), stop)
             path, kind, size = await on_thread(partial(prepare, path, name, folder, stop.check), stop)
             if kind is Kind.SQLITE:
                 await on_thread(partial(_copy_database, path, name, folder / "database", stop), stop)
@@ -84,40 +84,40 @@ class Importer:
         self, path: Path, kind: Kind, name: str = UNNAMED, *, keeps_results: bool = False
     ) -> Imported:
         """Upload a regular file unchanged, and have the primary apply it."""
-        size, digest = await on_thread(partial(self._measure, path), self._stop)
+        size, digest = await on_thread(partial(self._size_and_digest, path), self._stop)
         name = name.encode(errors="replace").decode()
 
         async def attempt() -> Imported:
-            way = Way(self._router, await self._router.primary(), self._stop)
-            opened = await way.ask(OpenImport(self._database_id, kind, size), Opened)
-            async with closing(way, opened.transfer):
-                await self._send(way, opened, path)
+            peer = TransferPeer(self._router, await self._router.primary(), self._stop)
+            opened = await peer.ask(OpenImport(self._database_id, kind, size), Opened)
+            async with closing_transfer(peer, opened.transfer):
+                await self._upload(peer, opened, path)
                 request = RunImport(opened.transfer, digest, self._stop.seconds_left, name, keeps_results)
-                return await self._apply(way, request, size)
+                return await self._apply(peer, request, size)
 
-        return await restarting(self._router, self._database_id, self._stop, attempt)
+        return await run_with_restarts(self._router, self._database_id, self._stop, attempt)
 
-    async def _send(self, way: Way, opened: Opened, path: Path) -> None:
+    async def _upload(self, peer: TransferPeer, opened: Opened, path: Path) -> None:
         done = 0
 
         async def write(offset: int) -> None:
             nonlocal done
-            data = await on_thread(partial(_read, path, offset), self._stop)
+            data = await on_thread(partial(_read_part, path, offset), self._stop)
             try:
-                await way.send(WriteImport(opened.transfer, offset, data))
+                await peer.send(WriteImport(opened.transfer, offset, data))
             except NoReply as error:
-                raise Unreachable(f"cannot upload the import file to {way.actor}", error.reason) from error
+                raise Unreachable(f"cannot upload the import file to {peer.actor}", error.reason) from error
             done += len(data)
-            self._watch(Step("sending", done, opened.size))
+            self._progress(Step("sending", done, opened.size))
 
         await in_parallel(write(offset) for offset in range(0, opened.size, limits.TRANSFER_PART_BYTES))
 
-    async def _apply(self, way: Way, request: RunImport, size: int) -> Imported:
+    async def _apply(self, peer: TransferPeer, request: RunImport, size: int) -> Imported:
         """Have the primary apply the uploaded file. From here on, a lost response means an unknown outcome."""
-        running = asyncio.ensure_future(way.send(request, request.seconds + limits.ANSWER_GRACE_SECONDS))
+        running = asyncio.ensure_future(peer.send(request, request.seconds + limits.ANSWER_GRACE_SECONDS))
         try:
             while not running.done():
-                await self._look(way, request, size, running)
+                await self._report_progress(peer, request, size, running)
             reply = running.result()
         except NoReply as error:
             raise OutcomeUnknown(
@@ -127,32 +127,32 @@ class Importer:
             running.cancel()
             await asyncio.gather(running, return_exceptions=True)
         if not isinstance(reply, Imported):
-            reason = f"{way.actor} sent an unexpected response to the import ({type(reply).__name__})"
+            reason = f"{peer.actor} sent an unexpected response to the import ({type(reply).__name__})"
             raise OutcomeUnknown(self._router.name, reason)
         return reply
 
-    async def _look(
-        self, way: Way, request: RunImport, size: int, running: asyncio.Future[TransferReply | None]
+    async def _report_progress(
+        self, peer: TransferPeer, request: RunImport, size: int, running: asyncio.Future[TransferReply | None]
     ) -> None:
         """Report the import's progress once, if the primary tells it. Return early if the import ends."""
-        asked = asyncio.ensure_future(way.ask(WatchImport(request.transfer), Watched))
+        asked = asyncio.ensure_future(peer.ask(WatchImport(request.transfer), Watched))
         try:
             await asyncio.wait((asked, running), return_when=asyncio.FIRST_COMPLETED)
             if asked.done() and asked.exception() is None:
-                self._watch(Step("applying", asked.result().done, size))
+                self._progress(Step("applying", asked.result().done, size))
             elif asked.done():
                 await asyncio.wait((running,), timeout=limits.TRANSFER_HOLD_SECONDS)
         finally:
             asked.cancel()
             await asyncio.gather(asked, return_exceptions=True)
 
-    def _measure(self, path: Path) -> tuple[int, str]:
+    def _size_and_digest(self, path: Path) -> tuple[int, str]:
         """Return the file's size and digest."""
         with translated(path):
             return path.stat().st_size, digest_of(path, self._stop.check)
 
 
-def _read(path: Path, offset: int) -> bytes:
+def _read_part(path: Path, offset: int) -> bytes:
     with translated(path), path.open("rb", buffering=0) as file:
         return os.pread(file.fileno(), limits.TRANSFER_PART_BYTES, offset)
 

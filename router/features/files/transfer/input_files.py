@@ -26,7 +26,7 @@ from raylite.router.features.files.transfer.local_files import GZIP_ERRORS, deco
 _BLOCK_BYTES: Final = 1 << 20
 
 
-class Prepared(NamedTuple):
+class PreparedInput(NamedTuple):
     """A regular, uncompressed file that the primary can read. `size` is in bytes."""
 
     path: Path
@@ -34,7 +34,7 @@ class Prepared(NamedTuple):
     size: int
 
 
-def prepare(path: Path, name: str, folder: Path, check: Callable[[], None]) -> Prepared:
+def prepare(path: Path, name: str, folder: Path, check: Callable[[], None]) -> PreparedInput:
     """Decompress a regular file and convert its SQL to UTF-8. A file that needs neither is not copied. Blocks.
 
     Args:
@@ -47,19 +47,19 @@ def prepare(path: Path, name: str, folder: Path, check: Callable[[], None]) -> P
         ParameterError: The file cannot be read, or is neither SQL nor a SQLite database.
         LimitExceeded: The content is too large to import.
     """
-    with _reading(name), path.open("rb") as file:
+    with _translating_read_errors(name), path.open("rb") as file:
         content = _Content(file, name)
         if content.is_verbatim:
             size = os.fstat(file.fileno()).st_size
             _check_size(name, size)
-            return Prepared(path, content.kind, size)
+            return PreparedInput(path, content.kind, size)
         copy, size = folder / "converted", 0
         with translated(copy), copy.open("xb") as target:
             for block in content.blocks():
                 check()
                 size += target.write(block)
                 _check_size(name, size)
-        return Prepared(copy, content.kind, size)
+        return PreparedInput(copy, content.kind, size)
 
 
 def read_utf8(path: Path, limit_bytes: int) -> bytes:
@@ -74,7 +74,7 @@ def read_utf8(path: Path, limit_bytes: int) -> bytes:
     )
     data = bytearray()
     with (
-        _reading(name),
+        _translating_read_errors(name),
         open(0, "rb", closefd=False) if pipes.descriptor_of(path) == 0 else path.open("rb") as file,
     ):
         while block := file.read(_BLOCK_BYTES):
@@ -114,7 +114,7 @@ class _Content:
 
     def __init__(self, file: BinaryIO, name: str) -> None:
         self._name = name
-        with _reading(name):
+        with _translating_read_errors(name):
             self._file = decompressing(file)
             self._head = self._file.read(_BLOCK_BYTES)
         # SQL starts with an ASCII character, as JSON does, so the same rule finds UTF-16 without a byte order mark.
@@ -139,12 +139,12 @@ class _Content:
                 return
             yield converted
             line += converted.count(b"\n")
-            with _reading(self._name):
+            with _translating_read_errors(self._name):
                 block = self._file.read(_BLOCK_BYTES)
 
 
 @contextmanager
-def _reading(name: str) -> Generator[None]:
+def _translating_read_errors(name: str) -> Generator[None]:
     try:
         yield
     except GZIP_ERRORS as error:

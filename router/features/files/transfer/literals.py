@@ -39,8 +39,8 @@ def text_literal(data: bytes) -> str:
         if character in value:
             if len(value) > _ESCAPED_CHARACTERS:
                 return _cast(data)
-            mark = _unused_mark(value, name)
-            sql = f"replace({sql.replace(character, mark)},'{mark}',char({ord(character)}))"
+            placeholder = _unused_placeholder(value, name)
+            sql = f"replace({sql.replace(character, placeholder)},'{placeholder}',char({ord(character)}))"
     return sql
 
 
@@ -48,9 +48,9 @@ def _cast(data: bytes) -> str:
     return f"CAST(X'{data.hex()}' AS TEXT)"
 
 
-def _unused_mark(value: str, name: str) -> str:
+def _unused_placeholder(value: str, name: str) -> str:
     """Return a placeholder that does not occur in the text, and cannot arise in it by substitution."""
-    mark, number = name, 0
-    while mark in value:
-        mark, number = f"({name}{number})", number + 1
-    return mark
+    placeholder, number = name, 0
+    while placeholder in value:
+        placeholder, number = f"({name}{number})", number + 1
+    return placeholder

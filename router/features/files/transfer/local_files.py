@@ -17,7 +17,7 @@ from raylite.actors.platform.stop import Stop
 from raylite.actors.platform.transfer_files import translated
 from raylite.policies.errors import ParameterError
 from raylite.router.features.files.transfer import pipes
-from raylite.router.features.files.transfer.moving import Watch
+from raylite.router.features.files.transfer.moving import ProgressCallback
 
 GZIP_ERRORS: Final = (gzip.BadGzipFile, EOFError, zlib.error)
 """The errors from reading a corrupt or truncated gzip file."""
@@ -44,11 +44,11 @@ def temporary_folder() -> Generator[Path]:
         yield Path(folder)
 
 
-def regular_input(path: Path, folder: Path, stop: Stop, watch: Watch) -> Path:
+def regular_input(path: Path, folder: Path, stop: Stop, progress: ProgressCallback) -> Path:
     """Return a regular file with an input's content. A pipe or standard input is first copied into `folder`. Blocks."""
     if not (pipes.is_stream(path) or pipes.descriptor_of(path) == 0):
         return path
-    pipes.receive(path, folder / "input", stop, watch)
+    pipes.receive(path, folder / "input", stop, progress)
     return folder / "input"
 
 

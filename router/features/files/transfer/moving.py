@@ -42,7 +42,7 @@ class Step(msgspec.Struct, frozen=True):
     total: int
 
 
-Watch = Callable[[Step], None]
+ProgressCallback = Callable[[Step], None]
 """A function that receives progress reports. Any thread can call it, and it must not block."""
 
 
@@ -91,7 +91,7 @@ class ImportedFile(msgspec.Struct, frozen=True):
     region: str
 
 
-class Way:
+class TransferPeer:
     """Sends the requests of one export or import to one primary or replica, until the transfer's deadline."""
 
     def __init__(self, router: Router, actor: str, stop: Stop) -> None:
@@ -115,7 +115,9 @@ class Way:
         return await self.router.request(self.actor, request, given)
 
 
-async def restarting(router: Router, database_id: str, stop: Stop, transfer: Callable[[], Awaitable[T]]) -> T:
+async def run_with_restarts(
+    router: Router, database_id: str, stop: Stop, transfer: Callable[[], Awaitable[T]]
+) -> T:
     """Run a transfer. If it is rejected or cut off before it has applied anything, start it again.
 
     A query waits for the primary in between. A transfer therefore outlasts the same moves, failovers and
@@ -136,12 +138,12 @@ async def restarting(router: Router, database_id: str, stop: Stop, transfer: Cal
 
 
 @contextlib.asynccontextmanager
-async def closing(way: Way, transfer: str) -> AsyncGenerator[None]:
+async def closing_transfer(peer: TransferPeer, transfer: str) -> AsyncGenerator[None]:
     """Tell the actor at the end of the block that the transfer is over, even after an error or a cancellation."""
     try:
         yield
     finally:
-        request = way.router.request(way.actor, CloseTransfer(transfer), _CLOSE_SECONDS)
+        request = peer.router.request(peer.actor, CloseTransfer(transfer), _CLOSE_SECONDS)
         with contextlib.suppress(Error):  # the actor abandons an idle transfer by itself
             await asyncio.shield(request)
 
@@ -154,16 +156,16 @@ async def in_parallel(jobs: Iterable[Coroutine[object, object, None]]) -> None:
         for job in jobs:
             running.add(loop.create_task(job))
             if len(running) >= limits.TRANSFER_PARTS:
-                running = await _some(running)
+                running = await _wait_for_first(running)
         while running:
-            running = await _some(running)
+            running = await _wait_for_first(running)
     finally:
         for task in running:
             task.cancel()
         await asyncio.gather(*running, return_exceptions=True)
 
 
-async def _some(running: set[asyncio.Task[None]]) -> set[asyncio.Task[None]]:
+async def _wait_for_first(running: set[asyncio.Task[None]]) -> set[asyncio.Task[None]]:
     """Wait until a task ends, and return the others. If the task failed, cancel them and raise its error."""
     done, waiting = await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
     try:

@@ -18,7 +18,7 @@ from raylite.actors.platform.stop import Stop
 from raylite.actors.platform.transfer_files import translated
 from raylite.policies import limits
 from raylite.policies.errors import LimitExceeded, ParameterError
-from raylite.router.features.files.transfer.moving import Step, Watch
+from raylite.router.features.files.transfer.moving import ProgressCallback, Step
 
 STDIN: Final = Path("/dev/stdin")
 STDOUT: Final = Path("/dev/stdout")
@@ -55,7 +55,7 @@ def is_stream(path: Path) -> bool:
         return False  # The caller reports the error when it opens the path.
 
 
-def receive(stream: Path, target: Path, stop: Stop, watch: Watch) -> None:
+def receive(stream: Path, target: Path, stop: Stop, progress: ProgressCallback) -> None:
     """Copy a stream into a new file. Refuse an empty stream, which usually means that its producer failed."""
     size = 0
     try:
@@ -65,7 +65,7 @@ def receive(stream: Path, target: Path, stop: Stop, watch: Watch) -> None:
     try:
         with translated(target), target.open("xb") as file:
             while True:
-                _wait(descriptor, stop, writing=False)
+                _wait_until_ready(descriptor, stop, writing=False)
                 block = os.read(descriptor, _READ_BYTES)
                 if not block:
                     break
@@ -75,7 +75,7 @@ def receive(stream: Path, target: Path, stop: Stop, watch: Watch) -> None:
                         f"the import input from {stream}", size, limits.TRANSFER_BYTES, "bytes", SPLIT_IMPORT
                     )
                 file.write(block)
-                watch(Step("reading", size, 0))
+                progress(Step("reading", size, 0))
     finally:
         os.close(descriptor)
     if not size:
@@ -94,7 +94,7 @@ def send(source: Path, stream: Path, stop: Stop) -> None:
             with source.open("rb") as file:
                 # An inherited descriptor is blocking, and poll guarantees space for PIPE_BUF bytes only.
                 while block := os.pread(file.fileno(), select.PIPE_BUF, size):
-                    _wait(descriptor, stop, writing=True)
+                    _wait_until_ready(descriptor, stop, writing=True)
                     size += os.write(descriptor, block)
         finally:
             os.close(descriptor)
@@ -119,7 +119,7 @@ def _open(stream: Path, flags: int, stop: Stop) -> int:
         machine.here.sleep(_POLL_SECONDS)  # The named pipe has no reader yet.
 
 
-def _wait(descriptor: int, stop: Stop, *, writing: bool) -> None:
+def _wait_until_ready(descriptor: int, stop: Stop, *, writing: bool) -> None:
     stop.check()
     while not machine.here.wait_until_ready(descriptor, _POLL_SECONDS, writing=writing):
         stop.check()

@@ -45,7 +45,7 @@ from raylite.policies.errors import (
 from raylite.policies.query import NEEDS_WRITER, Answer, Mode, Query, Rows, Statement, Value
 from raylite.router.client.database import AsyncDatabase
 from raylite.router.client.statements import AsyncStatement
-from raylite.router.execution.parameters import Bindable
+from raylite.router.execution.conversion import Bindable
 from raylite.router.execution.results import Result
 from raylite.router.query.router import Router
 

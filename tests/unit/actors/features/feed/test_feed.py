@@ -40,7 +40,7 @@ from raylite.policies.features.table_load import LENGTH_BYTES, STAGING_COLUMNS, 
 from raylite.policies.features.transfer import Kind
 from raylite.policies.features.vectors import CREATE_REQUESTS
 from raylite.policies.query import Answer, Dialect, Mode, Query, Statement
-from raylite.router.execution.results import Asked
+from raylite.router.execution.results import TimedAnswer
 from raylite.router.features.feed.settings import feed_info
 from raylite.router.features.feed.snapshot import take_snapshot
 from raylite.router.features.feed.streams import AsyncChanges
@@ -101,7 +101,7 @@ class Writer:
         execution = self.engine.execute(Query("id", mode, statements, "", SECONDS), SECONDS)
         if execution.error is not None:
             raise execution.error
-        return Asked(Answer(execution.results, "", "primary", "", primary=True, wrote=False), 1, 0.0)
+        return TimedAnswer(Answer(execution.results, "", "primary", "", primary=True, wrote=False), 1, 0.0)
 
     def changes(self, after=None):
         async def read():

@@ -12,10 +12,10 @@ from tests.table_files import read
 
 from raylite import ParameterError
 from raylite.policies import limits
-from raylite.router.features.files.tables.batches import Encoder
+from raylite.router.features.files.tables.batches import RowEncoder
 from raylite.router.features.files.tables.options import ReadOptions
-from raylite.router.features.files.tables.sources import Reading
-from raylite.router.features.files.tables.target import Target
+from raylite.router.features.files.tables.sources import SourceReader
+from raylite.router.features.files.tables.target import TargetTable
 
 NOON = dt.datetime(2024, 1, 31, 12, 0, 10)
 
@@ -114,9 +114,9 @@ def test_unsuitable_source_is_refused(source, message):
 def test_stream_is_consumed_one_batch_at_a_time_in_bounded_chunks():
     batch, produced = pa.record_batch({"v": [b""] * 2000 + [bytes(limits.LOAD_CHUNK_BYTES)] * 9}), []
     stream = pa.RecordBatchReader.from_batches(batch.schema, (produced.append(n) or batch for n in range(3)))
-    target = Target("t", [])
-    encoder = Encoder(target)
-    for values in Reading(target, ReadOptions(), lambda step: None).from_object(stream):
+    target = TargetTable("t", [])
+    encoder = RowEncoder(target)
+    for values in SourceReader(target, ReadOptions(), lambda step: None).from_object(stream):
         for chunk in encoder.encode(values):
             assert len(chunk) <= 4 * limits.LOAD_CHUNK_BYTES
             assert len(produced) * len(batch) - encoder.rows < len(batch)
@@ -201,7 +201,7 @@ REPEATED = pa.DictionaryArray.from_arrays(ZEROS, [LONG, *map(str, range(5000))])
     ids=["dictionary", "polars", "nested", "runs", "skewed", "categorical"],
 )
 def test_batches_are_sized_by_their_decoded_values(source):
-    batches = Reading(Target("t", []), ReadOptions(), lambda step: None).from_object(source)
+    batches = SourceReader(TargetTable("t", []), ReadOptions(), lambda step: None).from_object(source)
     sizes = [sum(map(len, one["v"].values)) for one in batches]
     assert sum(sizes) >= 1000 * len(LONG)
     assert max(sizes) <= 4 * limits.LOAD_CHUNK_BYTES

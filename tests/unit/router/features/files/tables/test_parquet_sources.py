@@ -13,8 +13,8 @@ from tests.table_files import read
 from raylite import LimitExceeded, ParameterError
 from raylite.policies import limits
 from raylite.router.features.files.tables.options import ReadOptions
-from raylite.router.features.files.tables.sources import Reading
-from raylite.router.features.files.tables.target import Target
+from raylite.router.features.files.tables.sources import SourceReader
+from raylite.router.features.files.tables.target import TargetTable
 
 SPARK = {"use_deprecated_int96_timestamps": True, "store_schema": False}
 KEYED = pd.DataFrame({"qty": [7, 8, 9]}, index=pd.RangeIndex(101, 107, 2, name="id"))
@@ -30,7 +30,9 @@ def load(path, **options):
 
 
 def batches(path):
-    return Reading(Target("t", []), ReadOptions(), lambda step: None).from_file(path, path.name, path)
+    return SourceReader(TargetTable("t", []), ReadOptions(), lambda step: None).from_file(
+        path, path.name, path
+    )
 
 
 def test_named_range_index_is_loaded(path):
