@@ -142,7 +142,7 @@ class _Detached:
     def known(self, name: str) -> None:
         """Return None, because a detached router has no cached route."""
 
-    def near(self, route: Route) -> None:
+    def replica_file(self, route: Route) -> None:
         """Return None, because a detached router has no replica file open."""
 
     def start(self, actor: str, query: Query) -> None:

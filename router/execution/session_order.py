@@ -100,7 +100,7 @@ class SessionAsker:
             )  # fmt: skip
             reply = self.router.read(query, state.bookmark, waits=seconds > 0)
             if reply is not None:
-                self.saw(reply.answer.bookmark)
+                self.advance(reply.answer.bookmark)
             return None if reply is None or self._foreign else answer_or_raise(reply)
         finally:
             self._lock.release()
@@ -136,7 +136,7 @@ class SessionAsker:
             left = await self._lock.acquire(left)
         if self.doubts:
             try:
-                left = await self.settle(left)
+                left = await self.resolve_in_doubt(left)
             except BaseException:  # a cancellation, too
                 self._lock.release()
                 raise
@@ -155,7 +155,7 @@ class SessionAsker:
             reply = await asyncio.shield(request.reply)
         except asyncio.CancelledError:
             if request.query.key and not request.reply.done():
-                self.lose(request.query)
+                self.add_in_doubt(request.query)
             request.cancel()
             self.abandoned = request.reply
             raise
@@ -175,7 +175,7 @@ class SessionAsker:
         with self._state_lock:
             self.state = self.state.see(bookmark)
 
-    async def settle(self, seconds: float) -> float:
+    async def resolve_in_doubt(self, seconds: float) -> float:
         """Have the primary resolve the in-doubt writes, and return the seconds that remain.
 
         Afterwards, each write has either been committed or can never run.
@@ -195,7 +195,7 @@ class SessionAsker:
             since=lost.since, repeated=True,
         )  # fmt: skip
         try:
-            self.saw((await self.router.ask(asked)).answer.bookmark)
+            self.advance((await self.router.ask(asked)).answer.bookmark)
         except OutcomeUnknown as error:
             match error.__cause__:
                 case KeyForgotten():  # the primary rejects every late attempt at this write too
@@ -209,7 +209,7 @@ class SessionAsker:
                     advice = "Try this query again in the same session when the primary responds."
                     raise Unreachable(f"database {self.router.name!r}", reason, advice) from error
 
-    def lose(self, query: Query) -> None:
+    def add_in_doubt(self, query: Query) -> None:
         """Record a write whose outcome is unknown."""
         if query.key:
             self.doubts[query.key] = query
@@ -222,18 +222,18 @@ class SessionAsker:
             failed = reply.exception()
             if failed is None:
                 answer = reply.result().answer
-                self.saw(answer.bookmark)
+                self.advance(answer.bookmark)
                 if isinstance(answer, Failure):
                     failed = from_failure(answer)
                 elif answer.wrote and self.recalls:
                     self.recalls = counters_after(request.query, answer, self.recalls)
             if isinstance(failed, OutcomeUnknown):
-                self.lose(request.query)
+                self.add_in_doubt(request.query)
             elif self.doubts:  # the caller was cancelled, but the outcome is now known
                 self.doubts.pop(request.query.key, None)
         self._lock.release()
 
-    def saw(self, bookmark: str) -> None:
+    def advance(self, bookmark: str) -> None:
         """Advance the session to a response's bookmark."""
         try:
             with self._state_lock:

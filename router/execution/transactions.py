@@ -85,7 +85,7 @@ class TransactionAsker:
                 left = await self._wait_for_lock(left)
             try:
                 if self._session.doubts and not (self._steps or self.is_over or self._lost):
-                    left = await self._session.settle(left)
+                    left = await self._session.resolve_in_doubt(left)
                 return await self._ask(mode, statements, left)
             finally:
                 self._lock.release()
@@ -174,7 +174,7 @@ class TransactionAsker:
         try:
             request = self.router.begin(self._query(mode, statements, seconds))
             reply = await request.reply
-            self._session.saw(reply.answer.bookmark)
+            self._session.advance(reply.answer.bookmark)
             asked = answer_or_raise(reply)
             self._has_applied = self._is_commit_sent and asked.answer.wrote
             if asked.answer.wrote and self._session.recalls:
@@ -188,14 +188,14 @@ class TransactionAsker:
             raise
         except asyncio.CancelledError:
             if request is not None and self._is_commit_sent:
-                self._session.lose(request.query)
+                self._session.add_in_doubt(request.query)
             self._send_rollback()
             if request is not None:
                 await request.abandon()
             raise
         except Error as error:
             if request is not None and error.may_have_applied and mode is Mode.COMMIT:
-                self._session.lose(request.query)
+                self._session.add_in_doubt(request.query)
                 self._send_rollback()  # COMMIT may never arrive, and other writes wait while the transaction is open
                 raise
             is_first, self._has_applied = self._steps == 1, False

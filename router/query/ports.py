@@ -118,7 +118,7 @@ class Directory(Protocol):
         """Return the cached route, or look it up. Raise `DatabaseNotFound` or `Unreachable` if there is none."""
         ...
 
-    def near(self, route: Route) -> ReplicaFile | None:
+    def replica_file(self, route: Route) -> ReplicaFile | None:
         """Return the nearest replica's file if this process can read it directly. Any thread may call this method."""
         ...
 

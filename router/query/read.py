@@ -49,7 +49,7 @@ def read_directly(
         query = msgspec.structs.replace(query, expect_read=True)
     if tracing.SDK in sys.modules:
         query, span = tracing.begin(query, destination.name)
-    replica_file = None if query.primary else destination.directory.near(route)
+    replica_file = None if query.primary else destination.directory.replica_file(route)
     if replica_file is not None and (found := replica_file.read(query, seen)) is not None:
         execution, bookmark = found
         answer = Answer(execution.results, str(bookmark), route.nearest[0], region, False, False)

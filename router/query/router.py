@@ -89,7 +89,7 @@ class Router:
         """Return the ports for background work, which must not reconnect a client that has shut down."""
         return self._transport, self._directory
 
-    async def copies(self) -> list[str]:
+    async def nearest_actors(self) -> list[str]:
         """Return the actors of the primary and all usable replicas, nearest first."""
         return (await self._directory.route(self.name)).nearest
 

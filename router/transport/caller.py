@@ -54,7 +54,7 @@ class Caller:
         self._routing, self._replica_requests = routing, ReplicaRequests(peers.call)
         self._pool = ConnectionPool(settings, region, peers, self._routes.round_trips)
         self._replicas = LocalReplicas(settings, routing, region, peers.call)
-        self.near = self._replicas.get  # bound here, which saves a call in every in-process read
+        self.replica_file = self._replicas.get  # bound here, which saves a call in every in-process read
         self._cancels: set[asyncio.Task[None]] = set()
         self._process = os.getpid()
 

@@ -108,7 +108,7 @@ class Driver:
         policy = Nearest(self._system.settings.regions)
         return Route.ranked(self._id, primary, copies, policy, self._region)
 
-    def near(self, route: Route) -> None:
+    def replica_file(self, route: Route) -> None:
         """There is no copy on this node."""
 
     async def await_change(self, name: str, failed: Route | None, seconds: float) -> None:

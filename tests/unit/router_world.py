@@ -104,7 +104,7 @@ class World:
     def database(self, seconds: float = 30.0) -> AsyncDatabase:
         return AsyncDatabase(self.router(), DATABASE, self, seconds)
 
-    def near(self, route: Route) -> None:
+    def replica_file(self, route: Route) -> None:
         """There is no copy on this node."""
 
     # Desk

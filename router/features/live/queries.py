@@ -90,7 +90,7 @@ class ResultPoller:
         session, until = self.session, boottime() + idle_seconds
         while True:
             if session.doubts:
-                await session.settle(self._seconds)
+                await session.resolve_in_doubt(self._seconds)
             state, began = session.state, boottime()
             # A session that needs the primary once needs a fresh run there, which a poll that waits does not promise.
             after = "" if state.needs_primary and not state.stays else self._after
@@ -107,7 +107,7 @@ class ResultPoller:
                 return TimedAnswer(answer, attempts, 1000 * (boottime() - began))
             self._after = answer.seen
             if not after:
-                session.saw(answer.bookmark)
+                session.advance(answer.bookmark)
             if boottime() >= until:
                 if not after or max(answer.bookmark, query.bookmark) <= answer.seen:
                     return None
@@ -116,7 +116,7 @@ class ResultPoller:
     def accept(self, asked: TimedAnswer) -> str:
         """Record that the consumer has a result, and return the result's bookmark. Any thread may call this."""
         answer = asked.answer
-        self.session.saw(answer.bookmark)
+        self.session.advance(answer.bookmark)
         self.digest, self._after = digest_of(answer.results), answer.seen
         return answer.bookmark
 

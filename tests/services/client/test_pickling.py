@@ -75,7 +75,7 @@ def test_copy_resolves_an_in_doubt_write_before_it_reads(shop, sent):
     session = shop.with_session()
     session.execute("SELECT 1")
     lost = Query("", Mode.RUN, (Statement("INSERT INTO t VALUES ('private')"),), "", 1.0)
-    session._inner.asker.lose(msgspec.structs.replace(lost, key=b"k" * 16, since=session.bookmark))
+    session._inner.asker.add_in_doubt(msgspec.structs.replace(lost, key=b"k" * 16, since=session.bookmark))
     sent.clear()
     copied(session).execute("SELECT 1")
     assert [(query.mode, query.key) for query in sent] == [(Mode.SETTLE, b"k" * 16), (Mode.RUN, b"")]

@@ -315,7 +315,9 @@ def test_unknown_write_does_not_block_reads_while_followers_are_full() -> None:
             await fill()
         asker = session._asker  # pyright: ignore[reportPrivateUsage]
         since = session.bookmark
-        asker.lose(Query(asker.database_id, Mode.RUN, (), "", 1.0, key=b"it never arrived", since=since))
+        asker.add_in_doubt(
+            Query(asker.database_id, Mode.RUN, (), "", 1.0, key=b"it never arrived", since=since)
+        )
         assert await session.prepare("SELECT 1").raw(timeout=3.0) == [[1]]
         assert not asker.doubts
         assert await database.prepare("SELECT 1").raw(timeout=3.0) == [[1]]

@@ -75,7 +75,7 @@ class Exporter:
         last: Error = Unreachable(
             f"database {self._router.name!r}", "no primary or replica is available for the export"
         )
-        for actor in await self._router.copies():
+        for actor in await self._router.nearest_actors():
             try:
                 return actor, await self._fetch_from(TransferPeer(self._router, actor, self._stop), image)
             except Unavailable as error:

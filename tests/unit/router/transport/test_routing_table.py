@@ -217,6 +217,6 @@ def test_file_of_a_hosted_replica_is_never_opened(monkeypatch: pytest.MonkeyPatc
         await world.nearest("shop")
         await asyncio.sleep(1)
         route = await world.caller.route("shop")
-        assert (route.nearest[0], world.caller.near(route)) == ("replica:shop:weur", None)
+        assert (route.nearest[0], world.caller.replica_file(route)) == ("replica:shop:weur", None)
 
     in_world(case)
