@@ -17,7 +17,6 @@ from raylite.actors.cluster.surroundings import ray_peers
 from raylite.actors.core import messages as m
 from raylite.actors.platform.executor import DaemonExecutor, to_daemon_thread
 from raylite.actors.ports.rpc import NOT_RUNNING, actor_in_words
-from raylite.actors.ports.rpc import changing as changing  # noqa: PLC0414
 from raylite.actors.registry.supervision import restarts
 from raylite.actors.stream.codec import decode_payload, encode_payload
 from raylite.policies import limits

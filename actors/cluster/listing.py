@@ -8,8 +8,6 @@ from functools import partial
 from typing import Any
 
 from raylite.actors.host.uploads import FLUSHES_AT_ONCE
-from raylite.actors.ports.listing import fetch_page as fetch_page  # noqa: PLC0414
-from raylite.actors.ports.listing import list_databases as list_databases  # noqa: PLC0414
 from raylite.actors.ports.rpc import Call, is_not_running, remote, through_host
 from raylite.actors.primary.primary import Primary
 from raylite.policies import limits

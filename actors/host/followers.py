@@ -13,7 +13,8 @@ from raylite.actors.platform.machine import boottime
 from raylite.actors.primary.primary import Primary
 from raylite.actors.primary.replicator import Replicator
 from raylite.actors.service.links import Link
-from raylite.actors.service.service import Service, answers_nothing
+from raylite.actors.service.service import Service
+from raylite.actors.stream.server import answers_nothing
 from raylite.policies import limits
 from raylite.policies.errors import Error
 

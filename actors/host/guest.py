@@ -8,10 +8,11 @@ from collections.abc import Callable
 from pathlib import Path
 
 from raylite.actors.hosting import Hosting
+from raylite.actors.ports.cluster import Surroundings
 from raylite.actors.ports.peers import Peers
 from raylite.actors.primary.primary import Primary
 from raylite.actors.replica.replica import Replica
-from raylite.actors.service.service import Service, Surroundings
+from raylite.actors.service.service import Service
 from raylite.policies.hosting import GuestConfig, guest_name
 from raylite.policies.system import PrimaryConfig
 

@@ -12,17 +12,15 @@ from typing import Any, Final
 from raylite.actors.platform import log
 from raylite.actors.platform.cancellation import cancel
 from raylite.actors.platform.machine import boottime
-from raylite.actors.platform.paths import node_directory as node_directory  # noqa: PLC0414
+from raylite.actors.platform.paths import node_directory
 from raylite.actors.ports.cluster import Surroundings as Surroundings  # noqa: PLC0414
-from raylite.actors.ports.rpc import actor_in_words as actor_in_words  # noqa: PLC0414
 from raylite.actors.service.metrics import Metric, actor_metrics
 from raylite.actors.service.responses import Responder
 from raylite.actors.stream.codec import Payload, decode_payload, encode_payload
 from raylite.actors.stream.connection import Connection, Cork, Handler, stopped_before_reply
 from raylite.actors.stream.group import LocalActor
 from raylite.actors.stream.hello import STOPPED, Endpoint, Identity, Tls, tls_from_environment
-from raylite.actors.stream.server import Server, connect, distance_of
-from raylite.actors.stream.server import answers_nothing as answers_nothing  # noqa: PLC0414
+from raylite.actors.stream.server import Server, answers_nothing, connect, distance_of
 from raylite.actors.stream.trunk_pool import TrunkPool
 from raylite.policies import limits
 from raylite.policies.errors import Error, Unreachable

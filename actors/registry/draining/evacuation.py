@@ -13,6 +13,7 @@ from raylite.actors.host.host import Host
 from raylite.actors.platform import log, machine
 from raylite.actors.platform.machine import boottime
 from raylite.actors.ports.cluster import Cluster
+from raylite.actors.ports.rpc import actor_in_words
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.catalogue.databases import Databases
 from raylite.actors.registry.followers.surveyor import NodeSurveyor
@@ -21,7 +22,7 @@ from raylite.actors.registry.placement.hosts import Hosts
 from raylite.actors.registry.placement.moves import DRAIN_SECONDS, Moves
 from raylite.actors.registry.placement.route_publisher import RoutePublisher
 from raylite.actors.routing.routing import Routing
-from raylite.actors.service.service import Hold, actor_in_words
+from raylite.actors.service.service import Hold
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Error, Unreachable
