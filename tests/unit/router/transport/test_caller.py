@@ -131,9 +131,9 @@ def test_a_copy_on_this_node_is_of_one_database_and_not_of_whichever_has_its_nam
 
     async def body() -> None:
         runtime = Runtime(Settings("system", "", b"key", Regions()))
-        near = runtime.caller("weur").near
+        replica_file = runtime.caller("weur").replica_file
         for database_id in ("one", "another", "one"):
-            found: object = near(Route(database_id, "primary:shop", ["replica:shop:weur"]))
+            found: object = replica_file(Route(database_id, "primary:shop", ["replica:shop:weur"]))
             assert isinstance(found, Living)
             assert found.database_id == database_id
         await asyncio.gather(runtime.close(), return_exceptions=True)
@@ -159,7 +159,7 @@ def test_now_and_then_a_database_that_is_read_near_is_asked_so_that_it_does_not_
         near, route = runtime.caller("weur").near, Route("one", "primary:shop", ["replica:shop:weur"])
         asked = list[bool]()
         for _ in range(8):
-            asked.append(near(route) is None)
+            asked.append(replica_file(route) is None)
             now[0] += 4.0
         assert asked == [False, False, False, True, False, False, True, False]
         await asyncio.gather(runtime.close(), return_exceptions=True)
