@@ -17,8 +17,9 @@ from raylite.actors.host.monitor import GuestMonitor
 from raylite.actors.host.uploads import flush_all
 from raylite.actors.hosting import Hosting
 from raylite.actors.platform import machine, threads
+from raylite.actors.ports.cluster import Surroundings
 from raylite.actors.primary.primary import Primary
-from raylite.actors.service.service import Service, Surroundings
+from raylite.actors.service.service import Service
 from raylite.policies import limits
 from raylite.policies.hosting import Assignments, GuestBookmarks, GuestMissing, HostReport
 from raylite.policies.status import ActorStatus, UnderWay
