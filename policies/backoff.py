@@ -16,13 +16,13 @@ class Backoff(msgspec.Struct, frozen=True):
     """
 
     first_seconds: float
-    most_seconds: float
+    max_seconds: float
 
     def __post_init__(self) -> None:
-        if not 0 < self.first_seconds <= self.most_seconds:
+        if not 0 < self.first_seconds <= self.max_seconds:
             raise ValueError(
                 f"the first delay ({self.first_seconds} s) must be positive "
-                f"and must not exceed the longest delay ({self.most_seconds} s)"
+                f"and must not exceed the longest delay ({self.max_seconds} s)"
             )
 
     def delay(self, attempt: int, jitter: float) -> float:
@@ -35,5 +35,5 @@ class Backoff(msgspec.Struct, frozen=True):
                 f"attempt ({attempt}) must be at least 0, and jitter ({jitter}) must be from 0 to 1"
             )
         # Without a bound on the exponent a peer that is gone for weeks would overflow the float.
-        full = min(self.most_seconds, math.ldexp(self.first_seconds, min(attempt, _DOUBLINGS)))
+        full = min(self.max_seconds, math.ldexp(self.first_seconds, min(attempt, _DOUBLINGS)))
         return full * (1 + jitter) / 2

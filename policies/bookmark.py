@@ -20,7 +20,7 @@ DIGEST_BYTES = 12
 HISTORY_BYTES = 4
 _PACKED = struct.Struct(f">IQ{HISTORY_BYTES}s{DIGEST_BYTES}s")
 PACKED_BYTES = _PACKED.size
-_REMEMBERED = 256
+_CACHE_SIZE = 256
 """Size of the caches for parsing and formatting bookmarks. Consecutive queries often carry the same bookmark."""
 _TEXT = re.compile(r"([0-9a-f]{8})-([0-9a-f]{8})-([0-9a-f]{8})-([0-9a-f]{8})([0-9a-f]{24})")
 
@@ -43,7 +43,7 @@ class Bookmark(msgspec.Struct, frozen=True, order=True, array_like=True):
     digest: bytes
 
     @classmethod
-    @lru_cache(_REMEMBERED)
+    @lru_cache(_CACHE_SIZE)
     def parse(cls, text: str) -> Bookmark:
         """Parse the text form of a bookmark. Raises `BookmarkError` if it is malformed."""
         match = _TEXT.fullmatch(text)
@@ -67,10 +67,10 @@ class Bookmark(msgspec.Struct, frozen=True, order=True, array_like=True):
         return _text(self)
 
 
-@lru_cache(_REMEMBERED)
-def _text(mark: Bookmark) -> str:
-    high, low = divmod(mark.sequence, 1 << 32)
-    return f"{mark.epoch:08x}-{high:08x}-{low:08x}-{mark.history.hex()}{mark.digest.hex()}"
+@lru_cache(_CACHE_SIZE)
+def _text(bookmark: Bookmark) -> str:
+    high, low = divmod(bookmark.sequence, 1 << 32)
+    return f"{bookmark.epoch:08x}-{high:08x}-{low:08x}-{bookmark.history.hex()}{bookmark.digest.hex()}"
 
 
 def origin(database_id: str) -> Bookmark:

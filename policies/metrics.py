@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 
-class Described(NamedTuple):
+class MetricInfo(NamedTuple):
     """Which actors report a metric, and what it measures."""
 
     roles: str
@@ -20,45 +20,45 @@ _PRIMARIES: Final = "primary, host"
 _LATENCY: Final = "latency of successful queries, from arrival to response, including the quorum wait"
 
 METRICS: Final = {
-    "raylite_queries_total": Described(
+    "raylite_queries_total": MetricInfo(
         _COPIES, "Queries that succeeded, plus those in `raylite_errors_total`."
     ),
-    "raylite_errors_total": Described(
+    "raylite_errors_total": MetricInfo(
         _COPIES, "Queries that failed because of the request, such as a SQL error."
     ),
-    "raylite_refused_total": Described(
+    "raylite_refused_total": MetricInfo(
         _COPIES,
         "Query attempts that failed for any other reason, such as overload or a lost quorum.",
     ),
-    "raylite_rows_read_total": Described(_COPIES, "Estimated rows read. The count can differ from D1's."),
-    "raylite_rows_written_total": Described(
+    "raylite_rows_read_total": MetricInfo(_COPIES, "Estimated rows read. The count can differ from D1's."),
+    "raylite_rows_written_total": MetricInfo(
         _COPIES, "Estimated rows written. The count can differ from D1's."
     ),
-    "raylite_query_seconds_bucket": Described(_COPIES, f"Histogram of the {_LATENCY}."),
-    "raylite_query_seconds_sum": Described(_COPIES, f"Total {_LATENCY}."),
-    "raylite_query_seconds_count": Described(_COPIES, "Successful queries."),
-    "raylite_queries_under_way": Described(_COPIES, "Queries in flight."),
-    "raylite_wal_bytes": Described(_COPIES, "Size of the SQLite write-ahead log."),
-    "raylite_writes_total": Described(_PRIMARIES, "Committed writes."),
-    "raylite_quorum_seconds_total": Described(
+    "raylite_query_seconds_bucket": MetricInfo(_COPIES, f"Histogram of the {_LATENCY}."),
+    "raylite_query_seconds_sum": MetricInfo(_COPIES, f"Total {_LATENCY}."),
+    "raylite_query_seconds_count": MetricInfo(_COPIES, "Successful queries."),
+    "raylite_queries_under_way": MetricInfo(_COPIES, "Queries in flight."),
+    "raylite_wal_bytes": MetricInfo(_COPIES, "Size of the SQLite write-ahead log."),
+    "raylite_writes_total": MetricInfo(_PRIMARIES, "Committed writes."),
+    "raylite_quorum_seconds_total": MetricInfo(
         _PRIMARIES, "Total time that writes waited for a quorum after SQLite ran them."
     ),
-    "raylite_database_bytes": Described(_PRIMARIES, "Size of the database."),
-    "raylite_epoch": Described("primary", "The current epoch. It increases with each failover."),
-    "raylite_followers_missing": Described(
+    "raylite_database_bytes": MetricInfo(_PRIMARIES, "Size of the database."),
+    "raylite_epoch": MetricInfo("primary", "The current epoch. It increases with each failover."),
+    "raylite_followers_missing": MetricInfo(
         _PRIMARIES, "Additional followers needed for a quorum. 0 while the database has one."
     ),
-    "raylite_cold_verified_age_seconds": Described(
+    "raylite_cold_verified_age_seconds": MetricInfo(
         _PRIMARIES, "Time since a test restore from cold storage was compared with the database."
     ),
-    "raylite_confirm_lag_seconds": Described(
+    "raylite_confirm_lag_seconds": MetricInfo(
         "replica, host",
         "Replication lag: the age of the latest write when the replica made it visible. 0 after 5 s without a write.",
     ),
-    "raylite_host_guests": Described("host", "Primaries and replicas that the host runs."),
-    "raylite_host_capacity": Described("host", "Maximum number of primaries and replicas in the host."),
-    "raylite_follower_databases": Described("follower", "Databases whose logs the follower stores."),
-    "raylite_syncs_total": Described("follower", "Journal fsyncs."),
-    "raylite_sync_seconds_total": Described("follower", "Total time spent in journal fsyncs."),
-    "raylite_problems": Described("all", "Problems that `raylite status` reports for the actor."),
+    "raylite_host_guests": MetricInfo("host", "Primaries and replicas that the host runs."),
+    "raylite_host_capacity": MetricInfo("host", "Maximum number of primaries and replicas in the host."),
+    "raylite_follower_databases": MetricInfo("follower", "Databases whose logs the follower stores."),
+    "raylite_syncs_total": MetricInfo("follower", "Journal fsyncs."),
+    "raylite_sync_seconds_total": MetricInfo("follower", "Total time spent in journal fsyncs."),
+    "raylite_problems": MetricInfo("all", "Problems that `raylite status` reports for the actor."),
 }

@@ -45,7 +45,7 @@ def is_quorum(members: Members, agreeing: Iterable[Member]) -> bool:
     return all(len(chosen.intersection(part)) >= majority(len(part)) for part in members.sets)
 
 
-def may_agree(members: Members, without: Iterable[Member]) -> bool:
+def has_quorum_without(members: Members, without: Iterable[Member]) -> bool:
     """Return whether the members other than those in `without` can form a quorum."""
     out = set(without)
     return is_quorum(members, [one for one in members.everyone if one not in out])

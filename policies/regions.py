@@ -38,7 +38,7 @@ DEFAULT = ("enam", "weur", "apac")
 # Round trips in ms between the cities above, rounded to ten. They reflect real cables rather than the speed of light.
 # They make `--wan` realistic, and no safety property depends on them.
 _NAMES: tuple[str, ...] = ("wnam", "enam", "sam", "weur", "eeur", "apac", "oc", "afr", "me")
-_TRIANGLE: tuple[tuple[int, ...], ...] = (
+_ROUND_TRIP_ROWS: tuple[tuple[int, ...], ...] = (
     (),
     (60,),
     (170, 110),
@@ -49,9 +49,9 @@ _TRIANGLE: tuple[tuple[int, ...], ...] = (
     (280, 220, 330, 160, 180, 240, 280),
     (220, 170, 290, 110, 120, 90, 180, 150),
 )
-_MATRIX: Mapping[frozenset[str], float] = {
+_ROUND_TRIPS_MS: Mapping[frozenset[str], float] = {
     frozenset((a, b)): float(ms)
-    for a, row in zip(_NAMES, _TRIANGLE, strict=True)
+    for a, row in zip(_NAMES, _ROUND_TRIP_ROWS, strict=True)
     for b, ms in zip(_NAMES, row, strict=False)
 }
 
@@ -76,7 +76,7 @@ class Regions(msgspec.Struct, frozen=True):
 
     own: Mapping[str, Coordinates] = {}
 
-    def place(self, region: str) -> Coordinates | None:
+    def coordinates(self, region: str) -> Coordinates | None:
         """Return a region's coordinates, or None if it has none."""
         return self.own.get(region) or BUILT_IN.get(region)
 
@@ -84,15 +84,15 @@ class Regions(msgspec.Struct, frozen=True):
         """Return the great-circle distance between regions: 0 if they are equal, or None if one has no coordinates."""
         if a == b:
             return 0.0
-        place_a, place_b = self.place(a), self.place(b)
-        return great_circle_km(place_a, place_b) if place_a and place_b else None
+        point_a, point_b = self.coordinates(a), self.coordinates(b)
+        return great_circle_km(point_a, point_b) if point_a and point_b else None
 
     def round_trip_ms(self, a: str, b: str) -> float | None:
         """Return the typical round-trip time between regions: 0 if they are equal, or None if one has no coordinates.
 
         A table has the times between built-in regions. For others, the time is `HOP_MS + MS_PER_KM * distance`.
         """
-        typical = _MATRIX.get(frozenset((a, b)))
+        typical = _ROUND_TRIPS_MS.get(frozenset((a, b)))
         if typical is not None and a not in self.own and b not in self.own:
             return typical
         distance = self.distance_km(a, b)
@@ -113,7 +113,7 @@ def parse(regions: Given) -> tuple[tuple[str, ...], Regions]:
     names = tuple(dict.fromkeys(region_name(name.strip()) for name in listed))
     if not names:
         raise InvalidName("", "at least one region is needed")
-    own = dict(regions) if _has_places(regions) else {}
+    own = dict(regions) if _has_coordinates(regions) else {}
     for name, (latitude, longitude) in own.items():
         if not (-90 <= latitude <= 90 and -180 <= longitude <= 180):
             raise InvalidName(
@@ -124,5 +124,5 @@ def parse(regions: Given) -> tuple[tuple[str, ...], Regions]:
     return names, Regions(own)
 
 
-def _has_places(regions: Given) -> TypeGuard[Mapping[str, Coordinates]]:
+def _has_coordinates(regions: Given) -> TypeGuard[Mapping[str, Coordinates]]:
     return isinstance(regions, Mapping)

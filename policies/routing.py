@@ -92,5 +92,5 @@ class Nearest:
 
     def _order(self, caller_region: str, candidate: Candidate) -> tuple[bool, float, float, str]:
         distance = self.regions.distance_km(caller_region, candidate.region)
-        farness = float("inf") if distance is None else distance
-        return candidate.primary, farness, self.time_ms(caller_region, candidate), candidate.actor
+        distance_km = float("inf") if distance is None else distance
+        return candidate.primary, distance_km, self.time_ms(caller_region, candidate), candidate.actor

@@ -13,7 +13,7 @@ from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.config import DEFAULT_CONFIG
 from raylite.policies.limits import RETRY_SECONDS
-from raylite.policies.quorum import Member, Members, is_quorum, may_agree
+from raylite.policies.quorum import Member, Members, has_quorum_without, is_quorum
 
 
 class RequestPromise(msgspec.Struct, frozen=True):
@@ -236,7 +236,7 @@ class Takeover:
 
     def _find_awaited_members(self) -> tuple[Member, ...]:
         verified = [member for member, one in self.promises.items() if one.unverified_seconds is None]
-        if not may_agree(self.members, verified):
+        if not has_quorum_without(self.members, verified):
             return ()
         answered = {*self.promises, *self._without_log}
         return tuple(member for member in self.members.everyone if member not in answered)

@@ -79,7 +79,7 @@ class Link:
             self.connection = None
             self._on_down()
             # An actor that closes so soon is running but not ready, and would reject an immediate retry too.
-            if boottime() - since < REDIAL.most_seconds:
+            if boottime() - since < REDIAL.max_seconds:
                 await self._pause(failures if self._backoff else 0)
                 failures = failures + 1 if self._backoff else 0
             else:

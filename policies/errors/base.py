@@ -45,10 +45,10 @@ class Error(Exception):
             self.args = (*self.args, advice)
 
 
-def _tree(root: type[Error]) -> dict[str, type[Error]]:
+def _classes_by_name(root: type[Error]) -> dict[str, type[Error]]:
     found = {root.__name__: root}
     for child in root.__subclasses__():
-        found |= _tree(child)
+        found |= _classes_by_name(child)
     return found
 
 
@@ -63,7 +63,7 @@ def decode(name: str, fields: tuple[str | int | float, ...]) -> Error:
     Raises:
         TypeError: The fields do not match the class, so the message cannot be formatted.
     """
-    kind = _tree(Error).get(name)
+    kind = _classes_by_name(Error).get(name)
     error = Error(name, *fields) if kind is None else kind(*fields)
     try:
         str(error)

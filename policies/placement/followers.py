@@ -40,7 +40,7 @@ def primary_region(
 
     The result is a preference, and None means any region. Raises `InvalidName` if the hint is not a known region.
     """
-    if hint is not None and hint not in with_nodes and regions.place(hint) is None:
+    if hint is not None and hint not in with_nodes and regions.coordinates(hint) is None:
         known = ", ".join(sorted({*BUILT_IN, *regions.own, *with_nodes}))
         raise InvalidName(hint, f"a location hint must be one of {known}")
     for wish in (hint, creator):
@@ -157,22 +157,22 @@ def tolerated_nodes(sites: Sequence[Site], members: int | None = None) -> int:
 def _cost(
     site: Site, used: Sequence[Counter[tuple[str, ...]]], database_id: str, near: str, regions: Regions
 ) -> tuple[int, int, int, int, float, bytes, str]:
-    nodes, zones, places = _crowd(site, used)
+    nodes, zones, in_region = _domain_counts(site, used)
     distance = regions.distance_km(near, site.region)
     spread = blake2b(f"{database_id}/{site.follower}".encode(), digest_size=8).digest()
     kilometres = float("inf") if distance is None else distance
-    return site.suitability, nodes, zones, places, kilometres, spread, site.follower
+    return site.suitability, nodes, zones, in_region, kilometres, spread, site.follower
 
 
 def _node_cost(node: Node, used: Sequence[Counter[tuple[str, ...]]]) -> tuple[bool, int, int, bool, int, int]:
-    followers, zones, places = _crowd(_site(0, node), used)
-    return followers > 0, node.suitability, followers, followers > 0 and node.head, zones, places
+    followers, zones, in_region = _domain_counts(_site(0, node), used)
+    return followers > 0, node.suitability, followers, followers > 0 and node.head, zones, in_region
 
 
-def _crowd(site: Site, used: Sequence[Counter[tuple[str, ...]]]) -> tuple[int, int, int]:
+def _domain_counts(site: Site, used: Sequence[Counter[tuple[str, ...]]]) -> tuple[int, int, int]:
     """Return how many chosen followers share the site's node, its zone and its region."""
-    nodes, zones, places = (counts[domain(site)] for counts, domain in zip(used, DOMAINS, strict=True))
-    return nodes, zones, places
+    nodes, zones, in_region = (counts[domain(site)] for counts, domain in zip(used, DOMAINS, strict=True))
+    return nodes, zones, in_region
 
 
 def _site(number: int, node: Node) -> Site:

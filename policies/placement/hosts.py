@@ -38,18 +38,22 @@ def dedicated_slots(config: Config, nodes: int) -> int:
 
 def choose_host(hosts: Sequence[HostLoad], node: str = "") -> str:
     """Return the least loaded host that is not full, or "". A host on `node` comes first, since the files are there."""
-    with_room = [host for host in hosts if host.guests < host.capacity]
+    with_free_slot = [host for host in hosts if host.guests < host.capacity]
     best = min(
-        with_room, key=lambda host: (bool(node) and host.node != node, host.guests, host.name), default=None
+        with_free_slot,
+        key=lambda host: (bool(node) and host.node != node, host.guests, host.name),
+        default=None,
     )
     return best.name if best else ""
 
 
 def choose_host_for_wake(hosts: Sequence[HostLoad], node: str) -> str:
     """As `choose_host`, but ignore `node` if its hosts are much fuller than another. A new node thus gets guests."""
-    with_room = [host for host in hosts if host.guests < host.capacity]
-    fewest = min((host.guests for host in with_room), default=0)
-    return choose_host([host for host in with_room if host.guests <= fewest + _headroom(host.capacity)], node)
+    with_free_slot = [host for host in hosts if host.guests < host.capacity]
+    fewest = min((host.guests for host in with_free_slot), default=0)
+    return choose_host(
+        [host for host in with_free_slot if host.guests <= fewest + _headroom(host.capacity)], node
+    )
 
 
 def needs_host(hosts: Sequence[HostLoad], *, for_primary: bool) -> bool:

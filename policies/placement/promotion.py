@@ -21,7 +21,7 @@ DISPLACEMENT_RATIO: Final = 4.0
 """How many times busier a database must be than the one whose dedicated actors it displaces."""
 
 
-class _Period(msgspec.Struct):
+class _BusyPeriod(msgspec.Struct):
     began: float
     seen: float
     rate: float
@@ -31,14 +31,14 @@ class BusyDatabases:
     """Tracks the hosted databases that stay busy. Its size is bounded by the lengths of the hosts' reports."""
 
     def __init__(self) -> None:
-        self._periods: dict[str, _Period] = {}
+        self._periods: dict[str, _BusyPeriod] = {}
 
     def observe(self, busy: Iterable[tuple[str, float]], now: float) -> None:
         """Record a `HostReport.busy`. A database is as busy as its busiest primary or replica."""
         self._periods = {name: one for name, one in self._periods.items() if now - one.seen <= PAUSE_SECONDS}
         for actor, rate in busy:
             if rate >= BUSY_QUERIES_PER_SECOND:
-                period = self._periods.setdefault(database_of(actor), _Period(now, now, rate))
+                period = self._periods.setdefault(database_of(actor), _BusyPeriod(now, now, rate))
                 period.seen, period.rate = now, 0.9 * period.rate + 0.1 * rate
 
     def candidates(self, now: float) -> list[tuple[str, float]]:

@@ -87,11 +87,13 @@ def nodes_to_take(
         growth: See `Growth`.
         unavailable: The ids of nodes whose disks cannot be used.
     """
-    kept = _kept(nodes, held)
+    kept = _usable_held_nodes(nodes, held)
     usable = usable_nodes(nodes, labelled=goal.labelled)
     free = [node for node in usable if node.id not in held and node.id not in unavailable]
     wanted = max(
-        goal.count, FOLLOWERS if growth.full else 0, min(growth.count, _enough(kept) + _STANDBY_NODES)
+        goal.count,
+        FOLLOWERS if growth.full else 0,
+        min(growth.count, _needed_node_count(kept) + _STANDBY_NODES),
     )
     taken: list[Node] = []
     while len(kept) + len(taken) < FOLLOWER_NODES:
@@ -102,19 +104,19 @@ def nodes_to_take(
             for node in free
             if node.storage
             or len(have) < wanted
-            or (node.region not in covered and _opens_region(node, growth))
+            or (node.region not in covered and _adds_wanted_region(node, growth))
         ]
         if not needed:
             break
-        taken.append(_best(needed, have))
+        taken.append(_best_node(needed, have))
         free.remove(taken[-1])
     return taken
 
 
 def next_goal(nodes: Sequence[Node], held: Collection[str], goal: NodeGoal = NO_GOAL) -> NodeGoal:
     """Return the goal after nodes were taken. It never shrinks, so raylite replaces a node that it has lost."""
-    kept = _kept(nodes, held)
-    count = max(goal.count, min(len(kept), _enough(kept)))
+    kept = _usable_held_nodes(nodes, held)
+    count = max(goal.count, min(len(kept), _needed_node_count(kept)))
     return NodeGoal(count, goal.labelled or any(node.storage for node in nodes))
 
 
@@ -124,13 +126,13 @@ def serving_nodes(nodes: Sequence[Node], held: Collection[str], *, labelled: boo
     These are the most suitable held nodes of each region. If raylite has no such node, the result is the one node that
     it would take next, or else the held nodes that it should leave.
     """
-    kept = _kept(nodes, held)
+    kept = _usable_held_nodes(nodes, held)
     regions = dict.fromkeys(node.region for node in kept)
     serving = [
         node for region in regions for node in _most_suitable([one for one in kept if one.region == region])
     ]
     if not serving and (usable := usable_nodes(nodes, labelled=labelled)):
-        return [_best(usable, ())]
+        return [_best_node(usable, ())]
     return serving or _most_suitable([node for node in nodes if node.id in held])
 
 
@@ -159,7 +161,7 @@ def node_choices(
     return [[node for node in serving if cost(node) <= level] for level in sorted(set(map(cost, serving)))]
 
 
-def _kept(nodes: Iterable[Node], held: Collection[str]) -> list[Node]:
+def _usable_held_nodes(nodes: Iterable[Node], held: Collection[str]) -> list[Node]:
     return [node for node in nodes if node.id in held and node.suitability < Suitability.EXCLUDED]
 
 
@@ -168,17 +170,17 @@ def _most_suitable(nodes: Sequence[Node]) -> list[Node]:
     return [node for node in nodes if node.suitability is best]
 
 
-def _enough(nodes: Iterable[Node]) -> int:
+def _needed_node_count(nodes: Iterable[Node]) -> int:
     return max(FOLLOWERS, len({node.region for node in nodes}))
 
 
-def _opens_region(node: Node, growth: Growth) -> bool:
+def _adds_wanted_region(node: Node, growth: Growth) -> bool:
     if node.region in growth.regions:
         return True
     return node.region != NO_REGION and (growth.full or not node.autoscaled)
 
 
-def _best(candidates: Sequence[Node], have: Sequence[Node]) -> Node:
+def _best_node(candidates: Sequence[Node], have: Sequence[Node]) -> Node:
     """Return the node to take next. Spread over zones and regions, then prefer free nodes: fixed workers, the head."""
     zones, regions = Counter((one.region, one.zone) for one in have), Counter(one.region for one in have)
     return min(

@@ -25,7 +25,7 @@ async def check_region(settings: Settings, region: str) -> None:
     Virtual regions are fixed when the system starts, so an unknown name raises `InvalidName` there.
     A real cluster only gives a warning, because a node with that label may join later.
     """
-    if region in settings.virtual or settings.regions.place(region) is not None:
+    if region in settings.virtual or settings.regions.coordinates(region) is not None:
         return
     if settings.virtual:
         raise InvalidName(

@@ -16,7 +16,7 @@ from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from raylite.policies import limits
-from raylite.policies.rate import Rates
+from raylite.policies.rate import RateLimiter
 from raylite.router.http.envelope import FAILED, UNCERTAIN_STATUS
 from raylite.router.http.event_source import is_event_source, with_retryable_refusals
 from raylite.router.http.event_stream import MEDIA_TYPE
@@ -68,7 +68,7 @@ class Gate:
         local: bool = False,
     ) -> None:
         self._application, self._max_requests, self._local = application, max_requests, local
-        self._rates = Rates(rate, limits.HTTP_CALLERS) if rate else None
+        self._rates = RateLimiter(rate, limits.HTTP_CALLERS) if rate else None
         self.in_flight = 0
         self._requests_by_client = Counter[str]()
         self._unsent_bytes = Counter[str]()
@@ -153,7 +153,7 @@ class Gate:
         )
         if is_full or is_over_client_share:
             return _rejection(503, _OVERLOADED, 1.0)
-        wait = self._rates.wait(caller, time.monotonic()) if self._rates else 0.0
+        wait = self._rates.try_acquire(caller, time.monotonic()) if self._rates else 0.0
         return _rejection(429, _RATE_LIMITED, wait) if wait > 0 else None
 
 

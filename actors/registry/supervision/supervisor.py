@@ -19,7 +19,7 @@ from raylite.actors.service.service import Service
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.config import DEFAULT_CONFIG, Config
 from raylite.policies.errors import Error
-from raylite.policies.quorum import Member, Members, may_agree
+from raylite.policies.quorum import Member, Members, has_quorum_without
 from raylite.policies.restarts import Cause
 from raylite.policies.status import BLOCKED
 from raylite.policies.system import REGISTRY, PrimaryConfig, primary_name, replica_name
@@ -164,14 +164,14 @@ async def lease_is_over(members: Members, inspect: AskMember, seconds: float) ->
         with contextlib.suppress(Error):
             if _grants_no_lease(await inspect(member)):
                 free.append(member)
-            if not may_agree(members, free):
+            if not has_quorum_without(members, free):
                 for task in tasks:
                     task.cancel()
 
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(seconds), asyncio.TaskGroup() as group:
             tasks = [group.create_task(ask(member)) for member in members.everyone]
-    return not may_agree(members, free)
+    return not has_quorum_without(members, free)
 
 
 def _grants_no_lease(answer: object) -> bool:

@@ -161,7 +161,7 @@ class Pages:
         sizes = {one.region: 11 for one in copies} | {
             one.region: 20 for one in copies if one.role == "primary"
         }
-        placed = [(name, size, self._regions.place(name)) for name, size in sizes.items()]
+        placed = [(name, size, self._regions.coordinates(name)) for name, size in sizes.items()]
         places = [
             {"name": name, "value": [place[1], place[0]], "symbolSize": size}
             for name, size, place in placed

@@ -92,7 +92,7 @@ def test_a_region_of_ones_own_gets_its_round_trip_from_its_distance() -> None:
 
 def test_a_built_in_region_that_was_moved_is_where_it_was_moved_to() -> None:
     regions = Regions({"weur": (-33.9, 18.4)})
-    assert regions.place("weur") == (-33.9, 18.4)
+    assert regions.coordinates("weur") == (-33.9, 18.4)
     distance = regions.distance_km("weur", "enam")
     assert distance is not None
     assert regions.round_trip_ms("weur", "enam") == pytest.approx(HOP_MS + MS_PER_KM * distance)

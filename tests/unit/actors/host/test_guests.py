@@ -136,7 +136,7 @@ def test_guest_that_keeps_failing_waits_longer_each_time(in_host):
                 await asyncio.sleep(0.01)
             waits.append(clock() - began)
         assert waits[0] < 0.2
-        assert 2 < waits[-1] <= guests.RESTART.most_seconds + 0.1
+        assert 2 < waits[-1] <= guests.RESTART.max_seconds + 0.1
 
     in_host(case)
 

@@ -44,7 +44,7 @@ def test_actor_that_keeps_failing_waits_longer_up_to_a_limit(tmp_path):
     delays = run(body())
     assert 15 < len(delays) < 30
     assert delays[0] == pytest.approx(0, abs=0.005)
-    assert all(BACKOFF.most_seconds / 2 - 0.01 < one < BACKOFF.most_seconds + 0.01 for one in delays[8:])
+    assert all(BACKOFF.max_seconds / 2 - 0.01 < one < BACKOFF.max_seconds + 0.01 for one in delays[8:])
 
 
 def test_actor_that_fails_rarely_restarts_at_once(tmp_path):
