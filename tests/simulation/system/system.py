@@ -95,7 +95,7 @@ class SyncedDisk(Disk):
 class Actor:
     """A named actor: how its processes are made, and the one that lives or is to come. up: it has one that runs."""
 
-    def __init__(self, name: str, make: Callable[[Node, Around], object], node: Node) -> None:
+    def __init__(self, name: str, make: Callable[[Node, SimulatedSurroundings], object], node: Node) -> None:
         self.name, self.make, self.node = name, make, node
         self.process: Process | None = None
         self.service: Any = None
@@ -182,7 +182,7 @@ class System:
         name, disk = extra or follower_name(int(node.rpartition("-")[2])), extra or node
         self.disks.setdefault(disk, SyncedDisk(self.loop, self.seed * NODES + len(self.disks)))
 
-        def make(there: Node, around: Around) -> Follower:
+        def make(there: Node, around: SimulatedSurroundings) -> Follower:
             directory = follower_directory(name)
             return Follower(name, there.region, directory, self.settings_on(there), around, self.disks[disk])
 
@@ -191,9 +191,9 @@ class System:
     def start_registry(self, avoid: str = "") -> None:
         sites = tuple(self.sites)
 
-        def make(node: Node, around: Around) -> Registry:
+        def make(node: Node, around: SimulatedSurroundings) -> Registry:
             config = registry_config(REGISTRY_ID, self.members, node.region)
-            cluster = Beneath(self)
+            cluster = SimulatedCluster(self)
             return Registry(config, self.settings_on(node), around, cluster, sites)
 
         self.begin(REGISTRY, make, self.somewhere("", avoid))
@@ -262,7 +262,7 @@ class System:
         chosen = [node for node in alive if node.region == region and node.name != avoid]
         return self.loop.random.choice(chosen or [node for node in alive if node.name != avoid] or alive)
 
-    def begin(self, name: str, make: Callable[[Node, Around], object], node: Node) -> None:
+    def begin(self, name: str, make: Callable[[Node, SimulatedSurroundings], object], node: Node) -> None:
         """Starts an actor unless there is one of that name."""
         if name not in self.actors:
             self.actors[name] = Actor(name, make, node)
@@ -286,7 +286,7 @@ class System:
 
     def _make(self, actor: Actor, process: Process) -> None:
         running.set(process)
-        actor.service = actor.make(actor.node, Around(self, process))
+        actor.service = actor.make(actor.node, SimulatedSurroundings(self, process))
 
     def end(self, name: str) -> None:
         """Ends an actor for good."""
@@ -402,7 +402,7 @@ async def _answered(service: Any, method: str, arguments: Sequence[object]) -> A
         raise Unreachable(method, f"{type(error).__name__}: {error}") from error
 
 
-class Around:
+class SimulatedSurroundings:
     """Implements `Surroundings` and `RoutingSurroundings` for one simulated process."""
 
     def __init__(self, system: System, process: Process) -> None:
@@ -443,7 +443,7 @@ class Around:
         return b""
 
 
-class Beneath:
+class SimulatedCluster:
     """Implements `Cluster` on the simulated nodes."""
 
     def __init__(self, system: System) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from tests.simulation.system.helpers import insert, played, rows, until
-from tests.simulation.system.system import Beneath, System
+from tests.simulation.system.system import SimulatedCluster, System
 from tests.simulation.system.workload import prepared
 
 from raylite.actors.cluster.survey import choose_sites
@@ -30,7 +30,7 @@ def test_sixth_node_is_taken_only_after_a_storage_node_is_lost(monkeypatch):
     monkeypatch.setattr(
         System, "start_follower", lambda self, node: node == UNHELD or start_follower(self, node)
     )
-    monkeypatch.setattr(Beneath, "survey", survey)
+    monkeypatch.setattr(SimulatedCluster, "survey", survey)
 
     async def scenario(system):
         driver = system.driver("client", "apac")
