@@ -27,7 +27,7 @@ _HEADER = struct.Struct(">BBBBIQIQIIII")
 _LAST = 1
 
 
-class Kind(enum.IntEnum):
+class EntryKind(enum.IntEnum):
     """The type of a log entry. The format reserves a number for `RESTORE`."""
 
     WRITE = 1
@@ -36,7 +36,7 @@ class Kind(enum.IntEnum):
     RESTORE = 4
 
 
-_KINDS = {int(kind): kind for kind in Kind}
+_KINDS = {int(kind): kind for kind in EntryKind}
 
 
 class ChunkHeader(msgspec.Struct, frozen=True):
@@ -51,7 +51,7 @@ class ChunkHeader(msgspec.Struct, frozen=True):
             outcomes of the entry's writes.
     """
 
-    kind: Kind
+    kind: EntryKind
     last: bool
     epoch: int
     sequence: int
@@ -67,7 +67,7 @@ class Chunk(msgspec.Struct, frozen=True):
     """The metadata of a chunk that the protocol needs. `size` is its encoded length in bytes."""
 
     position: Bookmark
-    kind: Kind
+    kind: EntryKind
     number: int
     last: bool
     size: int
@@ -183,7 +183,7 @@ def page_runs(pages: ChunkPages) -> Iterator[tuple[int, bytes]]:
 
 def outcomes_of(header: ChunkHeader) -> bytes:
     """Return the encoded idempotency keys and outcomes in a chunk's header, or empty bytes if it has none."""
-    if header.kind is Kind.MEMBERS or not header.extra:
+    if header.kind is EntryKind.MEMBERS or not header.extra:
         return b""
     if header.version == 1:  # version 1 stores a single outcome instead of an array
         return msgspec.msgpack.encode([header.extra])
@@ -200,7 +200,7 @@ def describe(previous: Bookmark, encoded: bytes | memoryview) -> Chunk:
             f"the entry is out of order after entry {previous}",
         )
     position = Bookmark(header.epoch, header.sequence, previous.history, extend(previous.digest, encoded))
-    members = decode_members(header.extra) if header.kind is Kind.MEMBERS else None
+    members = decode_members(header.extra) if header.kind is EntryKind.MEMBERS else None
     return Chunk(position, header.kind, header.number, header.last, len(encoded), header.time_us, members)
 
 

@@ -6,7 +6,15 @@ from collections.abc import Callable, Iterator, Sequence
 
 import msgspec
 
-from raylite.actors.core.chunk import VERSION, Chunk, ChunkHeader, ChunkPages, Kind, encode, encode_members
+from raylite.actors.core.chunk import (
+    VERSION,
+    Chunk,
+    ChunkHeader,
+    ChunkPages,
+    EntryKind,
+    encode,
+    encode_members,
+)
 from raylite.policies.bookmark import Bookmark, extend
 from raylite.policies.limits import CHUNK_BYTES, CLOCK_SECONDS
 from raylite.policies.quorum import Members
@@ -53,11 +61,11 @@ class EntryWriter:
 
     def empty(self, outcomes: bytes = b"", version: int = VERSION) -> NewChunk:
         """Create an entry without pages: the first of an epoch, or one that only logs idempotency keys."""
-        return self._entry_without_pages(Kind.EMPTY, outcomes, None, version)
+        return self._entry_without_pages(EntryKind.EMPTY, outcomes, None, version)
 
     def members(self, members: Members) -> NewChunk:
         """Create an entry that changes the membership."""
-        return self._entry_without_pages(Kind.MEMBERS, encode_members(members), members)
+        return self._entry_without_pages(EntryKind.MEMBERS, encode_members(members), members)
 
     def write(
         self,
@@ -83,7 +91,7 @@ class EntryWriter:
             part = pages[number * per_chunk : (number + 1) * per_chunk]
             last = number == count - 1
             header = ChunkHeader(
-                Kind.WRITE, last, self.epoch, sequence, number, time_us, page_size, database_pages,
+                EntryKind.WRITE, last, self.epoch, sequence, number, time_us, page_size, database_pages,
                 outcomes if last else b"",
             )  # fmt: skip
             span = WalChunk(header, [page for page, _ in part], [frame for _, frame in part], read)
@@ -91,7 +99,7 @@ class EntryWriter:
             yield self._add_chunk(header, encoded, None, encoded if count == 1 else span)
 
     def _entry_without_pages(
-        self, kind: Kind, extra: bytes, members: Members | None, version: int = VERSION
+        self, kind: EntryKind, extra: bytes, members: Members | None, version: int = VERSION
     ) -> NewChunk:
         header = ChunkHeader(
             kind, True, self.epoch, self.tail.sequence + 1, 0, self._timestamp_us(), 0, 0, extra, version

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 
 import msgspec
 
-from raylite.actors.core.chunk import Chunk, Kind
+from raylite.actors.core.chunk import Chunk, EntryKind
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Corrupt
@@ -118,7 +118,7 @@ class LogIndex:
         else:  # the chunk must continue the incomplete entry
             same_entry = position.sequence == end.sequence and position.epoch == end.epoch
             fits = same_entry and chunk.number == last.number + 1
-        if not fits or (chunk.kind is Kind.MEMBERS) != (chunk.members is not None):
+        if not fits or (chunk.kind is EntryKind.MEMBERS) != (chunk.members is not None):
             raise Corrupt(
                 "the database's log",
                 f"entry {position}",

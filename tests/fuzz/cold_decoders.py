@@ -20,7 +20,7 @@ from raylite.actors.cold.names import SegmentName, SnapshotName
 from raylite.actors.cold.segment import MAGIC as SEGMENT_MAGIC
 from raylite.actors.cold.segment import decode_index, decode_segment, encode_segment
 from raylite.actors.cold.snapshot import read_snapshot_chunk, write_snapshot
-from raylite.actors.core.chunk import ChunkHeader, ChunkPages, Kind, encode
+from raylite.actors.core.chunk import ChunkHeader, ChunkPages, EntryKind, encode
 from raylite.actors.follower.ownership import JournalOwner
 from raylite.actors.registry.catalogue.catalogue import Catalogue
 from raylite.actors.startup.data_directory import DataDirectory
@@ -41,7 +41,7 @@ _STORE = MemoryStore()
 ).chunks
 _CHUNKS = [
     encode(
-        ChunkHeader(Kind.WRITE, last, 1, sequence, number, 5, 64, 2),
+        ChunkHeader(EntryKind.WRITE, last, 1, sequence, number, 5, 64, 2),
         ChunkPages([2], [bytes([sequence]) * 64]),
     )
     for sequence, number, last in ((1, 0, True), (2, 0, False), (2, 1, True))

@@ -13,7 +13,7 @@ from tests.unit.log_model import DIRECTORY, OWNER, opened
 from raylite.actors.core.chunk import (
     ChunkHeader,
     ChunkPages,
-    Kind,
+    EntryKind,
     decode_members,
     decode_pages,
     encode,
@@ -55,12 +55,12 @@ SALT = b"saltsalt"
 MEMBERS = Members((Member("follower:0", "i0"), Member("follower:1", "i1")), (Member("follower:2", "i2"),))
 START = origin(DATABASE)
 WRITE = encode(
-    ChunkHeader(Kind.WRITE, True, 1, 1, 0, 5, 16, 3, encode_outcomes([b"k" * KEY_BYTES + b"note"])),
+    ChunkHeader(EntryKind.WRITE, True, 1, 1, 0, 5, 16, 3, encode_outcomes([b"k" * KEY_BYTES + b"note"])),
     ChunkPages([1, 3], [b"a" * 16, b"b" * 16]),
 )
-EMPTY = encode(ChunkHeader(Kind.EMPTY, True, 1, 1, 0, 5, 0, 0), ChunkPages((), ()))
+EMPTY = encode(ChunkHeader(EntryKind.EMPTY, True, 1, 1, 0, 5, 0, 0), ChunkPages((), ()))
 CHANGED = encode(
-    ChunkHeader(Kind.MEMBERS, True, 1, 1, 0, 5, 0, 0, encode_members(MEMBERS)), ChunkPages((), ())
+    ChunkHeader(EntryKind.MEMBERS, True, 1, 1, 0, 5, 0, 0, encode_members(MEMBERS)), ChunkPages((), ())
 )
 PLACE = described(START, WRITE).position
 LATER = Bookmark(2, 9, PLACE.history, PLACE.digest)

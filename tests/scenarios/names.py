@@ -14,7 +14,15 @@ from typing import cast
 import msgspec
 
 from raylite.actors.core import messages as m
-from raylite.actors.core.chunk import Chunk, ChunkHeader, ChunkPages, Kind, describe, encode, encode_members
+from raylite.actors.core.chunk import (
+    Chunk,
+    ChunkHeader,
+    ChunkPages,
+    EntryKind,
+    describe,
+    encode,
+    encode_members,
+)
 from raylite.actors.core.log_index import LogBase
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.quorum import Member, Members
@@ -167,8 +175,8 @@ def _encoded(text: str) -> list[tuple[str, bytes]]:
         chunk = name if number == count - 1 else f"{name}.{number}"
         content = chunk.encode().ljust(CHUNK_BYTES - _HEAD_BYTES)
         header = ChunkHeader(
-            Kind.MEMBERS if members else Kind.WRITE, chunk == name, int(found["epoch"]), int(found["sequence"]),
-            number, int(found["sequence"]), len(content), 1, members,
+            EntryKind.MEMBERS if members else EntryKind.WRITE, chunk == name, int(found["epoch"]),
+            int(found["sequence"]), number, int(found["sequence"]), len(content), 1, members,
         )  # fmt: skip
         made.append((chunk, encode(header, ChunkPages([1], [content]))))
     return made

@@ -9,7 +9,7 @@ from random import Random
 
 from tests.unit.log_disk import Disk
 
-from raylite.actors.core.chunk import ChunkHeader, ChunkPages, Kind, describe, describe_all, encode
+from raylite.actors.core.chunk import ChunkHeader, ChunkPages, EntryKind, describe, describe_all, encode
 from raylite.actors.core.log import UnindexedRange
 from raylite.actors.core.log_effects import (
     StoreBase,
@@ -153,7 +153,7 @@ def _read(journal: Journal, database: str, part: UnindexedRange) -> list[bytes]:
 def make_chunk(end: Bookmark, *, epoch: int, sequence: int, number: int, last: bool, size: int) -> StoreChunk:
     """A piece behind `end`; its one page has `size` bytes that depend on its place."""
     page = Random(f"{end}{epoch}{number}").randbytes(size)
-    header = ChunkHeader(Kind.WRITE, last, epoch, sequence, number, 0, size, 1)
+    header = ChunkHeader(EntryKind.WRITE, last, epoch, sequence, number, 0, size, 1)
     encoded = encode(header, ChunkPages((1,), (page,)))
     return StoreChunk(describe(end, encoded), encoded)
 

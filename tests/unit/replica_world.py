@@ -14,7 +14,7 @@ import apsw
 import msgspec
 from tests.unit.replica_process import Command, Reply, check_of, state_of
 
-from raylite.actors.core.chunk import Chunk, ChunkHeader, ChunkPages, Kind, describe, encode
+from raylite.actors.core.chunk import Chunk, ChunkHeader, ChunkPages, EntryKind, describe, encode
 from raylite.actors.replica.file import ReplicaFile
 from raylite.actors.sqlite.apsw_types import Connection
 from raylite.actors.sqlite.connection import connect
@@ -50,7 +50,7 @@ def cut_into_chunks(
     epoch: int,
     database_pages: int,
     per_chunk: int,
-    kind: Kind = Kind.WRITE,
+    kind: EntryKind = EntryKind.WRITE,
     state: str = "",
     inside: bool = False,
 ) -> Entry:
@@ -124,7 +124,7 @@ class Primary:
         """An entry without pages, as a new reign begins with."""
         state = self.state(self.tail)
         entry = cut_into_chunks(
-            self.tail, [], epoch=self.epoch, database_pages=0, per_chunk=1, kind=Kind.EMPTY, state=state
+            self.tail, [], epoch=self.epoch, database_pages=0, per_chunk=1, kind=EntryKind.EMPTY, state=state
         )
         self.entries.append(entry)
         return entry

@@ -13,7 +13,7 @@ from raylite.actors.core.chunk import (
     Chunk,
     ChunkHeader,
     ChunkPages,
-    Kind,
+    EntryKind,
     decode_pages,
     encode,
     encode_members,
@@ -68,18 +68,20 @@ class Writer:
 
     def empty(self) -> list[NewChunk]:
         """Create the first entry of an epoch."""
-        return self._entry(Kind.EMPTY, b"", [()], 0)
+        return self._entry(EntryKind.EMPTY, b"", [()], 0)
 
     def members(self, members: Members) -> list[NewChunk]:
         """An entry that changes the members."""
-        return self._entry(Kind.MEMBERS, encode_members(members), [()], 0)
+        return self._entry(EntryKind.MEMBERS, encode_members(members), [()], 0)
 
     def write(self, write: int, pages: Sequence[int], per_chunk: int) -> list[NewChunk]:
         """An entry of this write, with so many pages in a chunk."""
         parts = [pages[first : first + per_chunk] for first in range(0, len(pages), per_chunk)]
-        return self._entry(Kind.WRITE, encode_outcomes([key(write)]), parts, write)
+        return self._entry(EntryKind.WRITE, encode_outcomes([key(write)]), parts, write)
 
-    def _entry(self, kind: Kind, extra: bytes, parts: Sequence[Sequence[int]], write: int) -> list[NewChunk]:
+    def _entry(
+        self, kind: EntryKind, extra: bytes, parts: Sequence[Sequence[int]], write: int
+    ) -> list[NewChunk]:
         self._last_us = max(self._last_us, self._clock_us())
         sequence = self.tail.sequence + 1
         data: list[bytes] = []

@@ -25,7 +25,7 @@ from raylite.actors.cold.manifest import (
 from raylite.actors.cold.names import SegmentName
 from raylite.actors.cold.segment import MAGIC as SEGMENT_MAGIC
 from raylite.actors.cold.segment import SegmentIndex, decode_index, encode_segment
-from raylite.actors.core.chunk import ChunkHeader, ChunkPages, Kind, encode
+from raylite.actors.core.chunk import ChunkHeader, ChunkPages, EntryKind, encode
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.errors import Corrupt
 from raylite.policies.quorum import Member, Members
@@ -47,7 +47,7 @@ FORKED = Manifest(
     (LogTail(SEGMENT.after, SEGMENT.last, (str(SEGMENT),), 4000),),
     "a bookmark",
 )  # fmt: skip
-CHUNK = encode(ChunkHeader(Kind.EMPTY, True, 1, 1, 0, 5, 0, 0), ChunkPages((), ()))
+CHUNK = encode(ChunkHeader(EntryKind.EMPTY, True, 1, 1, 0, 5, 0, 0), ChunkPages((), ()))
 
 leaves = st.one_of(
     st.none(), st.booleans(), st.integers(-(2**63), 2**64 - 1), st.floats(), st.text(max_size=20),
@@ -124,7 +124,9 @@ def test_a_forged_manifest_is_corruption_or_one_that_can_be(data: st.DataObject)
 @given(st.data())
 def test_forged_contents_of_a_segment_are_corruption_or_ones_that_can_be(data: st.DataObject) -> None:
     real = encode_segment(
-        DATABASE, START, [CHUNK, encode(ChunkHeader(Kind.EMPTY, True, 1, 2, 0, 6, 0, 0), ChunkPages((), ()))]
+        DATABASE,
+        START,
+        [CHUNK, encode(ChunkHeader(EntryKind.EMPTY, True, 1, 2, 0, 6, 0, 0), ChunkPages((), ()))],
     )
     try:
         found, _ = decode_index(forged(real.index, SEGMENT_MAGIC, data), "here")

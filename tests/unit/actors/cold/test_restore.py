@@ -38,7 +38,7 @@ from raylite.actors.cold.restore import map_ahead, restore, restore_by_plan
 from raylite.actors.cold.retention import Retention
 from raylite.actors.cold.snapshot import FilePages
 from raylite.actors.cold.timeline import entry_at_time
-from raylite.actors.core.chunk import ChunkHeader, ChunkPages, Kind, encode
+from raylite.actors.core.chunk import ChunkHeader, ChunkPages, EntryKind, encode
 from raylite.actors.platform import machine
 from raylite.actors.sqlite.connection import connect
 from raylite.actors.storage.directory import Directory, remove_restored_files
@@ -185,7 +185,7 @@ def test_pages_beyond_the_database_are_corruption(tmp_path: Path) -> None:
     """What verifies and still cannot be: the digest proves who wrote it, not that it makes sense."""
     archive = Archive(MemoryStore(), DATABASE)
     start = archive.found(new_run()).state.bookmark
-    header = ChunkHeader(Kind.WRITE, True, 1, 1, 0, 0, PAGE_SIZE, 2)
+    header = ChunkHeader(EntryKind.WRITE, True, 1, 1, 0, 0, PAGE_SIZE, 2)
     archive.upload(start, [encode(header, ChunkPages([3], [bytes(PAGE_SIZE)]))])
     held = archive.held()
     assert held is not None

@@ -23,7 +23,7 @@ from raylite.actors.cold.names import (
 )
 from raylite.actors.cold.segment import MAGIC, EncodedSegment, SegmentIndex, decode_segment, encode_segment
 from raylite.actors.cold.segment_reader import SegmentReader
-from raylite.actors.core.chunk import ChunkHeader, ChunkPages, Kind, describe_all, encode
+from raylite.actors.core.chunk import ChunkHeader, ChunkPages, EntryKind, describe_all, encode
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.errors import Corrupt, ParameterError, UnsupportedVersion
 
@@ -38,7 +38,7 @@ bookmarks = st.builds(
 
 
 def chunk(epoch: int, sequence: int, number: int, *, last: bool, time_us: int, pages: int = 1) -> bytes:
-    header = ChunkHeader(Kind.WRITE, last, epoch, sequence, number, time_us, 64 if pages else 0, pages)
+    header = ChunkHeader(EntryKind.WRITE, last, epoch, sequence, number, time_us, 64 if pages else 0, pages)
     return encode(header, ChunkPages(range(1, pages + 1), [bytes([sequence % 256]) * 64] * pages))
 
 

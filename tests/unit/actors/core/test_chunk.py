@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from raylite.actors.core.chunk import (
     ChunkHeader,
     ChunkPages,
-    Kind,
+    EntryKind,
     decode_header,
     decode_members,
     decode_pages,
@@ -36,7 +36,7 @@ def chunks(draw: st.DrawFn) -> tuple[ChunkHeader, ChunkPages]:
     size = draw(st.sampled_from([0, 1, 8]))
     contents = draw(st.lists(st.binary(min_size=size, max_size=size), max_size=2))
     header = ChunkHeader(
-        draw(st.sampled_from(Kind)), draw(st.booleans()), draw(U32), draw(U64), draw(U32), draw(U64), size,
+        draw(st.sampled_from(EntryKind)), draw(st.booleans()), draw(U32), draw(U64), draw(U32), draw(U64), size,
         draw(U32), draw(st.binary(max_size=8)),
     )  # fmt: skip
     most = max(header.database_pages, len(contents))
@@ -48,7 +48,7 @@ def chunks(draw: st.DrawFn) -> tuple[ChunkHeader, ChunkPages]:
 
 def small(epoch: int = 1, sequence: int = 1, content: bytes = b"0123456789abcdef") -> bytes:
     return encode(
-        ChunkHeader(Kind.WRITE, True, epoch, sequence, 0, 5, len(content), 1), ChunkPages([1], [content])
+        ChunkHeader(EntryKind.WRITE, True, epoch, sequence, 0, 5, len(content), 1), ChunkPages([1], [content])
     )
 
 
@@ -124,7 +124,7 @@ def test_a_chunk_of_which_a_byte_differs_is_refused_or_encodes_to_what_was_read(
 @pytest.mark.parametrize("numbers", [(0,), (4,), (2, 1), (2, 2), (0, 1)])
 def test_pages_that_no_database_of_that_size_has_are_refused(numbers: tuple[int, ...]) -> None:
     """Whoever writes them to a file would write before its beginning, or make it larger than it says."""
-    header = ChunkHeader(Kind.WRITE, True, 1, 1, 0, 5, 4, 3)
+    header = ChunkHeader(EntryKind.WRITE, True, 1, 1, 0, 5, 4, 3)
     with pytest.raises(Corrupt, match="out of order"):
         decode_pages(encode(header, ChunkPages(numbers, [b"page"] * len(numbers))))
 
@@ -159,7 +159,7 @@ def test_what_goes_on_with_an_entry_or_begins_the_next_may_follow(epoch: int, se
 
 
 def test_an_entry_of_members_tells_them() -> None:
-    header = ChunkHeader(Kind.MEMBERS, True, 1, 1, 0, 5, 0, 1, encode_members(MEMBERS))
+    header = ChunkHeader(EntryKind.MEMBERS, True, 1, 1, 0, 5, 0, 1, encode_members(MEMBERS))
     chunk = describe(START, encode(header, ChunkPages([], [])))
     assert chunk.members == MEMBERS
     assert describe(START, small()).members is None

@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from tests.scenarios.names import DATABASE, Entries, members_of
 
-from raylite.actors.core.chunk import Chunk, Kind
+from raylite.actors.core.chunk import Chunk, EntryKind
 from raylite.actors.core.log import StoredLog
 from raylite.actors.core.log_index import LogIndex, RecordLocation
 from raylite.policies.bookmark import Bookmark, origin
@@ -95,7 +95,7 @@ def test_what_cannot_stand_at_the_end_is_refused_and_changes_nothing() -> None:
     other = entries.make(second.position, ["3/3*2"])
     index = LogIndex(entries.positions["0/0"], FIRST_MEMBERS, [first])
     older = msgspec.structs.replace(second, position=msgspec.structs.replace(second.position, epoch=1))
-    unnamed = msgspec.structs.replace(second, kind=Kind.MEMBERS)
+    unnamed = msgspec.structs.replace(second, kind=EntryKind.MEMBERS)
     for chunk in (first, large[0], large[1], older, unnamed):
         with pytest.raises(Corrupt):
             index.append(chunk)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raylite.actors.core.chunk import Chunk, Kind
+from raylite.actors.core.chunk import Chunk, EntryKind
 from raylite.actors.core.window import Window
 from raylite.policies.bookmark import Bookmark, origin
 
@@ -18,7 +18,7 @@ def entry(sequence: int, count: int, size: int) -> list[Chunk]:
         Bookmark(1, sequence, START.history, bytes([sequence, number] * 6)) for number in range(count)
     ]
     return [
-        Chunk(position, Kind.WRITE, number, number == count - 1, size)
+        Chunk(position, EntryKind.WRITE, number, number == count - 1, size)
         for number, position in enumerate(positions)
     ]
 

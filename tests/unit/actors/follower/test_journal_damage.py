@@ -10,7 +10,7 @@ import pytest
 from tests.unit.log_disk import Disk
 from tests.unit.log_model import DIRECTORY, begin, entries, observe, opened, position_of
 
-from raylite.actors.core.chunk import ChunkHeader, ChunkPages, Kind, describe, encode
+from raylite.actors.core.chunk import ChunkHeader, ChunkPages, EntryKind, describe, encode
 from raylite.actors.core.log_effects import StoreChunk, StoreDropped, StorePromise
 from raylite.actors.core.log_index import RecordLocation
 from raylite.actors.follower.journal import Journal
@@ -257,7 +257,7 @@ def test_a_page_made_to_look_like_a_record_is_not_read_as_one() -> None:
     for record in begin("victim"):
         forged.add(record_fields(record))
     encoded = encode(
-        ChunkHeader(Kind.WRITE, True, 1, 1, 0, 0, 4096, 1),
+        ChunkHeader(EntryKind.WRITE, True, 1, 1, 0, 0, 4096, 1),
         ChunkPages((1,), (forged.take().ljust(4096, b"\0"),)),
     )
     disk = Disk()

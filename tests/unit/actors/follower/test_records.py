@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raylite.actors.core.chunk import Chunk
-from raylite.actors.core.chunk import Kind as ChunkKind
+from raylite.actors.core.chunk import EntryKind as ChunkKind
 from raylite.actors.core.log_effects import (
     StoreBase,
     StoreBootstrap,

@@ -11,7 +11,7 @@ import pytest
 from tests.unit.replica_process import state_of
 from tests.unit.replica_world import DATABASE, Copy, Primary, Process, cut_into_chunks, doomed
 
-from raylite.actors.core.chunk import Kind
+from raylite.actors.core.chunk import EntryKind
 from raylite.actors.platform import machine
 from raylite.actors.replica.file import ReplicaFile
 from raylite.actors.sqlite.connection import connect
@@ -152,7 +152,13 @@ def test_an_entry_that_ends_with_an_empty_chunk_is_refused(copy: Copy) -> None:
     start = doomed(origin(DATABASE), 4)
     copy.file.append(start.chunks[:1], start.encoded[:1])
     after = cut_into_chunks(
-        start.chunks[0].position, [], epoch=9, database_pages=0, per_chunk=1, kind=Kind.EMPTY, inside=True
+        start.chunks[0].position,
+        [],
+        epoch=9,
+        database_pages=0,
+        per_chunk=1,
+        kind=EntryKind.EMPTY,
+        inside=True,
     )
     with pytest.raises(Corrupt, match="no pages"):
         copy.append(after)

@@ -9,7 +9,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from raylite.actors.core.chunk import Kind, decode_header, outcomes_of
+from raylite.actors.core.chunk import EntryKind, decode_header, outcomes_of
 from raylite.actors.core.entry_writer import EntryWriter, NewChunk, WalChunk
 from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.actors.features.extensions import WRITER_EXTENSIONS
@@ -170,7 +170,7 @@ def test_what_is_no_place_of_this_log_counts_as_nothing_seen(primary: Primary, s
 def test_a_second_attempt_that_changes_nothing_or_fails_is_in_the_log(primary: Primary, sql: str) -> None:
     first = primary.run(sql, repeated=True)
     assert first.wrote_entry
-    assert decode_header(primary.encoded[-1])[0].kind is Kind.EMPTY
+    assert decode_header(primary.encoded[-1])[0].kind is EntryKind.EMPTY
     primary.run("INSERT INTO t VALUES (1)", key=OTHER)
     primary.kill()
     primary.start()
