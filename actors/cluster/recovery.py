@@ -14,7 +14,7 @@ from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.boot import open_archive
 from raylite.actors.cold.folder import open_store
 from raylite.actors.cold.marker import Marker
-from raylite.actors.cold.rebuild import begin_again, rebuilt_of
+from raylite.actors.cold.rebuild import archive_recovery_entry, plan_recovery
 from raylite.actors.cold.snapshot import Run
 from raylite.actors.platform.machine import boottime, token_hex
 from raylite.actors.startup.data_directory import DataDirectory, DirectoryContents
@@ -50,9 +50,9 @@ def take_over(record: SystemRecord, address: str) -> None:
     """
     assert record.rebuilt is not None, "the system was rebuilt from a store"
     mark = Marker(record.system_id, record.registry_id)
-    marker.succeed(open_store(address), mark, record.predecessor)
+    marker.take_over(open_store(address), mark, record.predecessor)
     archive = open_archive(address, record.system_id, record.registry_id)
-    begin_again(archive, record.rebuilt, Run(token_hex(8), boottime))
+    archive_recovery_entry(archive, record.rebuilt, Run(token_hex(8), boottime))
 
 
 def unlisted_databases(address: str, known: Iterable[str]) -> list[str]:
@@ -70,7 +70,7 @@ def _successor_record(address: str) -> SystemRecord:
             f"marker file `{marker.NAME}`",
             "the file does not say where the catalogue of databases is stored",
         )
-    rebuilt = rebuilt_of(Archive(store, owner.registry_id))
+    rebuilt = plan_recovery(Archive(store, owner.registry_id))
     if rebuilt.bookmark == str(origin(owner.registry_id)):
         raise Corrupt(
             "cold storage",

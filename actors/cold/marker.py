@@ -55,7 +55,7 @@ def claim(store: Store, marker: Marker) -> None:
     check(store, marker.system_id)
 
 
-def succeed(store: Store, marker: Marker, predecessor: str) -> None:
+def take_over(store: Store, marker: Marker, predecessor: str) -> None:
     """Transfer a store from `predecessor` to the system that was recovered from it. The call is idempotent.
 
     A system has at most one successor. Raises `ForeignDirectory` if a third system owns the store, and

@@ -114,7 +114,7 @@ class RescueStore:
         return name.replace(self._log, self._staging)
 
 
-def rebuilt_of(archive: Archive) -> Rebuilt:
+def plan_recovery(archive: Archive) -> Rebuilt:
     """Return a record of how far the archive can recover its database, which is the origin if the archive is empty.
 
     Raises `Corrupt` if the archive has a gap or no usable snapshot for its objects, and the store's errors.
@@ -138,7 +138,7 @@ def rebuilt_of(archive: Archive) -> Rebuilt:
     return Rebuilt(str(origin(archive.database_id)), 0, (), epoch)
 
 
-def begin_again(archive: Archive, rebuilt: Rebuilt, snapshot_upload: Run) -> None:
+def archive_recovery_entry(archive: Archive, rebuilt: Rebuilt, snapshot_upload: Run) -> None:
     """Archive the empty entry with which a recovered log continues.
 
     Idempotent. Raises as `Archive.upload`.

@@ -80,7 +80,7 @@ class Driver:
             self._cancels.append(asyncio.ensure_future(self._system.around.services[actor].cancel(number)))
 
     async def ask(self, actor: str, query: Query, seconds: float) -> Answer | Failure:
-        answer = await (await self._connection(actor)).ask(query, seconds)
+        answer = await (await self._connection(actor)).request(query, seconds)
         assert isinstance(answer, Answer | Failure)
         return answer
 

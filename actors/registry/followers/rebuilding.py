@@ -15,7 +15,7 @@ import msgspec
 from raylite.actors.cold.archive import Archive, without_prefix
 from raylite.actors.cold.boot import open_archive
 from raylite.actors.cold.names import folder
-from raylite.actors.cold.rebuild import RescueStore, begin_again, rebuilt_of
+from raylite.actors.cold.rebuild import RescueStore, archive_recovery_entry, plan_recovery
 from raylite.actors.cold.snapshot import Run
 from raylite.actors.cold.uploader import until_clock_set_back
 from raylite.actors.core import messages as m
@@ -207,8 +207,8 @@ class DatabaseRebuilder:
             return Rebuilt("", 0, problem=error.summary)
 
     def _recovery_point(self, entry: DatabaseEntry) -> Rebuilt:
-        """As `rebuilt_of`. Also raise `Corrupt` for a fork without an archive, which precedes its catalogue entry."""
-        found = rebuilt_of(self._archive_with_rescue(entry.database_id))
+        """As `plan_recovery`. Raise `Corrupt` for a fork without an archive, which predates its catalogue entry."""
+        found = plan_recovery(self._archive_with_rescue(entry.database_id))
         if entry.fork is not None and found.bookmark == str(origin(entry.database_id)):
             raise Corrupt(
                 "cold storage",
@@ -237,7 +237,7 @@ class DatabaseRebuilder:
     def _write_log_base(self, database_id: str, rebuilt: Rebuilt) -> None:
         archive = self._open_archive(database_id)
         RescueStore(archive.store, database_id).publish()
-        begin_again(archive, rebuilt, Run(token_hex(8), boottime))
+        archive_recovery_entry(archive, rebuilt, Run(token_hex(8), boottime))
 
     def _archive_with_rescue(self, database_id: str) -> Archive:
         """Return a database's archive, including the rescued entries."""

@@ -99,7 +99,7 @@ def test_what_cold_storage_has_lost_stays_in_a_backup(log: Log, tmp_path: Path) 
 def test_a_system_copies_over_no_other_one_not_even_its_successor(log: Log) -> None:
     source = original(log)
     successor = source.copy()
-    marker.succeed(successor, Marker("second", DATABASE), "first")
+    marker.take_over(successor, Marker("second", DATABASE), "first")
     for one, other in ((source, successor), (successor, source)):
         before = dict(other.objects)
         with pytest.raises(ForeignDirectory):

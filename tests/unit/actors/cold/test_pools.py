@@ -71,7 +71,7 @@ def test_marker_check_is_shared_until_it_expires(tmp_path, monkeypatch):
     monkeypatch.setattr(connections, "boottime", lambda: now[0])
     marker.claim(open_store(address), marker.Marker("old"))
     store = connections.connect(address, "old")
-    marker.succeed(open_store(address), marker.Marker("new"), "old")
+    marker.take_over(open_store(address), marker.Marker("new"), "old")
     assert connections.connect(address, "old") is store
     now[0] += connections.MARKER_SECONDS
     with pytest.raises(ForeignDirectory):

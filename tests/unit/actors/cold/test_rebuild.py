@@ -21,7 +21,7 @@ from tests.unit.cold_world import (
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.fork import fork
 from raylite.actors.cold.names import rescue_folder
-from raylite.actors.cold.rebuild import RescueStore, begin_again, rebuilt_base, rebuilt_of
+from raylite.actors.cold.rebuild import RescueStore, archive_recovery_entry, plan_recovery, rebuilt_base
 from raylite.actors.core.history import History
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.errors import BookmarkError, Corrupt
@@ -58,11 +58,11 @@ def test_it_goes_on_after_the_newest_entry_that_is_archived_far_above_all_epochs
     upload(archive, log, [4, 7, 10])
     if snapshot:
         snapshot_at(archive, log, snapshot)
-    found = rebuilt_of(archive)
+    found = plan_recovery(archive)
     assert (found.bookmark, found.time_us) == (str(log.position(10)), log.entries[9].time_us)
     assert found.epochs == ((1, 1), (2, 5), (5, 9))
     assert found.epoch == 5 + RECOVERY_EPOCHS
-    begin_again(archive, found, new_run())
+    archive_recovery_entry(archive, found, new_run())
     base = rebuilt_base(found, MEMBERS)
     assert (base.position.epoch, base.position.sequence) == (found.epoch, 11)
     assert base.epochs == (*found.epochs, (found.epoch, 11))
@@ -79,8 +79,8 @@ def test_it_goes_on_after_the_newest_entry_that_is_archived_far_above_all_epochs
 def test_whatever_a_primary_of_old_times_uploads_later_counts_for_nothing(log: Log, tmp_path: Path) -> None:
     archive = begun()
     upload(archive, log, [4, 7])
-    found = rebuilt_of(archive)
-    begin_again(archive, found, new_run())
+    found = plan_recovery(archive)
+    archive_recovery_entry(archive, found, new_run())
     upload(archive, log, [9, COUNT], 7)
     late = Log(tmp_path / "late", start=log.position(7), image=log.entries[6].image)
     late.empty(found.epoch - 1)
@@ -107,9 +107,9 @@ def test_the_lost_part_of_an_entry_that_was_not_uploaded_whole_is_left_out(tmp_p
         assert len(log.entries[3].chunks) > 2
         archive = begun()
         archive.upload(log.start, log.chunks(0, 3) + list(log.entries[3].chunks[:2]))
-        found = rebuilt_of(archive)
+        found = plan_recovery(archive)
         assert found.bookmark == str(log.position(3))
-        begin_again(archive, found, new_run())
+        archive_recovery_entry(archive, found, new_run())
         held = archive.held()
         assert held is not None
         assert held.newest.bookmark == position_of(found)
@@ -129,7 +129,7 @@ def test_what_a_rebuild_rescued_is_no_part_of_the_log_before_it_is_kept(log: Log
     upload(archive, log, [4])
     rescue = RescueStore(archive.store, DATABASE)
     upload(Archive(rescue, DATABASE), log, [7, 9], 4)
-    assert rebuilt_of(Archive(rescue, DATABASE)).bookmark == str(log.position(9))
+    assert plan_recovery(Archive(rescue, DATABASE)).bookmark == str(log.position(9))
     held = archive.held()
     assert held is not None
     assert (held.newest.bookmark, held.problems) == (log.position(4), ())
@@ -150,7 +150,7 @@ def test_interrupted_after_any_write_the_next_attempt_holds_the_same(log: Log) -
         lived = begun() if beginning else Archive(MemoryStore(), DATABASE)
         if beginning:
             upload(lived, log, [4, 7])
-        found, store = rebuilt_of(lived), lived.store
+        found, store = plan_recovery(lived), lived.store
         assert isinstance(store, MemoryStore)
         for at in attempts(store, found):
             assert at < 20
@@ -166,7 +166,7 @@ def attempts(store: MemoryStore, found: Rebuilt) -> Iterator[int]:
         at += 1
         store.writes, store.crash_at = 0, at
         try:
-            begin_again(Archive(store, DATABASE), found, new_run())
+            archive_recovery_entry(Archive(store, DATABASE), found, new_run())
         except Crash:
             yield at
         else:
@@ -176,9 +176,9 @@ def attempts(store: MemoryStore, found: Rebuilt) -> Iterator[int]:
 
 def test_what_was_never_uploaded_begins_empty_and_says_so(tmp_path: Path) -> None:
     archive = Archive(MemoryStore(), DATABASE)
-    found = rebuilt_of(archive)
+    found = plan_recovery(archive)
     assert found == Rebuilt(str(origin(DATABASE)), 0, (), RECOVERY_EPOCHS)
-    begin_again(archive, found, new_run())
+    archive_recovery_entry(archive, found, new_run())
     assert position_of(found).sequence == 1
     held = archive.held()
     assert held is not None
@@ -191,13 +191,13 @@ def test_a_log_without_the_snapshot_before_it_is_corruption_and_no_empty_databas
     for name, _ in archive.snapshots():
         archive.store.delete(str(name))
     with pytest.raises(Corrupt, match="the snapshot that they start from is missing"):
-        rebuilt_of(archive)
+        plan_recovery(archive)
 
 
 def test_bookmarks_up_to_the_last_upload_stand_and_later_ones_are_called_lost(log: Log) -> None:
     archive = begun()
     upload(archive, log, [6])
-    base = rebuilt_base(rebuilt_of(archive), MEMBERS)
+    base = rebuilt_base(plan_recovery(archive), MEMBERS)
     history = History(base.position, base.epochs)
     for count in range(1, 7):
         history.check(log.position(count))
@@ -215,9 +215,9 @@ def test_bookmarks_up_to_the_last_upload_stand_and_later_ones_are_called_lost(lo
 def test_a_second_rebuild_goes_on_above_the_first(log: Log) -> None:
     archive = begun()
     upload(archive, log, [6])
-    first = rebuilt_of(archive)
-    begin_again(archive, first, new_run())
-    second = rebuilt_of(archive)
+    first = plan_recovery(archive)
+    archive_recovery_entry(archive, first, new_run())
+    second = plan_recovery(archive)
     assert second.bookmark == str(position_of(first))
     assert second.epoch == first.epoch + RECOVERY_EPOCHS
     base = rebuilt_base(second, MEMBERS)

@@ -376,7 +376,7 @@ def test_nothing_goes_while_clocks_disagree_or_the_store_is_another_s(tmp_path: 
             await world.look()
             assert "stay in cold storage until the wrong clock is corrected" in world.cold.problem
         world.off_seconds = 0.0
-        marker.succeed(world.store, Marker("successor"), "system")
+        marker.take_over(world.store, Marker("successor"), "system")
         await world.look()
         assert "belongs to system successor" in world.cold.problem
         assert of(world.store, OTHER)

@@ -14,7 +14,7 @@ from tests.unit.cold_world import MemoryStore
 from tests.unit.s3_server import Server
 
 from raylite.actors.cold.folder import FolderStore, FolderSyncs, open_store
-from raylite.actors.cold.marker import Marker, check, claim, read, succeed
+from raylite.actors.cold.marker import Marker, check, claim, read, take_over
 from raylite.actors.cold.object_store import DeadlineRunner, translate_error
 from raylite.actors.cold.store import Store, fetch_range
 from raylite.policies.errors import (
@@ -135,11 +135,11 @@ def test_a_store_belongs_to_one_system_and_each_node_looks_whether_it_sees_it(st
 def test_one_system_comes_after_another_and_the_last_one_s_it_is(store: Store) -> None:
     claim(store, Marker("first", "registry"))
     for _ in range(2):
-        succeed(store, Marker("second", "registry"), "first")
+        take_over(store, Marker("second", "registry"), "first")
     for late in ("first", "third"):
         with pytest.raises(ForeignDirectory, match="belongs to system second"):
-            succeed(store, Marker(late), "first")
-    succeed(store, Marker("third", "registry"), "second")
+            take_over(store, Marker(late), "first")
+    take_over(store, Marker("third", "registry"), "second")
     check(store, "third")
     with pytest.raises(ForeignDirectory, match="belongs to system third"):
         check(store, "first")
