@@ -68,7 +68,7 @@ HEARTBEAT_SECONDS = 0.3
 """Interval at which a leader sends heartbeats to its peers."""
 TICK_SECONDS = 0.1
 """Interval at which a primary checks its heartbeats and deadlines."""
-QUORUM_LOOK_SECONDS = LEASE_SECONDS / 8
+QUORUM_CHECK_SECONDS = LEASE_SECONDS / 8
 """Time for which a primary reuses a successful check that a quorum of followers responds."""
 PEER_SILENCE_SECONDS = 1.5
 """Time without a response after which a follower counts as unresponsive."""
@@ -82,9 +82,9 @@ RESTART_GRACE_SECONDS = 1.0
 """Minimum time that a takeover after a restart waits for missing followers, so that distant ones can respond."""
 EVIDENCE_SECONDS = 3.0
 """Time that a takeover without all followers has to look for committed entries in cold storage and local files."""
-SKIPPED_EPOCHS_LEAST = 256
+MIN_SKIPPED_EPOCHS = 256
 """Minimum number of epochs that a takeover skips if it stops waiting for absent followers, which may have seen them."""
-SKIPPED_EPOCHS_MOST = 1280
+MAX_SKIPPED_EPOCHS = 1280
 """Maximum number of epochs that a takeover skips if it stops waiting for absent followers."""
 REMEMBERED_POSITIONS = 65_536
 """Number of recent log positions whose digests a primary or replica keeps, to validate bookmarks exactly."""
@@ -129,9 +129,9 @@ CLOSE_DATABASE_SECONDS = 30.0
 """Time that the threads of a closing database have to stop."""
 NEAR_SECONDS = 2.0
 """Time without a heartbeat from a replica after which the clients on its node stop reading its file in-process."""
-NEAR_CONNECTIONS = 32
+IN_PROCESS_CONNECTIONS = 32
 """Maximum number of idle SQLite connections that a client keeps to one replica's file for in-process reads."""
-NEAR_QUERY_SECONDS = 0.01
+IN_PROCESS_QUERY_SECONDS = 0.01
 """Run time after which a client interrupts an in-process read, and sends the query to the replica."""
 QUICK_READ_MS = 1.0
 """Run time below which a statement counts as fast. It may then run inline, in-process or over a blocking socket."""
@@ -147,7 +147,7 @@ MISSED_SECONDS = 2 * LEASE_SECONDS
 """Time without a response after which a primary is reported to the registry as missing."""
 REMEMBERED_TEXTS = 4096
 """Number of entries in a cache that is keyed by SQL."""
-REMEMBERED_TEXT_CHARACTERS = 10_000
+CACHED_SQL_CHARACTERS = 10_000
 """Maximum length of the SQL that a cache uses as a key."""
 
 # Cursors
@@ -284,13 +284,13 @@ HTTP_CALLERS = 10_000
 """Maximum number of clients whose request rates a gateway with a rate limit tracks."""
 HTTP_ROUTERS = 10_000
 """Maximum number of databases whose routers a gateway caches. A router remembers which statements only read."""
-REQUESTS_END_SECONDS = 30
+HTTP_SHUTDOWN_SECONDS = 30
 """Time that the requests in flight have to finish when a gateway stops."""
 DRAIN_SECONDS = 35.0
 """Time that a caller waits for a gateway to drain. It exceeds the time that the gateway's requests have."""
 HTTP_GRAPHQL_BYTES = 64 << 10
 """Maximum size of the body of a GraphQL request."""
-HTTP_COUNTED_TEXTS = 4096
+HTTP_STATS_ENTRIES = 4096
 """Maximum number of entries in a gateway's query statistics. An entry covers one database, hour and statement."""
 HTTP_PAGE = 1000
 """Default page size when listing databases."""
@@ -348,17 +348,17 @@ UNUSED_COPY_SECONDS = 3 * 24 * 3600.0
 """Time after which a node deletes a cached database file that has not been used."""
 FORMER_SECONDS = 600.0
 """Time without a primary's write to a log after which a follower asks the registry whether it is still a member."""
-FORMER_DATABASES = 16
+MEMBERSHIP_CHECK_DATABASES = 16
 """Maximum number of databases about which a follower asks in one request whether it is still a member."""
 REPLACING_SECONDS = 600.0
 """Time that a request to replace a follower waits for the new follower to catch up."""
-HINT_SECONDS = 2.0
+MEMBER_LOOKUP_SECONDS = 2.0
 """Time without a quorum's promise after which a starting primary looks up the database's current members."""
 JOURNAL_INDEXED_SEGMENTS = 3
 """Number of its newest journal files whose chunks a follower indexes in memory. It scans older files on demand."""
 JOURNAL_DISCARD_SECONDS = 1.0
 """Minimum interval at which a follower looks for journal files that it can delete."""
-JOURNAL_ROOM_SECONDS = 1.0
+JOURNAL_SPACE_CHECK_SECONDS = 1.0
 """Interval at which a follower with a full disk checks for free space."""
 FULL_RETRY_SECONDS = 1.0
 """Time after which a primary or replica retries a write that failed because its disk was full."""
@@ -390,7 +390,7 @@ COLD_SEGMENT_BYTES = 16 << 20
 """Amount of committed log data that triggers an upload to cold storage."""
 COLD_SEGMENT_SECONDS = 10.0
 """Time after which a committed write is uploaded to cold storage."""
-COLD_LACKED = 3
+COLD_LOG_GAP_ATTEMPTS = 3
 """Number of consecutive uploads that find part of the log missing before a live snapshot restarts the archive."""
 COLD_COUNT_SECONDS = 1.0
 """Interval at which a primary recounts the log data that awaits upload."""
@@ -400,7 +400,7 @@ COLD_CHUNK_BYTES = 4 << 20
 """Size of the pages of a snapshot that are stored as one object."""
 COLD_WAITING_BYTES = 1 << 30
 """Upload backlog above which a database refuses writes with `Overloaded`."""
-COLD_LOG_LEAST_BYTES = 16 << 20
+COLD_LOG_MIN_BYTES = 16 << 20
 """Size of the log since the last snapshot below which its size triggers no snapshot, however small the database is."""
 COLD_LOG_SEGMENTS = 4096
 """Number of log segments that triggers a snapshot, however small they are. A restore needs a request for each."""
@@ -420,7 +420,7 @@ COLD_RETRY_SECONDS = 1.0
 """Pause before the first retry of failed work on cold storage."""
 COLD_LONGEST_RETRY_SECONDS = 60.0
 """Longest pause between retries of failed work on cold storage."""
-COLD_NEAR_SECONDS = 5.0
+COLD_CAUGHT_UP_SECONDS = 5.0
 """Duration of a round of catching up from cold storage below which the rest of the log comes from replication."""
 COLD_CHECK_SECONDS = 5.0
 """A starting replica waits this long for its primary to recognize the entries that it loaded from cold storage."""
@@ -463,9 +463,9 @@ CANCELLED_QUERIES = 1000
 """Number of recently cancelled queries that a process remembers, in case they arrive there later."""
 LONG_QUERY_SECONDS = 1.0
 """Run time after which a query is cancelled if its Python caller was interrupted or its HTTP client disconnected."""
-TALLIED_TEXTS = 1000
+STATS_STATEMENTS = 1000
 """Maximum number of distinct statements for which a primary or replica keeps statistics."""
-TALLIED_CHARACTERS = 1000
+STATS_SQL_CHARACTERS = 1000
 """Length to which the SQL in query statistics is truncated."""
 METRICS_SECONDS = 5.0
 """Interval at which actors report metrics and log changes of state."""
@@ -495,7 +495,7 @@ SPARE_PROCESS_SECONDS = 1.0
 """Minimum interval at which the actors of a node ask Ray for a spare worker process."""
 OPENING_SECONDS = 1.0
 """Time that a query waits for a primary that is about to open."""
-SILENT_SECONDS = 30
+TCP_TIMEOUT_SECONDS = 30
 """Time without a TCP acknowledgement from the other machine after which a connection is closed."""
 CONNECT_SECONDS = 3.0
 """Time to find an actor's network address, or to connect to it."""
@@ -503,21 +503,21 @@ CALL_SECONDS = 10.0
 """Default timeout of a control call to an actor."""
 STATUS_SECONDS = 5.0
 """Time that an actor has to report its status or metrics."""
-FOUNDING_SECONDS = 300.0
+BOOTSTRAP_SECONDS = 300.0
 """Time that a process waits while another process bootstraps the system."""
 START_SECONDS = 60.0
 """Time within which an actor is expected to be up."""
 PROCESS_START_SECONDS = 300.0
 """Time that a Ray node, or an actor's process, has to start on a busy machine."""
-CATALOGUE_PART = 10_000
+CATALOGUE_PAGE_ROWS = 10_000
 """Number of databases that the registry reads from its catalogue in one query."""
-WATCH_SECONDS = 20.0
+ROUTE_POLL_SECONDS = 20.0
 """Longest wait of a client's long poll for route changes."""
 
 # Hibernation
 HIBERNATE_SECONDS = 600.0
 """Default idle time after which a database hibernates. `raylite up --hibernate` changes it."""
-SLEEPERS_SECONDS = 60.0
+AUDIT_INTERVAL_SECONDS = 60.0
 """Pause between two passes of the registry's audit, which checks that followers hold the hibernating databases."""
 CHECKED_DATABASES = 10_000
 """Maximum number of databases that one audit request asks a follower about."""
@@ -543,17 +543,17 @@ HEAD_DOWN_SECONDS = 10.0
 """After a probe has waited this long, new requests to the head fail at once, until the head responds."""
 KEPT_RESTARTS = 100
 """Restarts of actors that the cluster remembers for `raylite status`."""
-SHOWN_RESTART_SECONDS = 86_400.0
+RESTART_HISTORY_SECONDS = 86_400.0
 """Age after which `raylite status` no longer shows a restart."""
 
 # Supervision
 REPORTED_DATABASES = 1000
 """Maximum number of databases in one report of silent primaries that a follower sends."""
-DELETED_SECONDS = 30.0
+FINAL_DROP_SECONDS = 30.0
 """Time after a deletion when no actor of the database can still be starting. Followers then drop it once more."""
 REPLACED_AT_ONCE = 16
 """Maximum number of the silent primaries in one report that the registry checks or replaces at a time."""
-NODE_SECONDS = 20.0
+NODE_SCAN_SECONDS = 20.0
 """Time that a node has to report what is on its disk. Otherwise it counts as absent."""
 REGISTRY_WAIT_SECONDS = 1.0
 """Time that a call waits for the registry before the caller checks whether the registry is alive."""
@@ -563,13 +563,13 @@ SPARE_SECONDS = 60.0
 """Time with fewer than five followers on live nodes after which more are started for new databases."""
 FINISHED_AT_ONCE = 16
 """Maximum number of databases that the registry reconciles in the background, or recovers, at a time."""
-LOOK_SECONDS = 3.0
+PERIODIC_CHECK_SECONDS = 3.0
 """Interval at which the registry checks for new nodes, and that the routing actor has the routing table."""
 HEALTH_SECONDS = 2.0
 """Approximate interval at which the routing actor polls each primary and replica."""
 HEALTH_PAUSE_SECONDS = 0.02
 """Pause that the routing actor adds for each polled actor, so that many databases cause no more load than few."""
-HEALTH_ASKED_AT_ONCE = 16
+HEALTH_POLLED_AT_ONCE = 16
 """Number of databases that the routing actor polls at a time, so that silent ones do not delay the others."""
 HEALTH_SAMPLES = 32
 """Maximum number of a primary's bookmarks that the routing actor keeps to estimate the lag of replicas."""

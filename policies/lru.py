@@ -23,7 +23,7 @@ class SqlCache(OrderedDict[str, V]):
 
     def put(self, sql: str, value: V) -> None:
         """Store a value, and evict the oldest entry if the cache is full. Nothing is stored for very long SQL."""
-        if len(sql) > limits.REMEMBERED_TEXT_CHARACTERS:
+        if len(sql) > limits.CACHED_SQL_CHARACTERS:
             return
         self.pop(sql, None)  # move_to_end() would raise if another thread had evicted the entry.
         self[sql] = value

@@ -55,7 +55,7 @@ class Restart(msgspec.Struct, frozen=True):
 
 def recent(history: Iterable[Restart], now: float) -> tuple[Restart, ...]:
     """Return the entries that `raylite status` shows."""
-    return tuple(one for one in history if now - one.time <= limits.SHOWN_RESTART_SECONDS)
+    return tuple(one for one in history if now - one.time <= limits.RESTART_HISTORY_SECONDS)
 
 
 def with_restart(history: Iterable[Restart], new: Restart) -> tuple[Restart, ...]:

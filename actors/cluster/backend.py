@@ -114,7 +114,7 @@ class RayConnection:
             data_format.check(path, cold_location.absolute(options.cold))
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
         if self._locked is None:
-            with nodes.cluster_lock("the start of the system", limits.FOUNDING_SECONDS):
+            with nodes.cluster_lock("the start of the system", limits.BOOTSTRAP_SECONDS):
                 return system.running_settings() or start(DataDirectory(path))
         settings = start(self._locked)
         assert self._node is not None, "the owner of a directory has started a node"

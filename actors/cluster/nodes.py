@@ -195,7 +195,7 @@ def run_on_nodes(
         ): node
         for node in nodes
     }
-    done, late = ray.wait(list(calls), num_returns=len(calls), timeout=limits.NODE_SECONDS)
+    done, late = ray.wait(list(calls), num_returns=len(calls), timeout=limits.NODE_SCAN_SECONDS)
     for call in late:
         ray.cancel(call, force=True)
     found: dict[str, T] = {}
@@ -255,7 +255,7 @@ def run_in_new_worker() -> bool:
     here = NodeAffinitySchedulingStrategy(own_node(), soft=False)
     task = _task(_own_pid, max_calls=1, scheduling_strategy=here)
     earlier = processes.ids()
-    return ray.get(task.remote(), timeout=limits.NODE_SECONDS) not in earlier
+    return ray.get(task.remote(), timeout=limits.NODE_SCAN_SECONDS) not in earlier
 
 
 def _own_pid() -> int:

@@ -392,7 +392,7 @@ def read_disks(
         return [Node(nodes.own_node(), virtual[0])], {nodes.own_node(): own}
     is_new = all(one.members is None for one in (own, *held.values()))
     for silent in {one.id for one in alive} - held.keys() - failed.keys():
-        failed[silent] = f"the node did not list its data directory within {limits.NODE_SECONDS:g} s"
+        failed[silent] = f"the node did not list its data directory within {limits.NODE_SCAN_SECONDS:g} s"
     if failed and (is_new or needs_all):  # an unread disk may have the system's data
         reasons = "; ".join(survey.describe_failures(failed))
         raise Unreachable(

@@ -22,7 +22,7 @@ from raylite.actors.cold.snapshot import EmptyDatabasePages, PageSource, Run, wr
 from raylite.actors.cold.store import ObjectInfo, Store
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.errors import BookmarkError, Corrupt
-from raylite.policies.limits import COLD_LOG_LEAST_BYTES, COLD_LOG_SEGMENTS
+from raylite.policies.limits import COLD_LOG_MIN_BYTES, COLD_LOG_SEGMENTS
 
 
 class RestorePoint(msgspec.Struct, frozen=True):
@@ -68,7 +68,7 @@ class ArchiveState(msgspec.Struct, frozen=True):
         return self.chain.ranges[-1].segment.last_us if self.chain.ranges else self.newest.time_us
 
     def needs_snapshot(
-        self, least_bytes: int = COLD_LOG_LEAST_BYTES, most_segments: int = COLD_LOG_SEGMENTS
+        self, least_bytes: int = COLD_LOG_MIN_BYTES, most_segments: int = COLD_LOG_SEGMENTS
     ) -> bool:
         """Return whether a snapshot is due: the log since the last one outgrew it, or has too many segments."""
         segments = len(self.chain.ranges) + sum(len(one.segments) for one in self.manifest.tails)

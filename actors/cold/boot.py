@@ -17,7 +17,7 @@ from raylite.actors.storage.files import RealFiles
 from raylite.actors.storage.generation import FileReplay, Generation
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import BookmarkError, Corrupt, Unreachable
-from raylite.policies.limits import COLD_NEAR_SECONDS
+from raylite.policies.limits import COLD_CAUGHT_UP_SECONDS
 
 
 def open_archive(address: str, system_id: str, database_id: str) -> Archive:
@@ -61,7 +61,7 @@ def catch_up(archive: Archive, generation: Generation, until: Bookmark | None = 
                 f"the stored log has entries after bookmark {until}, so another primary has taken over",
             )
         generation = _apply_or_restore(archive, generation, goal)
-        if boottime() - began < COLD_NEAR_SECONDS:
+        if boottime() - began < COLD_CAUGHT_UP_SECONDS:
             return generation
 
 

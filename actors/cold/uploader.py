@@ -19,7 +19,7 @@ from raylite.actors.cold.upload_schedule import InspectArchive, UploadSchedule, 
 from raylite.actors.core.chunk import decode_header, describe_all
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Corrupt, Error, Unreachable
-from raylite.policies.limits import COLD_LACKED
+from raylite.policies.limits import COLD_LOG_GAP_ATTEMPTS
 
 T = TypeVar("T")
 _FAILURE_PREFIX = "uploads to cold storage are failing: "
@@ -264,7 +264,7 @@ class Uploader:
                 found, drained = await self._read_log_chunks(action)
         except Corrupt:
             self._missing_count += 1
-            if self._missing_count >= COLD_LACKED:
+            if self._missing_count >= COLD_LOG_GAP_ATTEMPTS:
                 self.gap.set()
             raise
         self._missing_count = 0

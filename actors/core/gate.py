@@ -188,7 +188,7 @@ class QueryGate:
             raise self._no_quorum()
         if self._leader.commit_index.uncommitted and not voters.can_store(now):
             raise self._storage_full()
-        self._next_check_at = now + limits.QUORUM_LOOK_SECONDS
+        self._next_check_at = now + limits.QUORUM_CHECK_SECONDS
 
     def write_rejection(self, now: float) -> StorageFull | None:
         """Return the error for new writes if too few followers have disk space. Reads may still run."""

@@ -256,7 +256,7 @@ class Takeover:
                 if not self.is_blocked:
                     # A restored follower has forgotten its promises, so this epoch may have been used before. A gap
                     # lets the table of epochs tell the histories apart. It is random, as a lost history may have one.
-                    least, most = limits.SKIPPED_EPOCHS_LEAST, limits.SKIPPED_EPOCHS_MOST
+                    least, most = limits.MIN_SKIPPED_EPOCHS, limits.MAX_SKIPPED_EPOCHS
                     self._wait, self._highest_seen = (
                         _WaitStage.OVER,
                         self.epoch + least + int((most - least) * self._jitter),

@@ -240,10 +240,10 @@ class Follower(Service):
         while True:
             await asyncio.sleep(seconds / 4)
             leaderless = logs.leaderless(boottime(), seconds)
-            for start in range(0, len(leaderless), limits.FORMER_DATABASES):
+            for start in range(0, len(leaderless), limits.MEMBERSHIP_CHECK_DATABASES):
                 if self._cold_storage_problem:  # current members cannot compact without cold storage either
                     break
-                asked = leaderless[start : start + limits.FORMER_DATABASES]
+                asked = leaderless[start : start + limits.MEMBERSHIP_CHECK_DATABASES]
                 with suppress(Error):  # the next round asks again
                     for database in await self.around.peers.registrar().held_by_others(self.name, asked):
                         history = await asyncio.to_thread(self._archived_history, database)

@@ -244,7 +244,7 @@ class LogStore:
             self._indexed = {name: log for name, log in self._indexed.items() if log.index.locations}
         if self.journal.has_space or now >= self._prepare_at:
             self.journal.prepare()
-            self._prepare_at = now + limits.JOURNAL_ROOM_SECONDS
+            self._prepare_at = now + limits.JOURNAL_SPACE_CHECK_SECONDS
             self.full = None if self.journal.has_space else self.full
         if self._may_free_segments and now >= self._delete_at:
             self._may_free_segments, self._delete_at = False, now + limits.JOURNAL_DISCARD_SECONDS

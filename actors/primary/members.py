@@ -207,7 +207,7 @@ class MemberDiscovery:
     async def run(self) -> None:
         """Inspect the followers periodically, until a quorum has accepted the primary."""
         while not self._has_succeeded():
-            await asyncio.sleep(limits.HINT_SECONDS)
+            await asyncio.sleep(limits.MEMBER_LOOKUP_SECONDS)
             if self._has_succeeded():
                 return
             inspections = (self._inspect(one) for one in sorted(await self._follower_names()))
@@ -222,14 +222,14 @@ class MemberDiscovery:
     async def _follower_names(self) -> set[str]:
         known: tuple[Member, ...] = self._takeover.members.everyone
         with contextlib.suppress(Error, TimeoutError):
-            async with asyncio.timeout(limits.HINT_SECONDS):
+            async with asyncio.timeout(limits.MEMBER_LOOKUP_SECONDS):
                 registered = await self._registrar.members_of(self._takeover.database)
                 known += registered.everyone if registered else ()
         return {one.follower for one in known}
 
     async def _inspect(self, follower: str) -> m.LogStatus | None:
         with contextlib.suppress(Error, TimeoutError):
-            async with asyncio.timeout(limits.HINT_SECONDS):
+            async with asyncio.timeout(limits.MEMBER_LOOKUP_SECONDS):
                 response = await self._send_request(follower, m.InspectLog(self._takeover.database))
                 return response if isinstance(response, m.LogStatus) else None
         return None

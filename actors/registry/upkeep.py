@@ -16,7 +16,7 @@ from raylite.policies.errors import DatabaseNotFound, Error
 
 
 class PeriodicChecks:
-    """Runs each check every `limits.LOOK_SECONDS`, and sooner after an event that concerns it."""
+    """Runs each check every `limits.PERIODIC_CHECK_SECONDS`, and sooner after an event that concerns it."""
 
     def __init__(
         self,
@@ -69,7 +69,7 @@ class PeriodicChecks:
                 if extending is None or extending.done():
                     extending = self._hold(extend())
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(limits.LOOK_SECONDS):
+                async with asyncio.timeout(limits.PERIODIC_CHECK_SECONDS):
                     await self._survey_due.wait()
 
     async def _extend_replicas(self, regions: Sequence[str]) -> None:
@@ -90,5 +90,5 @@ class PeriodicChecks:
                     present = {site.follower for site in await self._surveyor.present_sites()}
                     await self._removal.run(present, clock_us())
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(limits.LOOK_SECONDS):
+                async with asyncio.timeout(limits.PERIODIC_CHECK_SECONDS):
                     await self._removal_due.wait()

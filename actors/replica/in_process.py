@@ -166,7 +166,7 @@ class InProcessReplica:
         return not self._closed and boottime() - alive < limits.NEAR_SECONDS and os.getpid() == self._pid
 
     def read(
-        self, query: Query, seen: Bookmark | None, seconds: float = limits.NEAR_QUERY_SECONDS
+        self, query: Query, seen: Bookmark | None, seconds: float = limits.IN_PROCESS_QUERY_SECONDS
     ) -> tuple[Execution, Bookmark] | None:
         """Run a read within `seconds`, and return its result and a bookmark that covers everything it saw.
 
@@ -208,8 +208,8 @@ class InProcessReplica:
         finally:
             machine.here.unlock_file(marks)
             self._idle.append((marks, engine))
-            if self._closed or len(self._idle) > limits.NEAR_CONNECTIONS:
-                self.release(0 if self._closed else limits.NEAR_CONNECTIONS)
+            if self._closed or len(self._idle) > limits.IN_PROCESS_CONNECTIONS:
+                self.release(0 if self._closed else limits.IN_PROCESS_CONNECTIONS)
         if max_visible is None or execution.wrote or execution.forward or execution.error is not None:
             return None
         self.counter.add(query.statements, execution.results)

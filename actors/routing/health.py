@@ -191,7 +191,7 @@ class HealthWatch:
             await asyncio.gather(self._poll_all_dedicated(), asyncio.sleep(limits.HEALTH_SECONDS))
 
     async def _poll_all_dedicated(self) -> None:
-        slots = asyncio.Semaphore(limits.HEALTH_ASKED_AT_ONCE)
+        slots = asyncio.Semaphore(limits.HEALTH_POLLED_AT_ONCE)
         async with asyncio.TaskGroup() as group:
             for name in [*self._dedicated]:
                 await slots.acquire()

@@ -84,7 +84,7 @@ class Routing:
         self._subscriptions.change(subscription, sequence, add, remove)
 
     async def watch(self, subscription: str = "", version: int = 0) -> RouteChanges:
-        """Return what changed after the response with this version, waiting for at most `WATCH_SECONDS`.
+        """Return what changed after the response with this version, waiting for at most `ROUTE_POLL_SECONDS`.
 
         An unknown subscription is replaced by an empty one, and the response is immediate.
         """

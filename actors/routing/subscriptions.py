@@ -14,7 +14,7 @@ from raylite.policies.routes import CLIENT_ROUTES
 
 SUBSCRIPTIONS: Final = 10_000
 """The number of clients that the routing actor tracks at most. A client that was dropped subscribes again."""
-EXPIRY_SECONDS: Final = 3 * limits.WATCH_SECONDS
+EXPIRY_SECONDS: Final = 3 * limits.ROUTE_POLL_SECONDS
 """Time without a poll after which a client counts as gone."""
 
 
@@ -42,11 +42,11 @@ class Subscription:
         self._sent: dict[str, None] = {}
 
     async def wait(self, acknowledged: int) -> None:
-        """Wait for a change, for at most `WATCH_SECONDS`. A response that was lost is due again."""
+        """Wait for a change, for at most `ROUTE_POLL_SECONDS`. A response that was lost is due again."""
         if acknowledged != self.version:
             return
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(limits.WATCH_SECONDS):
+            async with asyncio.timeout(limits.ROUTE_POLL_SECONDS):
                 await self.due.wait()
 
     def take(self, acknowledged: int) -> list[str]:

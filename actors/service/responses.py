@@ -41,7 +41,7 @@ class Responder:
         self._durations: Counter[int] = Counter()
         self.tallies: dict[str, Tally] = {}
         self._tally_by_sql: SqlCache[Tally] = SqlCache(limits.REMEMBERED_TEXTS)
-        self._tallied_texts = limits.TALLIED_TEXTS
+        self._tallied_texts = limits.STATS_STATEMENTS
         self._host: Responder | None = None
 
     def join_host(self, host: Responder) -> None:
@@ -131,13 +131,13 @@ class Responder:
 
     def _tally(self, sql: str) -> Tally:
         """Find or create the statistics of a SQL statement that is not cached."""
-        text = without_literals(sql.strip()[: limits.TALLIED_CHARACTERS])
+        text = without_literals(sql.strip()[: limits.STATS_SQL_CHARACTERS])
         if text not in self.tallies and len(self.tallies) >= self._tallied_texts:
             longest = nlargest(self._tallied_texts // 2, self.tallies.items(), lambda one: one[1].ms)
             self.tallies = dict(longest)
             self._tally_by_sql.clear()
         tally = self.tallies.setdefault(text, Tally())
-        if self._host is None or len(sql) <= limits.TALLIED_CHARACTERS:
+        if self._host is None or len(sql) <= limits.STATS_SQL_CHARACTERS:
             self._tally_by_sql.put(sql, tally)
         return tally
 

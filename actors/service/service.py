@@ -293,4 +293,4 @@ class Service:
 
 
 def _first_sql(query: Query) -> str:
-    return query.statements[0].sql[: limits.TALLIED_CHARACTERS] if query.statements else ""
+    return query.statements[0].sql[: limits.STATS_SQL_CHARACTERS] if query.statements else ""

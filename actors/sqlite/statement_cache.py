@@ -41,7 +41,7 @@ class StatementCache(dict[str, CompiledStatement]):
         """Cache a statement that APSW has just cached, if it is a short query or row change."""
         # A REINDEX with nothing to do is read-only and has no columns, but may write the next time.
         is_plain = compiled.counts_changes and (compiled.columns or not compiled.readonly)
-        if is_plain and len(sql) <= limits.REMEMBERED_TEXT_CHARACTERS:
+        if is_plain and len(sql) <= limits.CACHED_SQL_CHARACTERS:
             if len(self) >= self._capacity:
                 self.clear()
             self[sql] = compiled

@@ -453,4 +453,4 @@ class _DialledSocket(asyncio.Protocol, Generic[_ProtocolT]):
 def set_silence_timeout(connected: socket.socket) -> None:
     """Make a TCP socket fail if its peer goes silent. The kernel would wait 15 minutes for a vanished machine."""
     if connected.family is not socket.AF_UNIX:
-        machine.here.set_tcp_timeout(connected, limits.SILENT_SECONDS)
+        machine.here.set_tcp_timeout(connected, limits.TCP_TIMEOUT_SECONDS)

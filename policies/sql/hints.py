@@ -27,7 +27,7 @@ def looks_like_read(query: Query) -> bool:
         return False
     for statement in query.statements:
         sql = statement.sql
-        is_short = len(sql) <= limits.TALLIED_CHARACTERS
+        is_short = len(sql) <= limits.STATS_SQL_CHARACTERS
         if (_cached_main_keyword(sql) if is_short else main_keyword(sql)) not in _READ_KEYWORDS:
             return False
     return True
@@ -63,7 +63,7 @@ class SpeedHints:
             fast = rows.meta.duration_ms < limits.QUICK_READ_MS
             if fast and self._fast.get(sql):
                 continue  # The common case. If the entry is evicted, the next run restores it.
-            if len(sql) <= limits.REMEMBERED_TEXT_CHARACTERS:
+            if len(sql) <= limits.CACHED_SQL_CHARACTERS:
                 self._store(sql, fast=fast and not (self._exclude_counts and _COUNT.search(sql)))
 
     def forget(self, statements: Sequence[Statement]) -> None:

@@ -304,7 +304,7 @@ def _started(path: Path, regions: str, what: str, start: Start[T]) -> tuple[str,
             step("starting the followers, the registry and the routing actor")
             if existing is None:
                 return start(directory, names, places)
-            with nodes.cluster_lock("the start of the system", limits.FOUNDING_SECONDS):
+            with nodes.cluster_lock("the start of the system", limits.BOOTSTRAP_SECONDS):
                 return start(directory, names if regions else (), places)
 
         done = _within(path, enter, work)

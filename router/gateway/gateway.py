@@ -118,7 +118,7 @@ class Gateway:
                 reason = error.summary if isinstance(error, Error) else error
                 self._problem = f"the gateway cannot listen at {self.url}: {reason}"
                 self._listen_attempted.set()
-            await asyncio.sleep(limits.LOOK_SECONDS)
+            await asyncio.sleep(limits.PERIODIC_CHECK_SECONDS)
 
     async def _serve(self, bound: socket.socket) -> None:
         """Serve requests on the socket until the gateway is drained."""
@@ -149,7 +149,7 @@ def _configuration(application: ASGIApp, listen: Listen) -> uvicorn.Config:
         access_log=False,
         ssl_certfile=listen.certificate or None,
         ssl_keyfile=listen.private_key or None,
-        timeout_graceful_shutdown=limits.REQUESTS_END_SECONDS,
+        timeout_graceful_shutdown=limits.HTTP_SHUTDOWN_SECONDS,
     )
 
 

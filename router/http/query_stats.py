@@ -49,9 +49,9 @@ class QueryStats:
         """Record statements that have just run, with their results."""
         hour = int(self._now()) // HOUR_SECONDS * HOUR_SECONDS
         for statement, rows in zip(statements, results, strict=True):
-            key = (database_id, hour, statement.sql[: limits.REMEMBERED_TEXT_CHARACTERS])
+            key = (database_id, hour, statement.sql[: limits.CACHED_SQL_CHARACTERS])
             self._totals[key] = self._totals.pop(key, QueryTotals()) + _totals_of_run(rows)
-            if len(self._totals) > limits.HTTP_COUNTED_TEXTS:
+            if len(self._totals) > limits.HTTP_STATS_ENTRIES:
                 self._totals.popitem(last=False)
 
     def by_sql(

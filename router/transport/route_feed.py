@@ -46,7 +46,9 @@ class RouteFeed:
     async def poll(self) -> None:
         """Receive changes until cancelled."""
         while True:
-            routing = remote(RoutingMethods, self._call, ROUTING, limits.WATCH_SECONDS + limits.CALL_SECONDS)
+            routing = remote(
+                RoutingMethods, self._call, ROUTING, limits.ROUTE_POLL_SECONDS + limits.CALL_SECONDS
+            )
             try:
                 changes = await routing.watch(self._subscription, self._version)
             except Error:

@@ -84,7 +84,7 @@ def test_event_streams_end_with_their_token_and_with_the_gateway(database):
 
             await tokens.revoke("event-reader")
             assert (await next_event(live))[1]["status"] == 403
-            async with asyncio.timeout(limits.REQUESTS_END_SECONDS - 5):
+            async with asyncio.timeout(limits.HTTP_SHUTDOWN_SECONDS - 5):
                 await gateway.stop(listen.port)
             assert (await next_event(feed))[1]["status"] == 503
             assert [await one.content.read() for one in (live, feed)] == [b"", b""]

@@ -162,7 +162,7 @@ class Catalogue:
     async def ids(self) -> list[str]:
         """Return the ids of all databases."""
         found: list[str] = []
-        select = f"SELECT id FROM databases WHERE id > ? ORDER BY id LIMIT {limits.CATALOGUE_PART}"
+        select = f"SELECT id FROM databases WHERE id > ? ORDER BY id LIMIT {limits.CATALOGUE_PAGE_ROWS}"
         while rows := await self.run(select, found[-1] if found else ""):
             found += (str(row[0]) for row in rows)
         return found
@@ -170,7 +170,9 @@ class Catalogue:
     async def all(self, *, awake: bool = False) -> list[DatabaseEntry]:
         """Return all databases, or the awake ones, by name."""
         found: list[DatabaseEntry] = []
-        while part := await self.page(found[-1].name if found else "", limits.CATALOGUE_PART, awake=awake):
+        while part := await self.page(
+            found[-1].name if found else "", limits.CATALOGUE_PAGE_ROWS, awake=awake
+        ):
             found += part
         return found
 
@@ -237,7 +239,7 @@ class Catalogue:
         """Return the oldest tombstones whose data the followers may still have, up to one page."""
         rows = await self.run(
             "SELECT id, members, deleted_us FROM deleted WHERE NOT told ORDER BY deleted_us LIMIT ?",
-            limits.CATALOGUE_PART,
+            limits.CATALOGUE_PAGE_ROWS,
         )
         return [_decode_tombstone(row) for row in rows]
 

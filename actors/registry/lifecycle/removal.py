@@ -21,7 +21,7 @@ from raylite.policies.limits import (
     COLD_GRACE_SECONDS,
     COLD_LONGEST_RETRY_SECONDS,
     COLD_SWEEP_SECONDS,
-    DELETED_SECONDS,
+    FINAL_DROP_SECONDS,
     FOLLOWER_GONE_SECONDS,
 )
 from raylite.policies.system import Settings
@@ -33,8 +33,8 @@ class FollowerRemoval:
     """Asks the followers to drop deleted databases, until none of them can hold any data.
 
     A follower drops its log and removes the database's files on its node. Every follower is asked immediately, and
-    again after `DELETED_SECONDS`, when no pending start of a process can create files any more. An absent follower is
-    asked when it returns. After `FOLLOWER_GONE_SECONDS` it is no longer awaited, because it checks its own logs with
+    again after `FINAL_DROP_SECONDS`, when no pending start of a process can create files any more. An absent follower
+    is asked when it returns. After `FOLLOWER_GONE_SECONDS` it is no longer awaited, because it checks its own logs with
     the registry on its return.
 
     With `cold`, a tombstone stays until `ColdRemoval` has removed the database's objects too.
@@ -56,7 +56,7 @@ class FollowerRemoval:
         self.due, responsive = bool(deleted), set(present)
         for one in deleted:
             seconds = (now_us - one.deleted_us) / 1e6
-            if await self._drop(one, present, responsive, seconds) and seconds >= DELETED_SECONDS:
+            if await self._drop(one, present, responsive, seconds) and seconds >= FINAL_DROP_SECONDS:
                 await self._catalogue.mark_dropped(one.database_id)
                 if not self._cold:
                     await self._catalogue.remove_tombstone(one.database_id)
@@ -71,7 +71,7 @@ class FollowerRemoval:
         A follower that fails is removed from `responsive`, and is skipped until the next round. `seconds` is the time
         since the deletion.
         """
-        done = self._dropped.setdefault((deleted.database_id, seconds >= DELETED_SECONDS), set())
+        done = self._dropped.setdefault((deleted.database_id, seconds >= FINAL_DROP_SECONDS), set())
         asked = sorted(responsive - done)
         request = m.Drop(deleted.database_id)
         answers = await asyncio.gather(*(self._ask(one, request) for one in asked), return_exceptions=True)

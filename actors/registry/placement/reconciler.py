@@ -33,7 +33,7 @@ from raylite.policies.placement.hosts import effective_mode
 from raylite.policies.placement.replication import Replication, ReplicationMode
 from raylite.policies.system import database_of, primary_name, replica_name
 
-_RETRY_BACKOFF: Final = Backoff(0.2, 2 * limits.LOOK_SECONDS)
+_RETRY_BACKOFF: Final = Backoff(0.2, 2 * limits.PERIODIC_CHECK_SECONDS)
 _MAX_LISTED_PROBLEMS: Final = 10
 
 

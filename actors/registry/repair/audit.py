@@ -18,7 +18,7 @@ from raylite.policies.quorum import Members
 PAGE_DATABASES: Final = 1000
 """Databases that one step of the audit checks. A step blocks the registry's event loop for a few milliseconds."""
 _STEPS_PER_INTERVAL: Final = 60
-"""Number of audit steps within `limits.SLEEPERS_SECONDS`, which is also the pause between two passes."""
+"""Number of audit steps within `limits.AUDIT_INTERVAL_SECONDS`, which is also the pause between two passes."""
 
 SendCheck = Callable[[str, m.CheckLogs], Awaitable[object]]
 """Returns the named follower's response, or raises an `Error`."""
@@ -108,7 +108,9 @@ class FollowerAudit:
         """Check every database once without repairs, and then audit until cancelled."""
         await self.scan_all()
         while True:
-            await asyncio.sleep(limits.SLEEPERS_SECONDS / (_STEPS_PER_INTERVAL if self._page_cursor else 1))
+            await asyncio.sleep(
+                limits.AUDIT_INTERVAL_SECONDS / (_STEPS_PER_INTERVAL if self._page_cursor else 1)
+            )
             with contextlib.suppress(Error):
                 while not await self.step():
                     pass
@@ -125,7 +127,7 @@ class FollowerAudit:
             try:
                 entries = await self._page(after, PAGE_DATABASES)
             except Error:
-                await asyncio.sleep(limits.LOOK_SECONDS)
+                await asyncio.sleep(limits.PERIODIC_CHECK_SECONDS)
                 continue
             found = await missing_logs(ask, entries)
             silent.update(one for one, lost in found.items() if lost is None)
@@ -153,7 +155,7 @@ class FollowerAudit:
             one for one, since in self._silent_since.items() if now - since >= limits.FOLLOWER_GONE_SECONDS
         }
         present = await self._present() if gone else set[str]()
-        slots, until = asyncio.Semaphore(await self._max_repairs()), now + limits.SLEEPERS_SECONDS
+        slots, until = asyncio.Semaphore(await self._max_repairs()), now + limits.AUDIT_INTERVAL_SECONDS
 
         to_repair: list[tuple[DatabaseEntry, list[str]]] = []
         for entry in entries:

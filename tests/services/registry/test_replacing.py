@@ -26,7 +26,7 @@ Case = Callable[[LocalSystem, Primary], Awaitable[None]]
 def soon(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "FOLLOWER_GONE_SECONDS", 0.5)
     monkeypatch.setattr(limits, "REJOIN_SECONDS", 0.2)
-    monkeypatch.setattr(limits, "HINT_SECONDS", 0.2)
+    monkeypatch.setattr(limits, "MEMBER_LOOKUP_SECONDS", 0.2)
 
 
 @pytest.fixture

@@ -178,7 +178,7 @@ def test_returned_follower_keeps_no_untrimmed_log(meanwhile: str) -> None:
             await until(lambda: primary_name("shop") not in system.actors)
         if "deleted" in meanwhile:
             await driver.around.call(REGISTRY, "delete", "shop")
-            await asyncio.sleep(2 * limits.DELETED_SECONDS)
+            await asyncio.sleep(2 * limits.FINAL_DROP_SECONDS)
         system.power_on(node)
         await system.actors[away].up.wait()
         await until(lambda: system.actors[away].service._logs)

@@ -82,7 +82,7 @@ def test_a_database_that_was_never_joined_can_be_deleted(database: CatalogueData
 def test_many_databases_are_read_in_parts(
     database: CatalogueDatabase, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "CATALOGUE_PART", 3)
+    monkeypatch.setattr(limits, "CATALOGUE_PAGE_ROWS", 3)
 
     async def case() -> None:
         catalogue, names = database.catalogue, [f"d{number}" for number in range(9)]

@@ -103,7 +103,7 @@ def _encoded(members: Members | None) -> bytes:
     return msgspec.msgpack.encode(members)
 
 
-LATER_US = int(limits.DELETED_SECONDS * 1_000_000)
+LATER_US = int(limits.FINAL_DROP_SECONDS * 1_000_000)
 
 
 def test_everybody_is_told_once_and_once_again_later_and_who_is_away_when_it_is_back() -> None:

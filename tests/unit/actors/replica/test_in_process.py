@@ -182,7 +182,7 @@ def test_a_process_keeps_few_connections_of_threads_that_have_ended(
         files = [os.path.realpath(one) for one in Path("/proc/self/fd").iterdir()]
         return sum(one.endswith(MARKS) for one in files)
 
-    monkeypatch.setattr(limits, "NEAR_CONNECTIONS", 2)
+    monkeypatch.setattr(limits, "IN_PROCESS_CONNECTIONS", 2)
     before = opened()
     together, share = threading.Barrier(6), machine.here.lock_file_shared
 

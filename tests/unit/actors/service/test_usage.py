@@ -100,7 +100,7 @@ def test_texts_with_other_values_are_the_same(text: str, plain: str) -> None:
 def test_what_texts_cost_is_counted_and_those_that_took_longest_are_kept(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(limits, "TALLIED_TEXTS", 4)
+    monkeypatch.setattr(limits, "STATS_STATEMENTS", 4)
     served = Responder("primary:shop", "weur", primary=True)
     for name, ms in [("a", 5.0), ("a", 7.0), ("b", 1.0), ("c", 9.0), ("d", 2.0), ("e", 0.5), ("a", 1.0)]:
         for value in (1, 2):

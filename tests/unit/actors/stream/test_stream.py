@@ -454,7 +454,7 @@ def test_the_system_ends_connections_to_machines_that_vanished(
                 connected = side._transport.get_extra_info("socket")  # pyright: ignore[reportPrivateUsage]
                 assert connected.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
                 silent = connected.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT)
-                assert silent == limits.SILENT_SECONDS * 1000
+                assert silent == limits.TCP_TIMEOUT_SECONDS * 1000
 
     run(body)
 

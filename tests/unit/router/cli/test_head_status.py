@@ -82,4 +82,4 @@ def test_history_is_limited_in_length_and_age():
         history = with_restart(history, Restart(f"primary:{number}", Cause.NODE_LOST, number))
     assert len(history) == limits.KEPT_RESTARTS
     assert restart_lines(history, 200.0)[-1] == "`raylite status --json` lists 90 more restarts."
-    assert recent(history, limits.KEPT_RESTARTS + limits.SHOWN_RESTART_SECONDS) == history[:1]
+    assert recent(history, limits.KEPT_RESTARTS + limits.RESTART_HISTORY_SECONDS) == history[:1]
