@@ -13,7 +13,7 @@ from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.folder import open_store
 from raylite.actors.cold.rebuild import rebuilt_base
 from raylite.actors.cold.restore import restore
-from raylite.actors.local.system import HERE
+from raylite.actors.local.system import LOCAL_NODE
 from raylite.actors.startup.data_directory import DataDirectory
 from raylite.actors.storage.files import RealFiles
 from raylite.policies.errors import NotAllowed
@@ -26,7 +26,7 @@ NEW_ROW = "INSERT INTO t (label) VALUES ('after the upgrade');"
 
 
 async def databases(world):
-    return {one.name: open_handle(world.runtime, one, HERE) for one in await world.ask("databases")}
+    return {one.name: open_handle(world.runtime, one, LOCAL_NODE) for one in await world.ask("databases")}
 
 
 @pytest.mark.parametrize("fixture", ["stopped", "killed", "recovered"])
