@@ -141,7 +141,7 @@ def test_a_copy_on_this_node_is_of_one_database_and_not_of_whichever_has_its_nam
     asyncio.run(body())
 
 
-def test_now_and_then_a_database_that_is_read_near_is_asked_so_that_it_does_not_sleep(
+def test_in_process_reads_sometimes_go_to_the_replica_so_that_it_does_not_hibernate(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     class Living:
@@ -156,7 +156,10 @@ def test_now_and_then_a_database_that_is_read_near_is_asked_so_that_it_does_not_
 
     async def body() -> None:
         runtime = Runtime(Settings("system", "", b"key", Regions(), hibernate_seconds=40.0))
-        near, route = runtime.caller("weur").near, Route("one", "primary:shop", ["replica:shop:weur"])
+        replica_file, route = (
+            runtime.caller("weur").replica_file,
+            Route("one", "primary:shop", ["replica:shop:weur"]),
+        )
         asked = list[bool]()
         for _ in range(8):
             asked.append(replica_file(route) is None)
