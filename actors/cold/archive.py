@@ -99,7 +99,7 @@ class Archive:
 
     # Writing
 
-    def found(self, snapshot_upload: Run) -> Manifest:
+    def bootstrap(self, snapshot_upload: Run) -> Manifest:
         """Archive the empty snapshot with which every database except a fork starts.
 
         The call is idempotent.

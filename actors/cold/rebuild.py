@@ -145,7 +145,7 @@ def archive_recovery_entry(archive: Archive, rebuilt: Rebuilt, snapshot_upload: 
     """
     after = Bookmark.parse(rebuilt.bookmark)
     if after == origin(archive.database_id):
-        archive.found(snapshot_upload)
+        archive.bootstrap(snapshot_upload)
     entry = _recovery_entry(rebuilt)
     assert isinstance(entry.source, bytes), "an entry without pages is one log chunk"
     archive.upload(after, [entry.source])

@@ -249,7 +249,7 @@ class Uploader:
             return archive_state.newest.bookmark, archive_state.chain.end
         # A fork has a snapshot before it has a log, so a database with an empty archive is not a fork.
         snapshot_upload = Run(self._environment.new_upload_id(), self._environment.now)
-        start = self._archive.found(snapshot_upload).state.bookmark
+        start = self._archive.bootstrap(snapshot_upload).state.bookmark
         return start, start
 
     async def _upload_segment(self, action: UploadSegment) -> None:

@@ -238,7 +238,7 @@ def new_run() -> Run:
 def begun(store: Store | None = None) -> Archive:
     """An archive with nothing but its beginning."""
     made = Archive(store or MemoryStore(), DATABASE)
-    made.found(new_run())
+    made.bootstrap(new_run())
     return made
 
 

@@ -188,7 +188,7 @@ class DatabaseRebuilder:
         archive = self._archive_with_rescue(database_id)
         held = await asyncio.to_thread(archive.held)
         if held is None:
-            await asyncio.to_thread(archive.found, Run(token_hex(8), boottime))
+            await asyncio.to_thread(archive.bootstrap, Run(token_hex(8), boottime))
         after, last_us = (held.newest.bookmark, held.last_us) if held else (origin(database_id), 0)
         while True:
             found = await self._ask(

@@ -32,7 +32,7 @@ def cold(tmp_path: Path) -> str:
     store = open_store(address)
     marker.claim(store, Marker(OLD.system_id, REGISTRY))
     archive = Archive(store, REGISTRY)
-    archive.found(new_run())
+    archive.bootstrap(new_run())
     with Log(tmp_path / "log") as log:
         log.begin()
         archive.upload(log.start, log.chunks())

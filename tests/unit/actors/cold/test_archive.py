@@ -73,7 +73,7 @@ def test_an_archive_begins_with_the_empty_database(archive: Archive, tmp_path: P
     assert held is not None
     assert held.newest.bookmark == origin(DATABASE)
     assert restored(archive, origin(DATABASE), tmp_path / "r") == EMPTY
-    assert archive.found(new_run()) == held.manifest, "the same at each call"
+    assert archive.bootstrap(new_run()) == held.manifest, "the same at each call"
 
 
 @pytest.mark.parametrize("cuts", [[9, 10, COUNT], list(range(1, COUNT + 1))])

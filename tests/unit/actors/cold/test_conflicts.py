@@ -73,7 +73,7 @@ def rescued(tmp_path):
     """Yield a store with one rescued segment, and the name of that segment in the log."""
     store = MemoryStore()
     archive = Archive(RescueStore(store, DATABASE), DATABASE)
-    archive.found(new_run())
+    archive.bootstrap(new_run())
     with Log(tmp_path / "log") as log:
         log.begin()
         log.grow(2, 100)

@@ -167,7 +167,7 @@ def unsealed(magic: bytes, data: bytes, kind: type[T]) -> T:
 
 def test_a_manifest_under_another_s_name_is_corruption() -> None:
     store = MemoryStore()
-    made = Archive(store, "07e2").found(new_run())
+    made = Archive(store, "07e2").bootstrap(new_run())
     store.put(str(FORKED.state.name), made.encode())
     with pytest.raises(Corrupt, match="does not match its object name"):
         read_manifest(store, FORKED.state.name)

@@ -74,7 +74,7 @@ class Family:
         end, image = self.ends[CHILD]
         self._fork(path, CHILD, GRANDCHILD, end, image)
         stranger = Archive(self.store, OTHER)
-        stranger.found(new_run())
+        stranger.bootstrap(new_run())
         stranger.upload(other.start, other.chunks())
         self.ends[OTHER] = (other.end, other.image)
         self.store.time += 2 * DAY
@@ -319,7 +319,7 @@ class World:
     async def make(self, database_id: str, fork: Fork | None = None) -> DatabaseEntry:
         entry = DatabaseEntry(database_id, database_id, None, "enam", (), "auto", self.now_us(), fork)
         await self.catalogue.insert(entry)
-        Archive(self.store, database_id).found(new_run())
+        Archive(self.store, database_id).bootstrap(new_run())
         return entry
 
 

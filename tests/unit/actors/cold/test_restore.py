@@ -184,7 +184,7 @@ def test_a_restored_file_is_read_by_sqlite_as_it_was(archive: Archive, log: Log,
 def test_pages_beyond_the_database_are_corruption(tmp_path: Path) -> None:
     """What verifies and still cannot be: the digest proves who wrote it, not that it makes sense."""
     archive = Archive(MemoryStore(), DATABASE)
-    start = archive.found(new_run()).state.bookmark
+    start = archive.bootstrap(new_run()).state.bookmark
     header = ChunkHeader(EntryKind.WRITE, True, 1, 1, 0, 0, PAGE_SIZE, 2)
     archive.upload(start, [encode(header, ChunkPages([3], [bytes(PAGE_SIZE)]))])
     held = archive.held()
@@ -372,7 +372,7 @@ def test_a_bucket_that_is_not_there_and_a_server_that_is_gone_are_no_empty_archi
             missing.store.read("databases/x")
         there = Archive(server.open(monkeypatch, seconds=2), DATABASE)
         assert there.held() is None
-    for attempt in (there.held, lambda: there.found(new_run())):
+    for attempt in (there.held, lambda: there.bootstrap(new_run())):
         with pytest.raises(Unreachable):
             attempt()
 
