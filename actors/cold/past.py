@@ -113,7 +113,7 @@ def check_integrity(path: Path, extensions: Extensions) -> list[str]:
     The check needs `extensions` for the virtual tables and SQL functions that the schema uses.
     """
     config = Config(sqlite_heap_bytes=heap_limit_bytes() or DEFAULT_CONFIG.sqlite_heap_bytes)
-    with closing(Engine.past(path, config, extensions)) as engine:
+    with closing(Engine.past_reader(path, config, extensions)) as engine:
         return engine.integrity_check()
 
 

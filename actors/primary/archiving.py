@@ -25,7 +25,7 @@ from raylite.actors.cold.snapshot import FilePages, Run, write_snapshot
 from raylite.actors.cold.upload_schedule import UploadState
 from raylite.actors.cold.uploader import Uploader
 from raylite.actors.features.extensions import READER_EXTENSIONS
-from raylite.actors.features.files.transfers import Taken
+from raylite.actors.features.files.transfers import BookmarkedSnapshot
 from raylite.actors.platform import machine, threads
 from raylite.actors.platform.machine import boottime, wall, wall_us
 from raylite.actors.primary.archive_maintenance import ArchiveMaintenance
@@ -122,7 +122,7 @@ class Archiving:
         self._count_committed()
         await self._uploader.flush(position, limits.COLD_FLUSH_SECONDS)
 
-    async def run(self, take_snapshot: Callable[[], Awaitable[Taken]]) -> None:
+    async def run(self, take_snapshot: Callable[[], Awaitable[BookmarkedSnapshot]]) -> None:
         """Upload and maintain the archive until cancelled. `take_snapshot` returns a snapshot of the live database."""
         try:
             async with asyncio.TaskGroup() as group:
@@ -186,7 +186,7 @@ class Archiving:
         await self._uploader.may_change(await self._repairs.run_in_thread(self._access.archive().held))
         return self._uploader.foreign
 
-    async def restart_from(self, take_snapshot: Callable[[], Awaitable[Taken]]) -> None:
+    async def restart_from(self, take_snapshot: Callable[[], Awaitable[BookmarkedSnapshot]]) -> None:
         """Continue the archive from a snapshot of the live database. Nothing is deleted.
 
         Readers follow the history that reaches the highest epoch, so this primary's must be above any foreign entry.
@@ -198,7 +198,7 @@ class Archiving:
             await self._repairs.run_in_thread(write)
         self._uploader.resume()
 
-    async def _bridge_gaps(self, take_snapshot: Callable[[], Awaitable[Taken]]) -> None:
+    async def _bridge_gaps(self, take_snapshot: Callable[[], Awaitable[BookmarkedSnapshot]]) -> None:
         """Restart the archive whenever it has lost entries that the followers have already compacted."""
         backoff, failures = Backoff(limits.COLD_KEEP_SECONDS, limits.COLD_SWEEP_SECONDS), 0
         while True:

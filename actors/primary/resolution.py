@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 
 from raylite.actors.core import messages as m
-from raylite.actors.features.files.transfers import Taken
+from raylite.actors.features.files.transfers import BookmarkedSnapshot
 from raylite.actors.platform import log, threads
 from raylite.actors.platform.machine import token_hex
 from raylite.actors.primary.archiving import Archiving
@@ -71,7 +71,7 @@ class Resolution:
         return messages
 
     async def take_cold_storage(
-        self, archiving: Archiving, take_snapshot: Callable[[], Awaitable[Taken]]
+        self, archiving: Archiving, take_snapshot: Callable[[], Awaitable[BookmarkedSnapshot]]
     ) -> list[str]:
         """Make this history the one that the archive continues.
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from pathlib import Path
 
-from raylite.actors.features.files.load import opened
+from raylite.actors.features.files.load import open_immutable
 from raylite.actors.writer.file import JobResult, PrimaryFile
 from raylite.actors.writer.jobs import FileJob
 from raylite.policies import limits
@@ -26,7 +26,7 @@ class RestoreJob(FileJob):
 
     def __init__(self, path: Path, bookmark: str) -> None:
         """Open the file. Raises `Unreachable` if it has already been removed."""
-        self._source = opened(path)
+        self._source = open_immutable(path)
         super().__init__(limits.TRANSFER_SECONDS, bookmark)
         self._in_use = threading.Lock()  # never waited for
         self._is_closed = False

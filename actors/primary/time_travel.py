@@ -10,7 +10,7 @@ from pathlib import Path
 
 from raylite.actors.cold.fork import fork_base
 from raylite.actors.features.files.imports import take_snapshot
-from raylite.actors.features.files.transfers import Taken
+from raylite.actors.features.files.transfers import BookmarkedSnapshot
 from raylite.actors.platform import threads
 from raylite.actors.primary.archiving import Archiving
 from raylite.actors.primary.opening import Opening
@@ -121,7 +121,7 @@ class TimeTravel:
         with contextlib.suppress(Error, OSError):
             await threads.run(Generation.seed, primary_directory, fork_id, base, snapshot.clone)
 
-    async def take(self) -> Taken:
+    async def take(self) -> BookmarkedSnapshot:
         """Return a snapshot of the current state, once it is committed. The caller closes the snapshot."""
         await self._opening.wait()
         return await take_snapshot(self._opening, self._database_id, "")

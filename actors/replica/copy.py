@@ -25,7 +25,7 @@ from raylite.actors.scheduler.job import wait_until
 from raylite.actors.scheduler.read_pool import Counters, ReadPool, Sink
 from raylite.actors.scheduler.workers import JobQueue, Workers
 from raylite.actors.sqlite.engine import Engine
-from raylite.actors.sqlite.snapshot import Snapshot, Snapshots, checked
+from raylite.actors.sqlite.snapshot import Snapshot, Snapshots, check_file
 from raylite.actors.storage.directory import Directory
 from raylite.actors.storage.generation import Generation
 from raylite.policies import limits
@@ -278,9 +278,9 @@ class ReplicaDatabase:
 
         def check() -> CopyCheck:
             with contextlib.closing(
-                Engine.reader(str(file.database), self._settings.config, READER_EXTENSIONS)
+                Engine.replica_reader(str(file.database), self._settings.config, READER_EXTENSIONS)
             ) as engine:
-                return checked(engine, actor, region, file.max_visible)
+                return check_file(engine, actor, region, file.max_visible)
 
         return await self._checks.run(check)
 

@@ -17,7 +17,7 @@ from raylite.actors.core import messages as m
 from raylite.actors.core import replica as core
 from raylite.actors.core.history import History
 from raylite.actors.features.extensions import READER_EXTENSIONS
-from raylite.actors.features.files.transfers import Exports, Taken
+from raylite.actors.features.files.transfers import BookmarkedSnapshot, Exports
 from raylite.actors.features.live.watchers import Watchers
 from raylite.actors.hosting import Hosting
 from raylite.actors.platform import threads
@@ -240,14 +240,14 @@ class Replica(Service):
             self._local.discard()
             self.crash_soon(error)
 
-    async def _snapshot(self, request: OpenExport) -> Taken:
+    async def _snapshot(self, request: OpenExport) -> BookmarkedSnapshot:
         """Take a read snapshot for an export, with its exact bookmark, once the request's bookmark is visible."""
         if request.database != self.config.database_id or not await self._has_reached(request.bookmark):
             raise Unreachable(
                 self.name, f"the replica has not caught up with {request.bookmark or 'the primary'} yet"
             )
         self._check_running()
-        return Taken(*await self._local.snapshot())
+        return BookmarkedSnapshot(*await self._local.snapshot())
 
     async def _has_reached(self, bookmark_text: str) -> bool:
         """Wait briefly for a bookmark, and return whether it is visible. Raise `BookmarkError` if it never can be."""

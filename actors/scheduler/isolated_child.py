@@ -53,6 +53,6 @@ class _Server:
         return execution
 
     def _connect(self, file: DatabaseFile) -> Engine:
-        connect = Engine.beside if file.on_primary else Engine.reader
+        connect = Engine.primary_reader if file.on_primary else Engine.replica_reader
         extensions = [pkgutil.resolve_name(name) for name in file.extensions]
         return connect(os.fsdecode(file.path), self._setup.config, extensions)

@@ -84,11 +84,11 @@ class MemoryBudget:
         query: Query,
         seconds: float,
         refusal: Error | None = None,
-        patience: float = math.inf,
+        budget_seconds: float = math.inf,
         sink: BatchSink | None = None,
     ) -> Execution:
         """Run a query within the budget. See `Engine.execute` for the arguments."""
-        return engine.execute(query, seconds, refusal, patience, sink)
+        return engine.execute(query, seconds, refusal, budget_seconds, sink)
 
     def metered(self, engine: Engine) -> contextlib.AbstractContextManager[object]:
         """Return a context in which the engine's work counts toward the budget."""
@@ -136,7 +136,7 @@ class SharedMemoryBudget(MemoryBudget):
         query: Query,
         seconds: float,
         refusal: Error | None = None,
-        patience: float = math.inf,
+        budget_seconds: float = math.inf,
         sink: BatchSink | None = None,
     ) -> Execution:
         """Run a query, and run it again if a neighbour took its memory, unless it began a commit or opened a cursor."""
@@ -144,10 +144,10 @@ class SharedMemoryBudget(MemoryBudget):
         while True:
             commits, attempts = engine.commits.begun, attempts + 1
             with self.metered(engine) as meter:
-                execution = engine.execute(query, ends_at - boottime(), refusal, patience, sink)
+                execution = engine.execute(query, ends_at - boottime(), refusal, budget_seconds, sink)
             if not is_out_of_memory(execution.error) or engine.commits.begun != commits:
                 return execution
-            if query.step > 0 and not engine.is_open:  # SQLite has rolled back the transaction
+            if query.step > 0 and not engine.in_transaction:  # SQLite has rolled back the transaction
                 if self._is_held_by_others(meter):
                     return Execution([], False, TransactionLost(query.database, _NEIGHBOUR_TOOK_MEMORY))
                 return execution

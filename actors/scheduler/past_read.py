@@ -16,7 +16,7 @@ def read_past(
     path: Path, query: Query, seconds: float, config: Config, extensions: Extensions, cursor: Cursor | None
 ) -> Execution:
     """Open the file, run the query on this thread, and close the file."""
-    with closing(Engine.past(path, config, extensions)) as engine:
+    with closing(Engine.past_reader(path, config, extensions)) as engine:
         if cursor is None:
             return engine.execute(query, seconds)
         return cursor.fill(lambda sink: engine.execute(query, seconds, sink=sink))

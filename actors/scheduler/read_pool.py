@@ -131,7 +131,9 @@ class ReadPool:
         extensions: Extensions,
     ) -> None:
         self._name, self._workers, self._source, self._sink = name, workers, source, sink
-        open_engine = partial(Engine.beside if on_primary else Engine.reader, path, config, extensions)
+        open_engine = partial(
+            Engine.primary_reader if on_primary else Engine.replica_reader, path, config, extensions
+        )
         resources = self._resources = workers.resources
         self.admission, self._allows_inline = resources.admission, resources.allows_inline
         self._general = [_Connection(open_engine, resources.memory) for _ in range(limits.READ_CONNECTIONS)]
@@ -176,9 +178,9 @@ class ReadPool:
             engine.on_loop = False
         took = boottime() - began
         self._workers.blocked_loop(took)
-        if execution.aside or took > limits.SLOW_SECONDS:
+        if execution.slow_sql or took > limits.SLOW_SECONDS:
             self._hints.forget(query.statements)
-        return None if execution.aside else (execution, source.position(began + seconds))
+        return None if execution.slow_sql else (execution, source.position(began + seconds))
 
     def submit(self, request: Request) -> None:
         """Queue a read. The sink gets its outcome, possibly before this method returns."""
@@ -367,7 +369,7 @@ class ReadPool:
             raise
         if self._is_closed:
             self._sink.fail(request, self._closed())
-        elif execution.aside:
+        elif execution.slow_sql:
             request.apply(Transition.REQUEUE)
             self._slow.push(request)
         else:

@@ -3,7 +3,7 @@
 The authorizer rejects access outside the database (ATTACH, VACUUM INTO, loading code), explicit transaction control,
 temporary objects, which no other connection or replica would have, and every PRAGMA that is not in `PRAGMAS`.
 SQLite does not call it when it runs a cached statement. The `saw_*` flags are therefore reliable only for statements
-that are never cached. See `keeps_compiled`.
+that are never cached. See `is_cacheable`.
 """
 
 from __future__ import annotations
@@ -141,7 +141,7 @@ _TRIGGER: Final = re.compile(
 )
 
 
-def keeps_compiled(sql: str) -> bool:
+def is_cacheable(sql: str) -> bool:
     """Return whether APSW may cache the statement, judging by its first letters: SELECT, WITH and row changes."""
     return sql[:64].lstrip()[:3].upper().startswith(_CACHEABLE_PREFIXES)
 

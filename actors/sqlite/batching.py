@@ -46,8 +46,8 @@ class Batcher:
     """Keeps the first batch of a read as the statement's result, and passes the later batches to a sink.
 
     Attributes:
-        sink: Takes the later batches of the running query. Without a sink, a read with limited patience is put aside
-            after its first batch, and any other read returns all of its rows within the usual limits.
+        sink: Takes the later batches of the running query. Without a sink, a read with a time budget is stopped after
+            its first batch, to restart elsewhere. Any other read returns all of its rows within the usual limits.
     """
 
     def __init__(
@@ -70,7 +70,7 @@ class Batcher:
         later = chain((row,), rows)
         if self.sink is None:
             if self._trace.has_budget:
-                self._trace.aside = run.compiled.sql
+                self._trace.slow_sql = run.compiled.sql
                 raise Interrupted("the query")
             yield from later
             return

@@ -26,7 +26,7 @@ from typing import Final, NoReturn, Self, TypeVar
 import apsw
 
 from raylite.actors.sqlite.apsw_types import Cursor, Row
-from raylite.actors.sqlite.authorizer import SCHEMA_WORDS, Authorizer, changes_rows, keeps_compiled
+from raylite.actors.sqlite.authorizer import SCHEMA_WORDS, Authorizer, changes_rows, is_cacheable
 from raylite.actors.sqlite.batching import Batcher, BatchSink
 from raylite.actors.sqlite.commits import Commits, OnCommit
 from raylite.actors.sqlite.connection import (
@@ -42,7 +42,7 @@ from raylite.actors.sqlite.d1_metadata import D1Metadata
 from raylite.actors.sqlite.deadline import Deadline
 from raylite.actors.sqlite.digest import digest
 from raylite.actors.sqlite.errors import QUERY_ERRORS, translate
-from raylite.actors.sqlite.execution import Apart, Execution
+from raylite.actors.sqlite.execution import Execution, GroupRolledBack
 from raylite.actors.sqlite.extension import Extension
 from raylite.actors.sqlite.functions import add_functions
 from raylite.actors.sqlite.internal_sql import (
@@ -107,12 +107,12 @@ E = TypeVar("E", bound=Extension)
 class Engine:
     """Runs queries on one SQLite connection. It is used by one thread unless a member says otherwise.
 
-    Between calls, every commit has been delivered. Unless `is_open`, no transaction is open and all settings have their
-    defaults.
+    Between calls, every commit has been delivered. Unless `in_transaction`, no transaction is open and all settings
+    have their defaults.
 
     Attributes:
-        under_way: The query of a group commit that is running.
-        is_open: Whether an interactive transaction is open.
+        running_query: The query of a group commit that is running.
+        in_transaction: Whether an interactive transaction is open.
         on_loop: Whether the next query blocks an event loop.
         path: The database file.
         connection, authorizer, internal, trace: The parts that extensions and jobs work with.
@@ -135,11 +135,11 @@ class Engine:
         in_process: bool = False,
         statements: int = CACHED_STATEMENTS,
     ) -> None:
-        """Use `writer`, `reader`, `beside`, `in_process_reader` or `past`."""
+        """Open the connection. Callers use `writer` or one of the `*_reader` class methods."""
         self.path, self._is_reader, self._errors_are_final = path, reader, errors_are_final
         self._on_primary = on_primary
-        self.under_way: Query | None = None
-        self.is_open = self.on_loop = False
+        self.running_query: Query | None = None
+        self.in_transaction = self.on_loop = False
         self.commands: dict[str, Callable[[Statement], Job]] = {}
         self._has_settings = self._has_written = self._has_savepoint = self._wrote_before_subtransaction = (
             False
@@ -211,12 +211,12 @@ class Engine:
         )
 
     @classmethod
-    def reader(cls, path: str, config: Config = DEFAULT_CONFIG, extensions: Extensions = ()) -> Self:
+    def replica_reader(cls, path: str, config: Config = DEFAULT_CONFIG, extensions: Extensions = ()) -> Self:
         """Open a read-only connection to a replica's file. Queries that need the primary are forwarded."""
         return cls(path, apsw.SQLITE_OPEN_READONLY, None, config, extensions, reader=True)
 
     @classmethod
-    def beside(cls, path: str, config: Config = DEFAULT_CONFIG, extensions: Extensions = ()) -> Self:
+    def primary_reader(cls, path: str, config: Config = DEFAULT_CONFIG, extensions: Extensions = ()) -> Self:
         """Open a read-only connection to the primary's file.
 
         A query that would write is forwarded, or rejected if it has `only_reads`. All other errors are final.
@@ -232,7 +232,7 @@ class Engine:
         return cls(path, apsw.SQLITE_OPEN_READONLY, None, config, extensions, reader=True, in_process=True)
 
     @classmethod
-    def past(cls, path: Path, config: Config = DEFAULT_CONFIG, extensions: Extensions = ()) -> Self:
+    def past_reader(cls, path: Path, config: Config = DEFAULT_CONFIG, extensions: Extensions = ()) -> Self:
         """Open a database file that never changes, without a WAL or locks.
 
         A query that would write is forwarded. All other errors are final.
@@ -246,7 +246,7 @@ class Engine:
         query: Query,
         seconds: float,
         refusal: Error | None = None,
-        patience: float = math.inf,
+        budget_seconds: float = math.inf,
         sink: BatchSink | None = None,
     ) -> Execution:
         """Run a query. Its commits have been delivered when this returns.
@@ -255,7 +255,7 @@ class Engine:
             query: The query.
             seconds: Its timeout.
             refusal: The error to return if the query would write. Reads still run.
-            patience: See `Tracer.start`.
+            budget_seconds: See `Tracer.start`.
             sink: See `Batcher`.
         """
         if self._commits.lost:
@@ -272,7 +272,7 @@ class Engine:
                 -1,
             )
         trace.on_loop, self._batcher.sink = self.on_loop, sink
-        trace.start(query.mode, seconds, query.number, refusal, patience, query.recalls)
+        trace.start(query.mode, seconds, query.number, refusal, budget_seconds, query.recalls)
         self._commits.is_holding = query.mode is not Mode.SCRIPT
         try:
             # This test saves three calls in a point read.
@@ -289,16 +289,16 @@ class Engine:
         self._batcher.sink = None
         if trace.forward and query.only_reads and self._on_primary:
             trace.forward, problem = False, refusal
-        if trace.wrote and not self.is_open and not (problem and query.transaction):
+        if trace.wrote and not self.in_transaction and not (problem and query.transaction):
             self.publish_counters()
         self._has_settings = self._has_settings or self.authorizer.saw_setting
-        self._has_written = self.is_open and (self._has_written or trace.wrote)
-        if self._has_settings and not self.is_open:
+        self._has_written = self.in_transaction and (self._has_written or trace.wrote)
+        if self._has_settings and not self.in_transaction:
             self.internal.restore_settings()
             self._has_settings = False
-        if trace.forward or trace.aside:
+        if trace.forward or trace.slow_sql:
             self._commits.release_held(())
-            return Execution([], trace.wrote, None, trace.forward, trace.aside)
+            return Execution([], trace.wrote, None, trace.forward, trace.slow_sql)
         done, trace.finished = trace.finished, []  # results may be large, so do not retain them
         size = self._size.bytes_now()
         execution = Execution([one.result(size) for one in done], trace.wrote, problem)
@@ -311,17 +311,17 @@ class Engine:
         The queries must be cacheable SQL, and none may be a script.
 
         Raises:
-            Apart: A query failed, or would have failed if it had been committed separately. None took effect.
+            GroupRolledBack: A query failed, or would have failed if it had been committed separately. None took effect.
         """
         if self._commits.lost:
-            raise Apart(None)
+            raise GroupRolledBack(None)
         finished: list[tuple[list[StatementRun], bool]] = []
         committed, result_bytes, row_id = False, 0, self.trace.last_row_id
         self._commits.is_holding = True
         try:
             self._begin()
             for query in queries:
-                self.under_way = query
+                self.running_query = query
                 check(query)
                 self.trace.start(query.mode, seconds, query.number, recalls=query.recalls)
                 with self._d1_limits.enforce(query.dialect):
@@ -343,12 +343,12 @@ class Engine:
             self.trace.discard_current()
             self._clean_up()
         self.trace.end()
-        cause, self.under_way = self.under_way if len(finished) < len(queries) else None, None
+        cause, self.running_query = self.running_query if len(finished) < len(queries) else None, None
         changed, size = self._commits.deliver_reported(), self._size.bytes_now()
         if not (committed or changed):
             self._forget_writes(row_id)
             self._commits.release_held(())
-            raise Apart(cause)
+            raise GroupRolledBack(cause)
         self.publish_counters()
         executions: list[Execution] = []
         for done, wrote in finished:
@@ -371,8 +371,8 @@ class Engine:
 
     def roll_back(self) -> None:
         """Roll back the interactive transaction, if one is open."""
-        if self.is_open:
-            self.is_open = False
+        if self.in_transaction:
+            self.in_transaction = False
             self._forget_writes(self._row_id_before_transaction)
             if self.connection.in_transaction:
                 self.internal.execute_idempotent("ROLLBACK")
@@ -380,13 +380,13 @@ class Engine:
                 self.internal.restore_settings()
             self._has_settings = self._has_written = False
 
-    def begin_call(self, query: Query) -> None:
+    def begin_subtransaction(self, query: Query) -> None:
         """Start a subtransaction of the interactive transaction, on behalf of `query`.
 
-        Its statements see the connection as a transaction of their own would. If this method or `end_call` raises an
-        `Error`, the whole transaction was rolled back.
+        Its statements see the connection as a transaction of their own would. If this method or
+        `end_subtransaction` raises an `Error`, the whole transaction was rolled back.
         """
-        self.under_way = query
+        self.running_query = query
         self._announce_transaction()
         self._wrote_before_subtransaction, self._has_written = self._has_written, False
         self._row_id_before_subtransaction = self.trace.last_row_id
@@ -395,10 +395,10 @@ class Engine:
         except QUERY_ERRORS as caught:
             self._abandon(caught)
 
-    def end_call(self, *, keep: bool) -> None:
+    def end_subtransaction(self, *, keep: bool) -> None:
         """Keep or undo the subtransaction's writes, and reset its settings. Do nothing if the transaction has ended."""
-        self.under_way = None
-        if not self.is_open:
+        self.running_query = None
+        if not self.in_transaction:
             return
         try:
             if not keep:
@@ -535,7 +535,7 @@ class Engine:
         return self._counters
 
     def set_counters(self, counters: tuple[int, int, int]) -> None:
-        """Make SQL on a `beside` reader report the writer's `counters`. A query's `recalls` take precedence."""
+        """Make SQL on a `primary_reader` report the writer's `counters`. A query's `recalls` take precedence."""
         if counters is not self._counters:
             self._counters = counters
             self.trace.writer_changes = counters[1]
@@ -710,12 +710,12 @@ class Engine:
             cursor.close(True)
         self._cursor, self.plain_cursor = self._new_cursor(), self.connection.cursor()
         is_there = self.connection.in_transaction
-        if self.is_open and (self.trace.mode is Mode.COMMIT or not is_there):
+        if self.in_transaction and (self.trace.mode is Mode.COMMIT or not is_there):
             self.roll_back()  # after some errors SQLite has already rolled back
-        elif self.is_open and self._has_savepoint:
+        elif self.in_transaction and self._has_savepoint:
             self.internal.execute_idempotent(ROLLBACK_TO)
             self.internal.execute_idempotent(RELEASE)
-        elif is_there and not self.is_open:
+        elif is_there and not self.in_transaction:
             self.internal.execute_idempotent("ROLLBACK")
         self._has_savepoint = False
         # SQLite calls the WAL hook only after a statement succeeds.
@@ -728,7 +728,7 @@ class Engine:
         self.connection.set_last_insert_rowid(row_id)
 
     def _abandon(self, caught: Exception) -> NoReturn:
-        self.under_way = None
+        self.running_query = None
         self.roll_back()
         raise translate(caught, self.path) from caught
 
@@ -776,15 +776,15 @@ class Engine:
         if not query.step:
             self._row_id_before_transaction = self.trace.last_row_id
             self._begin()
-            self.is_open = True
-        if not self.is_open:
+            self.in_transaction = True
+        if not self.in_transaction:
             raise TransactionLost(query.database, "the transaction had ended before this query arrived")
         if query.mode is Mode.ROLLBACK:
             self.roll_back()
         elif query.mode is Mode.COMMIT:
             self.trace.wrote = self._has_written
             self._commit()
-            self.is_open = False
+            self.in_transaction = False
             self._commits.deliver_reported()
         elif self._needs_savepoint(query):
             self.internal.execute(SAVEPOINT)
@@ -891,7 +891,7 @@ class Engine:
         try:
             probe.execute(statement.sql, statement.params, can_cache=False)
         except apsw.ExecTraceAbort:
-            if trace.current is None:  # the query is forwarded or put aside
+            if trace.current is None:  # the query is forwarded, or has exceeded its budget
                 raise
         if trace.current is not None:
             sql = wrapped(trace.current.compiled.sql, len(trace.current.compiled.columns))
@@ -926,13 +926,13 @@ class Engine:
         sql, params = statement.sql, statement.params
         self._points.is_schema_checked = False  # a schema change is never a cached statement
         self.trace.set_sql(sql)
-        compiled = keeps_compiled(sql)
+        compiled = is_cacheable(sql)
         if self._is_reader and not compiled:  # a PRAGMA, maybe
             self.internal.read_schema()
         kept, before = compiled and is_small(params), len(self.trace.finished)
         self.authorizer.foreign_keys_value = None
         self.trace.collect_rows(self._cursor.execute(sql, params, can_cache=kept))
-        if self.is_open:
+        if self.in_transaction:
             self._apply_foreign_keys_pragma()
         # A comment that follows the statement has ended it already.
         if self.trace.has_current or len(self.trace.finished) == before:

@@ -9,14 +9,14 @@ from raylite.policies.query import Query, Rows
 
 
 class Execution(msgspec.Struct, frozen=True):
-    """The outcome of one query. If `forward` or `aside` is set, the other fields are meaningless.
+    """The outcome of one query. If `forward` or `slow_sql` is set, the other fields are meaningless.
 
     Attributes:
         results: One `Rows` for each statement that succeeded. Empty for a failed batch.
         wrote: Whether any statement was not read-only.
         error: The error that ended the query.
         forward: Whether this reader cannot run the query, so that the writer must run all of it.
-        aside: The SQL of a read that outlasted its patience. The query must be run again on another connection.
+        slow_sql: The SQL of a read that exceeded its time budget. The query must restart on another connection.
         cursor: The id of the cursor that holds the later rows, if `results` has only the first batch.
     """
 
@@ -24,11 +24,11 @@ class Execution(msgspec.Struct, frozen=True):
     wrote: bool
     error: Error | None = None
     forward: bool = False
-    aside: str = ""
+    slow_sql: str = ""
     cursor: str = ""
 
 
-class Apart(Exception):
+class GroupRolledBack(Exception):
     """A group commit was rolled back, so none of its queries took effect.
 
     Attributes:

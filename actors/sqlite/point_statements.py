@@ -12,7 +12,7 @@ from typing import Final
 
 import apsw
 
-from raylite.actors.sqlite.authorizer import keeps_compiled
+from raylite.actors.sqlite.authorizer import is_cacheable
 from raylite.actors.sqlite.internal_sql import SCHEMA_VERSION, InternalSql
 from raylite.policies import limits
 from raylite.policies.lru import SqlCache
@@ -58,7 +58,7 @@ class PointStatements:
         sql = statement.sql
         plan = self._plans.get(sql)
         if plan is None:
-            if len(sql) <= _SQL_CHARACTERS and keeps_compiled(sql):
+            if len(sql) <= _SQL_CHARACTERS and is_cacheable(sql):
                 self._plans.put(sql, _Plan.RAN_ONCE)
         elif plan is _Plan.RAN_ONCE:
             try:

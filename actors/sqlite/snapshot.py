@@ -185,7 +185,7 @@ def _number(connection: Connection, sql: str) -> int:
     raise AssertionError(f"{sql} returns a number")
 
 
-def checked(engine: Engine, actor: str, region: str, position: Bookmark) -> CopyCheck:
+def check_file(engine: Engine, actor: str, region: str, position: Bookmark) -> CopyCheck:
     """Digest and check every page of a primary's or replica's file, which must be at `position`."""
     pages, digest = engine.digest()
     return CopyCheck(actor, region, str(position), pages, digest, tuple(engine.integrity_check()))

@@ -21,8 +21,8 @@ from raylite.actors.sqlite.authorizer import (
     Authorizer,
     changes_rows,
     changes_triggers,
+    is_cacheable,
     is_vacuum,
-    keeps_compiled,
 )
 from raylite.actors.sqlite.commits import Commits
 from raylite.actors.sqlite.connection import CACHED_STATEMENTS
@@ -81,7 +81,7 @@ class Tracer:
 
     Attributes:
         finished: The statements that have finished.
-        wrote, forward, aside: See `Execution`.
+        wrote, forward, slow_sql: See `Execution`.
         recalls: See `Query`.
         row_number: The number of the current parameter row of a MANY query, or 0.
         last_row_id: The rowid of the last insert by any session.
@@ -118,7 +118,7 @@ class Tracer:
         self._current: StatementRun | None = None
         self._scanned = 0
         self._budget_ends_at = math.inf
-        self.aside = ""
+        self.slow_sql = ""
         self._sql, self._sql_length = "", 0
         self.mode, self._is_script, self._in_job = Mode.RUN, False, False
         self._keeps_results = False
@@ -141,7 +141,7 @@ class Tracer:
         seconds: float,
         number: int = 0,
         refusal: Error | None = None,
-        patience: float = math.inf,
+        budget_seconds: float = math.inf,
         recalls: tuple[int, int] | None = None,
     ) -> None:
         """Start a query.
@@ -151,7 +151,7 @@ class Tracer:
             seconds: Its timeout.
             number: Its number, for cancellation.
             refusal: The error to raise instead of running a statement that is not read-only.
-            patience: Seconds after which a query that has only read is put `aside`. Scripts never are.
+            budget_seconds: The time after which a query that has only read stops with `slow_sql`. Scripts never do.
             recalls: See `Query`.
         """
         if recalls is not None:
@@ -170,12 +170,12 @@ class Tracer:
         self._refusal, self._current, self.row_number = refusal, None, 0
         now = boottime()
         self.deadline.start(now, seconds, number)
-        self._budget_ends_at = math.inf if mode is Mode.SCRIPT else now + patience
+        self._budget_ends_at = math.inf if mode is Mode.SCRIPT else now + budget_seconds
         steps = _EVENT_LOOP_STEPS if self.on_loop else _PROGRESS_STEPS
         if steps != self._steps:
             self._steps = steps
             self._connection.set_progress_handler(self._on_progress, steps)
-        self.aside = ""
+        self.slow_sql = ""
         self.mode, self._is_script, self._in_job = mode, mode is Mode.SCRIPT, False
         self.finished = []
         self.wrote = self.forward = False
@@ -246,7 +246,7 @@ class Tracer:
             and (columns != () or not changes_triggers(sql))
         )
         counts_changes, names = (
-            not authorizer.saw_schema_change and keeps_compiled(sql),
+            not authorizer.saw_schema_change and is_cacheable(sql),
             sum(map(len, columns)),
         )
         compiled = CompiledStatement(
@@ -273,7 +273,7 @@ class Tracer:
             if is_vacuum(sql):
                 self._allow_vacuum()
         elif now > self._budget_ends_at and not self.wrote:
-            self.aside = sql
+            self.slow_sql = sql
             return False
         if self.consumed != self._sql_length and not self._is_script:
             self._check_single_statement()
@@ -514,7 +514,7 @@ class Tracer:
         if self.deadline.should_stop(now):
             return True
         if now > self._budget_ends_at and self._current is not None and not self.wrote:
-            self.aside = self._current.compiled.sql
+            self.slow_sql = self._current.compiled.sql
             return True
         return False
 

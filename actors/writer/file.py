@@ -25,7 +25,7 @@ from raylite.actors.scheduler.memory import MemoryBudget
 from raylite.actors.sqlite.connection import CACHED_STATEMENTS
 from raylite.actors.sqlite.engine import Engine, Extensions
 from raylite.actors.sqlite.execution import Execution
-from raylite.actors.sqlite.snapshot import Snapshot, Snapshots, checked
+from raylite.actors.sqlite.snapshot import Snapshot, Snapshots, check_file
 from raylite.actors.storage.generation import Generation
 from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.actors.writer.idempotency import decode_outcome, encode_outcome, is_final_outcome
@@ -259,7 +259,7 @@ class PrimaryFile:
 
     def check(self, actor: str, region: str) -> CopyCheck:
         """Check the whole database file in one read transaction."""
-        return checked(self.engine, actor, region, self._entry_writer.tail)
+        return check_file(self.engine, actor, region, self._entry_writer.tail)
 
     def release_memory(self) -> None:
         """Free the caches and descriptors that an idle database does not need."""

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from raylite.actors.sqlite.authorizer import keeps_compiled
-from raylite.actors.sqlite.execution import Apart
+from raylite.actors.sqlite.authorizer import is_cacheable
+from raylite.actors.sqlite.execution import GroupRolledBack
 from raylite.actors.writer.file import JobResult, PrimaryFile
 from raylite.actors.writer.jobs import JobGroup, Wake, WriteJob
 from raylite.policies import limits
@@ -26,7 +26,7 @@ class QueryJob(WriteJob):
         may_group = (
             query.mode in _GROUP_MODES
             and not (query.transaction or query.repeated)
-            and all(keeps_compiled(one.sql) for one in query.statements)
+            and all(is_cacheable(one.sql) for one in query.statements)
         )
         super().__init__(query, arrived, seconds, may_group)
         self._learns_plan = False
@@ -73,7 +73,7 @@ class QueryGroup(JobGroup):
         """Commit all queries or none."""
         try:
             results = self._file.commit_group([job.query for job in self.jobs], limits.SLOW_SECONDS)
-        except Apart as error:
+        except GroupRolledBack as error:
             self.rolled_back_by = error
             self.must_run_alone = [
                 job for job in self.jobs if error.query is None or error.query is job.query

@@ -344,7 +344,7 @@ class Writer:
         def done(work: Job[T]) -> None:
             self._running = None
             self._handoff.flush()  # new log entries reach the core before the responses that wait for them
-            if not self._file.engine.is_open:
+            if not self._file.engine.in_transaction:
                 self.open_transaction = None
             self._apply(WriterEvent.END if self.open_transaction is None else WriterEvent.HOLD)
             ended(work)
@@ -440,7 +440,7 @@ class Writer:
         for job in running:
             if job.query.mode is Mode.SCRIPT:  # its earlier statements have committed
                 self._owner.fail(job, OutcomeUnknown(self._name, error.summary))
-            elif len(running) == 1 or job.query is self._file.engine.under_way:
+            elif len(running) == 1 or job.query is self._file.engine.running_query:
                 self._owner.fail(job, error)
             else:
                 self._owner.fail(job, Unreachable("the primary", reason))

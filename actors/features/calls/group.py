@@ -89,7 +89,7 @@ class CallGroup(JobGroup):
             self._file.engine.roll_back()
 
     def _next(self) -> WriteJob | None:
-        is_lost = self._runs and not self._file.engine.is_open
+        is_lost = self._runs and not self._file.engine.in_transaction
         if is_lost or self.process.is_closed or self._is_interrupted:
             return None
         try:
@@ -130,7 +130,7 @@ class CallGroup(JobGroup):
         if result is None and boottime() >= job.start_by:
             what = f"the call timed out waiting for earlier queries on database {self._context.database!r}"
             result = file.skip(Overloaded(what, len(self.jobs), SEE_QUERIES))
-        if result is None and not file.engine.is_open and (error := self._begin()) is not None:
+        if result is None and not file.engine.in_transaction and (error := self._begin()) is not None:
             result = file.skip(error)
         if result is not None:
             self._stop_unserved()
@@ -164,7 +164,7 @@ class CallGroup(JobGroup):
         if self._is_interrupted or not runs:
             return
         # Calls that wrote nothing are replayed too. They may have read a value of `random()` that is now gone.
-        if has_written and not file.engine.is_open and not self._replay([one[1] for one in runs]):
+        if has_written and not file.engine.in_transaction and not self._replay([one[1] for one in runs]):
             self.must_run_alone += [job for job, _, _ in runs]
             return
         result = self._end_transaction(commit=has_written)
@@ -203,10 +203,10 @@ class CallGroup(JobGroup):
             return False
         try:
             for run in runs:
-                engine.begin_call(run.call)
+                engine.begin_subtransaction(run.call)
                 if not run.recording.replay(self._file):
                     return False
-                engine.end_call(keep=run.keeps_writes)
+                engine.end_subtransaction(keep=run.keeps_writes)
         except Error:
             return False
         return True

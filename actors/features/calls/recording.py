@@ -44,7 +44,7 @@ class Recording:
             return False
         for encoded, observed in self._steps:
             query = msgspec.structs.replace(_QUERY.decode(encoded), seconds=limits.CALL_SHARE_SECONDS)
-            if _observed(file.run_step(query)) != observed or not file.engine.is_open:
+            if _observed(file.run_step(query)) != observed or not file.engine.in_transaction:
                 return False
         return True
 

@@ -108,11 +108,11 @@ class CallRun:
         self._ends_at = min(deadline, self._started_at + self._context.config.transaction_seconds)
         engine = self._file.engine
         try:
-            engine.begin_call(self.call)
+            engine.begin_subtransaction(self.call)
             try:
                 pickled, error = self._conclude(self._serve_function(following))
             finally:
-                engine.end_call(keep=self.keeps_writes)
+                engine.end_subtransaction(keep=self.keeps_writes)
         except Error as raised:
             pickled, error, self.keeps_writes = b"", raised.with_traceback(None), False
         wrote = self.keeps_writes and self._wrote
@@ -174,7 +174,7 @@ class CallRun:
             step=1, recalls=step.recalls,
         )  # fmt: skip
         execution = self._file.run_step(query, self._refusal)
-        if self._file.engine.is_open:
+        if self._file.engine.in_transaction:
             self.recording.add(query, execution)
         if (error := execution.error) is None:
             self._wrote = self._wrote or execution.wrote
@@ -187,7 +187,7 @@ class CallRun:
             self._fatal = Interrupted("the function's transaction")
         elif not isinstance(error, Invalid):  # such as a full disk, which the function must not hide
             self._fatal = error
-        elif not self._file.engine.is_open:
+        elif not self._file.engine.in_transaction:
             self._rolled_back_by = error
         return to_failure(error)
 

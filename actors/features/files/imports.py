@@ -12,7 +12,7 @@ from contextlib import ExitStack
 
 from raylite.actors.features.files.load import apply_load
 from raylite.actors.features.files.load_state import Load
-from raylite.actors.features.files.transfers import Exports, Taken, Transfers
+from raylite.actors.features.files.transfers import BookmarkedSnapshot, Exports, Transfers
 from raylite.actors.platform import threads
 from raylite.actors.platform.stop import Stop
 from raylite.actors.storage.spool import Spool, SpoolFile
@@ -234,7 +234,7 @@ class PrimaryTransfers:
         await self._exports.stop()
         await self._imports.stop()
 
-    async def _snapshot(self, request: OpenExport) -> Taken:
+    async def _snapshot(self, request: OpenExport) -> BookmarkedSnapshot:
         await self._runner.wait(limits.TRANSFER_CALL_SECONDS)
         return await take_snapshot(self._runner, request.database, request.bookmark)
 
@@ -242,7 +242,7 @@ class PrimaryTransfers:
 class _SnapshotJob(FileJob):
     """Opens a snapshot between two writes, and has `cleanup` close it."""
 
-    taken: Taken
+    taken: BookmarkedSnapshot
 
     def __init__(self, bookmark: str, cleanup: ExitStack) -> None:
         super().__init__(limits.TRANSFER_CALL_SECONDS, bookmark)
@@ -251,11 +251,11 @@ class _SnapshotJob(FileJob):
     def run(self, file: PrimaryFile, seconds: float, refusal: Error | None) -> JobResult:
         snapshot, result = file.snapshot()
         self._cleanup.callback(snapshot.close)
-        self.taken = Taken(snapshot, result.position)
+        self.taken = BookmarkedSnapshot(snapshot, result.position)
         return result
 
 
-async def take_snapshot(runner: JobRunner, database_id: str, bookmark: str) -> Taken:
+async def take_snapshot(runner: JobRunner, database_id: str, bookmark: str) -> BookmarkedSnapshot:
     """Return a snapshot of the primary's file, once its state is committed. The caller closes the snapshot."""
     with ExitStack() as cleanup:
         job = _SnapshotJob(bookmark, cleanup)

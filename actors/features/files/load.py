@@ -109,7 +109,7 @@ def _load_sqlite_file(engine: Engine, load: Load) -> Error | None:
     return None
 
 
-def opened(path: Path) -> apsw.Connection:
+def open_immutable(path: Path) -> apsw.Connection:
     """Open a database file that never changes. It stays readable even if it is removed. Raises `Unreachable`."""
     try:
         return apsw.Connection(*immutable(path))

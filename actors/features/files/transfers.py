@@ -128,7 +128,7 @@ async def _end(transfer: Transfer) -> None:
     await threads.run(transfer.file.remove)
 
 
-class Taken(msgspec.Struct, frozen=True):
+class BookmarkedSnapshot(msgspec.Struct, frozen=True):
     """A snapshot of a database file, with the bookmark of its state."""
 
     snapshot: Snapshot
@@ -181,7 +181,9 @@ class Export:
 class Exports:
     """The exports of one actor. `take` returns a snapshot that satisfies the request, or raises as a query would."""
 
-    def __init__(self, owner: str, spool: Spool, take: Callable[[OpenExport], Awaitable[Taken]]) -> None:
+    def __init__(
+        self, owner: str, spool: Spool, take: Callable[[OpenExport], Awaitable[BookmarkedSnapshot]]
+    ) -> None:
         self._spool, self._take = spool, take
         self._transfers: Transfers[Export] = Transfers(owner)
         self.any_open = self._transfers.any_open

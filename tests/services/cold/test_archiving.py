@@ -61,7 +61,7 @@ class ColdSystem(LocalSystem):
         """What a query finds in the database that cold storage alone gives."""
         path = self.directory / "restored"
         restore(self.archive(), Bookmark.parse(bookmark), RealFiles(), path)
-        with closing(Engine.past(path)) as engine:
+        with closing(Engine.past_reader(path)) as engine:
             ran = engine.execute(Query("", Mode.RUN, (Statement(sql),), "", 10.0), 10.0)
             assert ran.error is None
             return [row[0] for row in ran.results[0].rows]

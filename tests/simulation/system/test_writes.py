@@ -23,7 +23,7 @@ from tests.simulation.system.workload import prepared
 from raylite.actors.platform import machine
 from raylite.actors.primary.dispatcher import Dispatcher
 from raylite.actors.primary.replicator import Replicator
-from raylite.actors.sqlite.execution import Apart
+from raylite.actors.sqlite.execution import GroupRolledBack
 from raylite.actors.sqlite.trace import Tracer
 from raylite.actors.writer.file import JobResult, PrimaryFile
 from raylite.actors.writer.wal_reader import WalCommit, WalReader
@@ -170,7 +170,7 @@ def test_concurrent_writes_have_independent_outcomes() -> None:
             assert all(query.mode is not Mode.SCRIPT for query in queries)
             try:
                 return together(self, queries, seconds)
-            except Apart:
+            except GroupRolledBack:
                 undone.append(len(queries))
                 raise
 

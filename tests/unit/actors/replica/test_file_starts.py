@@ -214,7 +214,7 @@ def half_copied(copy: Copy, primary: Primary) -> None:
 def test_what_a_checkpoint_left_half_done_is_whole_before_it_is_visible(copy: Copy, primary: Primary) -> None:
     half_copied(copy, primary)
     assert not copy.file.is_consistent
-    Engine.reader(str(copy.file.database)).close()
+    Engine.replica_reader(str(copy.file.database)).close()
     assert copy.file.goal == primary.entries[4].position
     copy.append(*primary.entries[2:4])
     copy.file.publish(primary.entries[3].position)

@@ -128,7 +128,7 @@ def test_results_and_errors_equal_the_engines(path: str, on_primary: bool) -> No
         Query("test", Mode.BATCH, (Statement("SELECT 1"), Statement("SELECT a FROM t")), "", 30.0),
     ]
     with (
-        closing((Engine.beside if on_primary else Engine.reader)(path)) as engine,
+        closing((Engine.primary_reader if on_primary else Engine.replica_reader)(path)) as engine,
         closing(Reader(path, DEFAULT_CONFIG, on_primary=on_primary)) as reader,
     ):
         for one in queries:

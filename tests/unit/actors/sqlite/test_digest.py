@@ -15,7 +15,7 @@ def test_digest_matches_the_image_without_loading_it(tmp_path: Path) -> None:
     path = str(tmp_path / "shop.sqlite")
     with closing(apsw.Connection(path)) as writer:
         writer.execute("PRAGMA journal_mode=WAL; PRAGMA wal_autocheckpoint=0; CREATE TABLE t (a)").fetchall()
-        with closing(Engine.reader(path)) as engine:
+        with closing(Engine.replica_reader(path)) as engine:
             for sql in (
                 "INSERT INTO t VALUES (randomblob(3000000))",
                 "PRAGMA wal_checkpoint",

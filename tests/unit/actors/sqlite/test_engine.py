@@ -9,12 +9,12 @@ import msgspec
 import pytest
 
 from raylite.actors.features.extensions import WRITER_EXTENSIONS
-from raylite.actors.features.files.load import opened
+from raylite.actors.features.files.load import open_immutable
 from raylite.actors.platform.machine import boottime
 from raylite.actors.sqlite import trace
 from raylite.actors.sqlite.connection import connect
 from raylite.actors.sqlite.engine import Engine
-from raylite.actors.sqlite.execution import Apart, Execution
+from raylite.actors.sqlite.execution import Execution, GroupRolledBack
 from raylite.actors.sqlite.statement_run import StatementRun
 from raylite.actors.storage.wal_format import EMPTY
 from raylite.policies.config import DEFAULT_CONFIG, Config
@@ -454,22 +454,27 @@ def test_a_statement_that_follows_itself_in_a_batch_does_and_says_what_it_does_e
 LONG = "WITH RECURSIVE n (i) AS (VALUES (1) UNION ALL SELECT i + 1 FROM n WHERE i < 1000000) SELECT max(i) FROM n"
 
 
-def impatient(engine: Engine, mode: Mode, *texts: str, patience: float = -1.0) -> Execution:
-    return engine.execute(query(mode, *(Statement(text) for text in texts)), 30.0, patience=patience)
+def impatient(engine: Engine, mode: Mode, *texts: str, budget_seconds: float = -1.0) -> Execution:
+    return engine.execute(
+        query(mode, *(Statement(text) for text in texts)), 30.0, budget_seconds=budget_seconds
+    )
 
 
 def test_what_has_only_read_for_long_is_put_aside(database: Database, tmp_path: Path) -> None:
     (tmp_path / "other").write_bytes(EMPTY)
     database.run("CREATE TABLE u (a)")
     for found, text in (
-        (impatient(database.writer, Mode.RUN, LONG, patience=0.0001), LONG),
+        (impatient(database.writer, Mode.RUN, LONG, budget_seconds=0.0001), LONG),
         (impatient(database.writer, Mode.BATCH, "SELECT 1", LONG), "SELECT 1"),
-        (impatient(database.writer, Mode.BATCH, LONG, "INSERT INTO u VALUES (1)", patience=0.0001), LONG),
+        (
+            impatient(database.writer, Mode.BATCH, LONG, "INSERT INTO u VALUES (1)", budget_seconds=0.0001),
+            LONG,
+        ),
     ):
-        assert (found.aside, found.results, found.wrote, found.error) == (text, [], False, None)
+        assert (found.slow_sql, found.results, found.wrote, found.error) == (text, [], False, None)
     assert database.values("SELECT count(*) FROM u") == [(0,)]
-    impatient(database.writer, Mode.RUN, LONG, patience=0.0001)
-    database.writer.replace(opened(tmp_path / "other"))
+    impatient(database.writer, Mode.RUN, LONG, budget_seconds=0.0001)
+    database.writer.replace(open_immutable(tmp_path / "other"))
     assert len(database.commits) == 2
 
 
@@ -480,7 +485,7 @@ def test_what_writes_is_never_put_aside(database: Database) -> None:
         impatient(database.writer, Mode.BATCH, "INSERT INTO u VALUES (1)", LONG),
         impatient(database.writer, Mode.SCRIPT, f"INSERT INTO u VALUES (2); {LONG}"),
     ):
-        assert (found.aside, found.wrote, found.error) == ("", True, None)
+        assert (found.slow_sql, found.wrote, found.error) == ("", True, None)
     assert database.values("SELECT a FROM u") == [(1_000_000,), (1,), (2,)]
 
 
@@ -506,7 +511,7 @@ def test_a_commit_has_begun_before_others_may_see_it_and_ends_once_it_was_handed
     database.run("VACUUM")
     database.run("CREATE VIRTUAL TABLE f USING fts5 (a)")
     (tmp_path / "other").write_bytes(EMPTY)
-    database.writer.replace(opened(tmp_path / "other"))
+    database.writer.replace(open_immutable(tmp_path / "other"))
     assert len(open_ones) == len(database.commits) == 9
     assert set(open_ones) == {1}
     assert commits.begun == commits.ended
@@ -519,7 +524,7 @@ def test_after_a_shared_transaction_that_failed_the_last_row_is_the_one_before(d
         query(Mode.RUN, Statement(sql))
         for sql in ("INSERT INTO u VALUES (999)", "INSERT INTO nowhere VALUES (5)")
     ]
-    with pytest.raises(Apart):
+    with pytest.raises(GroupRolledBack):
         database.writer.execute_group(sent, 1.0)
     assert database.run("SELECT last_insert_rowid()").results[0].rows == [(50,)]
     assert database.writer.counters[0] == 50
@@ -537,16 +542,16 @@ def test_inline_read_with_few_slow_steps_leaves_the_loop(
     with monkeypatch.context() as patch:
         patch.setattr(trace, "boottime", lambda: next(clock) / 100)
         read = query(Mode.RUN, Statement("SELECT a FROM u WHERE a > 500"))
-        assert database.writer.execute(read, 60.0, patience=0.05).aside
+        assert database.writer.execute(read, 60.0, budget_seconds=0.05).slow_sql
 
 
 def test_a_whole_file_after_a_shared_transaction_that_failed_is_handed_on(
     database: Database, tmp_path: Path
 ) -> None:
     (tmp_path / "other").write_bytes(EMPTY)
-    with pytest.raises(Apart):
+    with pytest.raises(GroupRolledBack):
         database.writer.execute_group([query(Mode.RUN, Statement("INSERT INTO nowhere VALUES (5)"))], 1.0)
-    database.writer.replace(opened(tmp_path / "other"))
+    database.writer.replace(open_immutable(tmp_path / "other"))
     assert len(database.commits) == 1
     assert not database.writer.lost_commit
 
@@ -559,10 +564,10 @@ def test_after_a_commit_that_was_not_handed_on_nothing_runs_together_or_is_repla
     writer = Engine.writer(str(tmp_path / "db"), fail, extensions=WRITER_EXTENSIONS)
     with pytest.raises(OSError, match="cannot be read"):
         run(writer, "CREATE TABLE t (a)")
-    with pytest.raises(Apart):
+    with pytest.raises(GroupRolledBack):
         writer.execute_group([query(Mode.RUN, Statement("INSERT INTO t VALUES (1)"))], 1.0)
     with pytest.raises(Unreachable):
-        writer.replace(opened(tmp_path / "db"))
+        writer.replace(open_immutable(tmp_path / "db"))
     assert writer.lost_commit
     writer.close()
 
@@ -586,8 +591,8 @@ def test_a_query_whose_time_was_over_before_it_began_is_late_by_nothing(
 
 def test_a_trigger_that_is_there_or_is_not_is_no_matter_for_readers(database: Database) -> None:
     """SQLite says that these only read while they have nothing to do."""
-    reader = Engine.reader(str(database.path))
-    beside = Engine.beside(str(database.path))
+    reader = Engine.replica_reader(str(database.path))
+    beside = Engine.primary_reader(str(database.path))
     for sql in (
         "DROP TRIGGER IF EXISTS x",
         "/* a */ drop -- b\n trigger if exists x",

@@ -42,7 +42,7 @@ def reader(tmp_path: Path, writer: Engine, monkeypatch: pytest.MonkeyPatch) -> I
         connection.create_scalar_function("hidden_write", lambda: len(list(connection.execute(WRITES[0]))), 0)
 
     monkeypatch.setattr("raylite.actors.sqlite.engine.add_functions", add_functions)
-    with closing(Engine.beside(str(tmp_path / "db"))) as engine:
+    with closing(Engine.primary_reader(str(tmp_path / "db"))) as engine:
         yield engine
 
 

@@ -29,7 +29,7 @@ def writer(tmp_path: Path) -> Iterator[Engine]:
 
 @pytest.fixture
 def reader(writer: Engine, tmp_path: Path) -> Iterator[Engine]:
-    made = Engine.reader(str(tmp_path / "db"))
+    made = Engine.replica_reader(str(tmp_path / "db"))
     yield made
     made.close()
 

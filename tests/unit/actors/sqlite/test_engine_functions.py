@@ -44,7 +44,7 @@ def test_every_connection_has_them_and_no_text_runs_twice(engine: Engine, path: 
     done = run(engine, "CREATE TABLE t (id)", "INSERT INTO t VALUES (uuid4())", "SELECT length(id) FROM t")
     assert done.error is None
     assert done.results[-1].rows == [(36,)]
-    reader = Engine.reader(str(path))
+    reader = Engine.replica_reader(str(path))
     done = run(reader, "SELECT django_date_extract('year', '2026-12-24'), stddev_pop(NULL) FROM t")
     assert (done.error, done.forward) == (None, False)
     assert done.results[0].rows == [(2026, None)]

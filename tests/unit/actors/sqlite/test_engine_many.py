@@ -125,7 +125,7 @@ def test_a_foreign_key_that_fails_at_the_end_names_no_row(engine: Engine) -> Non
 
 
 def test_a_replica_hands_it_on(engine: Engine, tmp_path: Path) -> None:
-    reader = Engine.reader(str(tmp_path / "db"))
+    reader = Engine.replica_reader(str(tmp_path / "db"))
     assert execute(reader, INSERT, [(1, "ada")]).forward
     reader.close()
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from tests.unit.actors.sqlite.test_engine import Database, batch, run
 
-from raylite.actors.features.files.load import opened
+from raylite.actors.features.files.load import open_immutable
 from raylite.actors.sqlite.engine import Engine
 from raylite.policies.errors import Corrupt, Error, StatementError
 
@@ -32,7 +32,7 @@ def past(database: Database, tmp_path: Path) -> Path:
 
 
 def test_a_past_file_is_read_and_nothing_beside_it_is_made(past: Path) -> None:
-    with closing(Engine.past(past)) as engine:
+    with closing(Engine.past_reader(past)) as engine:
         assert run(engine, "SELECT n FROM t").results[0].rows == [(1,)]
         assert run(engine, "INSERT INTO t VALUES (2)").forward
         missing = run(engine, "SELECT * FROM missing")
@@ -47,7 +47,7 @@ def test_a_replacement_is_one_commit_and_statements_that_were_compiled_before_se
     batch(database.writer, "DROP TABLE t", "CREATE TABLE t (other TEXT, n TEXT)", "CREATE TABLE more (a)")
     assert database.values("SELECT * FROM t") == []
     database.commits.clear()
-    source = opened(past)
+    source = open_immutable(past)
     past.unlink()  # the cache may need the room while this waits for its turn
     database.writer.replace(source)
     assert len(database.commits) == 1
@@ -69,7 +69,7 @@ def test_a_replacement_that_fails_changes_nothing(database: Database, past: Path
     database.run("INSERT INTO t VALUES (3)")
     database.commits.clear()
     with pytest.raises(Corrupt if damage == "no database" else Error):
-        database.writer.replace(opened(past))
+        database.writer.replace(open_immutable(past))
     assert database.commits == []
     assert database.values("SELECT n FROM t") == [(1,), (3,)]
     assert database.run("INSERT INTO t VALUES (4)").error is None

@@ -22,7 +22,7 @@ def pair(tmp_path: Path) -> Iterator[Pair]:
     path.write_bytes(EMPTY)
     writer = Engine.writer(str(path))
     run(writer, "CREATE TABLE t (a)")
-    reader = Engine.reader(str(path))
+    reader = Engine.replica_reader(str(path))
     yield writer, reader
     reader.close()
     assert writer.integrity_check() == []
@@ -158,7 +158,7 @@ def test_a_readers_close_leaves_the_wal_alone(tmp_path: Path) -> None:
     writer = Engine.writer(str(path))
     run(writer, "CREATE TABLE t (a)")
     for _ in range(3):
-        reader = Engine.reader(str(path))
+        reader = Engine.replica_reader(str(path))
         assert run(reader, "SELECT * FROM t").error is None
         reader.close()
         run(writer, "INSERT INTO t VALUES (1)")

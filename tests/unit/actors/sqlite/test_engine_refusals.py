@@ -308,7 +308,7 @@ def test_a_file_that_the_disk_does_not_give_back_is_damaged(tmp_path: Path) -> N
     run(engine, "CREATE TABLE t (a)")
     run(engine, "INSERT INTO t VALUES (zeroblob(100000))")
     engine.close()
-    engine = Engine.reader(str(path))
+    engine = Engine.replica_reader(str(path))
     folder = os.open(tmp_path, os.O_RDONLY)
     for name in os.listdir("/proc/self/fd"):
         if os.path.realpath(f"/proc/self/fd/{name}") in (str(path), f"{path}-wal"):

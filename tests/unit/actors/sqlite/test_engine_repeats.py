@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from raylite.actors.sqlite.connection import CACHED_STATEMENTS
 from raylite.actors.sqlite.engine import Engine
-from raylite.actors.sqlite.execution import Apart, Execution
+from raylite.actors.sqlite.execution import Execution, GroupRolledBack
 from raylite.actors.sqlite.trace import Tracer
 from raylite.actors.storage.wal_format import EMPTY
 from raylite.policies.config import DEFAULT_CONFIG, Config
@@ -92,7 +92,7 @@ class Database:
         self.commits = 0
         self.writer = Engine.writer(str(path), self._committed, config)
         self.ask(query((TABLE, ())))
-        self.reader = Engine.reader(str(path))
+        self.reader = Engine.replica_reader(str(path))
 
     def _committed(self, _: int, done: Sequence[Execution]) -> None:
         self.commits += 1
@@ -187,7 +187,7 @@ def test_its_bounds_hold(tmp_path: Path) -> None:
         )
     assert isinstance(execution.error, LimitExceeded)
     assert database.ask(query((counted, (7,)))).results[0].rows == [(7,)]
-    with suppress(Apart):
+    with suppress(GroupRolledBack):
         database.writer.execute_group([query((counted, (10**9,)))], 0.05)
         pytest.fail("it takes too long for the others")
     database.close()
@@ -197,7 +197,7 @@ def test_a_read_that_is_known_gives_way_when_it_takes_long(tmp_path: Path) -> No
     database = Database(tmp_path)
     read = query(("SELECT count(*) FROM t", ()))
     assert database.ask(read).error is None
-    assert database.writer.execute(read, SECONDS, patience=-1.0).aside == "SELECT count(*) FROM t"
+    assert database.writer.execute(read, SECONDS, budget_seconds=-1.0).slow_sql == "SELECT count(*) FROM t"
     database.close()
 
 

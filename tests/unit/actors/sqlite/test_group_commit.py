@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from raylite.actors.sqlite.engine import Engine
-from raylite.actors.sqlite.execution import Apart, Execution
+from raylite.actors.sqlite.execution import Execution, GroupRolledBack
 from raylite.actors.storage.wal_format import EMPTY
 from raylite.policies.errors import Error
 from raylite.policies.query import Dialect, Mode, Query, Statement, Value
@@ -115,7 +115,7 @@ def test_after_an_error_nothing_has_happened_and_its_cause_is_named(
 ) -> None:
     wrong = ask((sql, ()))
     later = ask(("INSERT INTO t (id, a) VALUES (70, 70)", ()))  # puts the missing parent right
-    with pytest.raises(Apart) as apart:
+    with pytest.raises(GroupRolledBack) as apart:
         database.engine.execute_group([ask((INSERT, (2,))), wrong, later], seconds)
     assert apart.value.query is wrong
     assert database.commits == []

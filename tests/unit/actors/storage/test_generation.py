@@ -166,7 +166,7 @@ def test_a_replay_that_ends_before_an_older_goal_leaves_that_to_the_next(
             running.write(one)
         running.__exit__(KeyboardInterrupt)
         replay(Generation.begin(directory, DATABASE), entries[start + 1 : end + 1], entries[end].position)
-        Engine.reader(str(directory.folders()[-1] / "database")).close()
+        Engine.replica_reader(str(directory.folders()[-1] / "database")).close()
         generation = Generation.begin(directory, DATABASE)
         assert (generation.certain, generation.goal) == (entries[end].position, entries[goal].position)
         replay(generation, entries[end + 1 :], primary.tail)

@@ -20,7 +20,7 @@ from raylite.actors.core.chunk import decode_pages
 from raylite.actors.core.entry_writer import EntryWriter, NewChunk
 from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.actors.features.extensions import WRITER_EXTENSIONS
-from raylite.actors.features.files.load import opened
+from raylite.actors.features.files.load import open_immutable
 from raylite.actors.sqlite.connection import connect
 from raylite.actors.storage.directory import Directory, FileRecord
 from raylite.actors.storage.generation import FileReplay, Generation
@@ -220,14 +220,14 @@ def restore(life: Life, path: Path) -> None:
     life.write("UPDATE t SET a = randomblob(20000)")
     life.confirm()
     path.write_bytes(life.entries[3].image)
-    before, ran = life.file.replace(opened(path))
+    before, ran = life.file.replace(open_immutable(path))
     assert ran.wrote_entry
     assert before == life.committed
     assert life.file.checkpoint(life.committed) > 0
     life.confirm()
     assert life.file.checkpoint(life.committed) == 0
     path.write_bytes(life.entries[-2].image)
-    life.file.replace(opened(path))
+    life.file.replace(open_immutable(path))
     life.confirm()
     assert life.file.checkpoint(life.committed) == 0
 

@@ -19,7 +19,7 @@ from raylite.actors.features.files.load_state import Load
 from raylite.actors.features.vectors.extension import VectorExtension
 from raylite.actors.platform import machine
 from raylite.actors.sqlite.engine import Engine
-from raylite.actors.sqlite.execution import Apart
+from raylite.actors.sqlite.execution import GroupRolledBack
 from raylite.actors.storage.wal_format import EMPTY
 from raylite.policies import limits
 from raylite.policies.config import DEFAULT_CONFIG
@@ -161,9 +161,9 @@ def write_in_transaction(db):
 def write_in_calls(db):
     db.step("SELECT 1")
     for row_id in (1, 2):
-        db.engine.begin_call(query("SELECT 1"))
+        db.engine.begin_subtransaction(query("SELECT 1"))
         db.step(f"INSERT INTO t (id) VALUES ({row_id})")
-        db.engine.end_call(keep=row_id == 1)
+        db.engine.end_subtransaction(keep=row_id == 1)
     db.step("COMMIT", Mode.COMMIT)
 
 
@@ -206,7 +206,7 @@ def test_every_kind_of_write_reaches_the_feed_through_the_engines_transaction(db
 
 def test_group_commit_keeps_transactions_apart_and_forgets_a_rollback(db):
     inserts = [query(f"INSERT INTO t VALUES ({n}, {n})") for n in (1, 2)]
-    with pytest.raises(Apart):
+    with pytest.raises(GroupRolledBack):
         db.engine.execute_group([*inserts, query("INSERT INTO t VALUES (3, 3), (4, 1)")], SECONDS)
     before = db.commits
     db.engine.execute_group(inserts, SECONDS)
@@ -666,7 +666,7 @@ def test_tables_of_a_statement_come_from_the_state_of_its_select(db):
         add=lambda rows, is_last: later.extend(rows),
     )
     statement = Statement("SELECT a FROM t", batch_bytes=1, tables=("t", "u"))
-    with closing(Engine.beside(str(db.folder / "db"))) as reader:
+    with closing(Engine.primary_reader(str(db.folder / "db"))) as reader:
         execution = reader.execute(Query("id", Mode.RUN, (statement,), "", SECONDS), SECONDS, sink=sink)
     assert [*execution.results[0].rows, *later] == [(1,), (), (1, 1), (), (1,)]
 

@@ -54,7 +54,7 @@ FULL_TEXT_ROW = virtual_table_row("f", "CREATE VIRTUAL TABLE f USING fts5(body)"
 )
 def test_virtual_table_is_restored_for_every_connection(loading, tmp_path, layout):
     assert loading.load("CREATE TABLE other (a)") is None
-    with closing(Engine.beside(str(tmp_path / "db"))) as reader:
+    with closing(Engine.primary_reader(str(tmp_path / "db"))) as reader:
         query = Query("test", Mode.RUN, (Statement("SELECT rowid FROM f('fox')"),), "", 10.0)
         assert reader.execute(query, 10.0).error is not None
         assert (

@@ -161,8 +161,15 @@ def test_search_reranks_a_small_part_of_the_table_on_every_kind_of_connection(db
     assert recall(db, stored) >= 0.9
     db.engine.checkpoint_passive()
     path = str(db.path)
-    for open_reader in (Engine.reader, Engine.beside, Engine.in_process_reader, Engine.past):
-        reader = open_reader(db.path if open_reader == Engine.past else path, extensions=READER_EXTENSIONS)
+    for open_reader in (
+        Engine.replica_reader,
+        Engine.primary_reader,
+        Engine.in_process_reader,
+        Engine.past_reader,
+    ):
+        reader = open_reader(
+            db.path if open_reader == Engine.past_reader else path, extensions=READER_EXTENSIONS
+        )
         with closing(reader):
             assert db.candidates(query, engine=reader) == db.candidates(query)
             assert db.search(query, engine=reader) == db.search(query)
