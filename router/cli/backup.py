@@ -13,7 +13,7 @@ import msgspec
 from raylite.actors.cluster import handles
 from raylite.actors.cluster.listing import for_each_primary
 from raylite.actors.cold import marker, names
-from raylite.actors.cold.copying import VerifiedBackup, copy_store, verify_backup
+from raylite.actors.cold.backup import VerifiedBackup, copy_store, verify_backup
 from raylite.actors.cold.folder import open_store
 from raylite.actors.cold.store import Store
 from raylite.actors.features.extensions import READER_EXTENSIONS

@@ -8,7 +8,7 @@ import pytest
 from tests.releases.stored import READ, RELEASES, rows_of, run, unpack
 
 import raylite
-from raylite.actors.cold import codec, copying, marker
+from raylite.actors.cold import backup, codec, marker
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.folder import open_store
 from raylite.actors.cold.rebuild import rebuilt_base
@@ -74,7 +74,7 @@ def test_data_directory_opens_whole(release, fixture, tmp_path):
 def test_backup_restores_every_database(release, tmp_path):
     expected = unpack(release, "backup", tmp_path)
     store = open_store(str(tmp_path / "copy"))
-    copying.copy_store(open_store(str(tmp_path / "cold")), store, lambda *_: None)
+    backup.copy_store(open_store(str(tmp_path / "cold")), store, lambda *_: None)
 
     def restored(database_id):
         archive, path = Archive(store, database_id), tmp_path / database_id

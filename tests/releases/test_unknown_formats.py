@@ -8,7 +8,7 @@ import pytest
 from click.testing import CliRunner
 from tests.releases.stored import run, unpack
 
-from raylite.actors.cold import codec, copying, marker
+from raylite.actors.cold import backup, codec, marker
 from raylite.actors.cold.boot import open_archive
 from raylite.actors.cold.folder import open_store
 from raylite.actors.follower import records
@@ -77,8 +77,8 @@ def test_later_store_is_neither_opened_nor_claimed_nor_backed_up(tmp_path):
     for attempt in (
         lambda: open_archive(later.address, "system", "database"),
         lambda: marker.claim(later, marker.Marker("system")),
-        lambda: copying.copy_store(later, current, print),
-        lambda: copying.copy_store(current, later, print),
+        lambda: backup.copy_store(later, current, print),
+        lambda: backup.copy_store(current, later, print),
     ):
         with pytest.raises(UnsupportedVersion, match=BOTH_VERSIONS):
             attempt()

@@ -10,7 +10,7 @@ from tests.unit.cold_world import DATABASE, Crash, Log, MemoryStore, begun, rest
 
 from raylite.actors.cold import marker
 from raylite.actors.cold.archive import Archive
-from raylite.actors.cold.copying import copy_store, verify_backup
+from raylite.actors.cold.backup import copy_store, verify_backup
 from raylite.actors.cold.marker import Marker
 from raylite.actors.features.extensions import READER_EXTENSIONS
 from raylite.policies.errors import ForeignDirectory, Unreachable
