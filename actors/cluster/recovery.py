@@ -14,7 +14,7 @@ from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.boot import open_archive
 from raylite.actors.cold.folder import open_store
 from raylite.actors.cold.marker import Marker
-from raylite.actors.cold.rebuild import archive_recovery_entry, plan_recovery
+from raylite.actors.cold.recovery import archive_recovery_entry, plan_recovery
 from raylite.actors.cold.snapshot import Run
 from raylite.actors.platform.machine import boottime, token_hex
 from raylite.actors.startup.data_directory import DataDirectory, DirectoryContents

@@ -28,7 +28,7 @@ from raylite.actors.cluster import (
     survey,
     uv_run,
 )
-from raylite.actors.cold.rebuild import rebuilt_base
+from raylite.actors.cold.recovery import rebuilt_base
 from raylite.actors.core import messages as m
 from raylite.actors.startup import cold_location, data_format
 from raylite.actors.startup.data_directory import DataDirectory, DirectoryContents

@@ -12,7 +12,7 @@ from contextlib import suppress
 
 from raylite.actors.cold.boot import open_archive
 from raylite.actors.cold.prefetch import prefetch
-from raylite.actors.cold.rebuild import history_of
+from raylite.actors.cold.recovery import history_of
 from raylite.actors.core import messages as m
 from raylite.actors.core.history import History
 from raylite.actors.follower.journal import Journal

@@ -11,7 +11,7 @@ import raylite
 from raylite.actors.cold import backup, codec, marker
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.folder import open_store
-from raylite.actors.cold.rebuild import rebuilt_base
+from raylite.actors.cold.recovery import rebuilt_base
 from raylite.actors.cold.restore import restore
 from raylite.actors.local.system import LOCAL_NODE
 from raylite.actors.startup.data_directory import DataDirectory

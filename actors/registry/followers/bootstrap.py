@@ -7,7 +7,7 @@ import contextlib
 from collections.abc import Sequence
 
 from raylite.actors.cold.fork import fork_base
-from raylite.actors.cold.rebuild import rebuilt_base
+from raylite.actors.cold.recovery import rebuilt_base
 from raylite.actors.core import messages as m
 from raylite.actors.core.log_index import LogBase
 from raylite.actors.registry.followers.calls import FollowerCalls

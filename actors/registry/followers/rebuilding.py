@@ -15,7 +15,7 @@ import msgspec
 from raylite.actors.cold.archive import Archive, without_prefix
 from raylite.actors.cold.boot import open_archive
 from raylite.actors.cold.names import folder
-from raylite.actors.cold.rebuild import RescueStore, archive_recovery_entry, plan_recovery
+from raylite.actors.cold.recovery import RescueStore, archive_recovery_entry, plan_recovery
 from raylite.actors.cold.snapshot import Run
 from raylite.actors.cold.uploader import until_clock_set_back
 from raylite.actors.core import messages as m

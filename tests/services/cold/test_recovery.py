@@ -18,7 +18,7 @@ from raylite.actors.cold import marker
 from raylite.actors.cold.folder import open_store
 from raylite.actors.cold.marker import Marker
 from raylite.actors.cold.names import snapshot_folder
-from raylite.actors.cold.rebuild import rebuilt_base
+from raylite.actors.cold.recovery import rebuilt_base
 from raylite.actors.core.log_index import LogBase
 from raylite.actors.primary.archiving import Archiving
 from raylite.actors.primary.primary import Primary

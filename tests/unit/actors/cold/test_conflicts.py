@@ -11,7 +11,7 @@ from raylite.actors.cold import names
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.fork import fork
 from raylite.actors.cold.object_store import ObjectStore
-from raylite.actors.cold.rebuild import RescueStore
+from raylite.actors.cold.recovery import RescueStore
 from raylite.actors.platform import machine
 from raylite.policies import limits
 from raylite.policies.errors import Corrupt, Unreachable

@@ -21,7 +21,7 @@ from tests.unit.cold_world import (
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.fork import fork
 from raylite.actors.cold.names import rescue_folder
-from raylite.actors.cold.rebuild import RescueStore, archive_recovery_entry, plan_recovery, rebuilt_base
+from raylite.actors.cold.recovery import RescueStore, archive_recovery_entry, plan_recovery, rebuilt_base
 from raylite.actors.core.history import History
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.errors import BookmarkError, Corrupt
