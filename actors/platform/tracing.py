@@ -1,6 +1,6 @@
 """OpenTelemetry spans for queries. They need Ray's tracing, which gives every process a tracer provider.
 
-This module imports OpenTelemetry only when it records a span. A caller first checks that `SDK` is in `sys.modules`.
+This module imports OpenTelemetry only when it records a span. A caller first looks for `SDK` in `sys.modules`.
 """
 
 from __future__ import annotations
