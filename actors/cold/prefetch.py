@@ -7,7 +7,7 @@ from pathlib import Path
 
 from raylite.actors.cold import pools
 from raylite.actors.cold.access import ArchiveAccess, ArchiveWorker
-from raylite.actors.cold.boot import catch_up
+from raylite.actors.cold.catch_up import catch_up
 from raylite.actors.storage.directory import Directory
 from raylite.actors.storage.generation import Generation
 from raylite.policies.system import Settings

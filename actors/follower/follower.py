@@ -10,7 +10,7 @@ import os
 from collections.abc import Awaitable
 from contextlib import suppress
 
-from raylite.actors.cold.boot import open_archive
+from raylite.actors.cold.catch_up import open_archive
 from raylite.actors.cold.prefetch import prefetch
 from raylite.actors.cold.recovery import history_of
 from raylite.actors.core import messages as m

@@ -9,7 +9,7 @@ import asyncio
 from contextlib import suppress
 from pathlib import Path
 
-from raylite.actors.cold.boot import open_archive
+from raylite.actors.cold.catch_up import open_archive
 from raylite.actors.core.takeover import Takeover
 from raylite.actors.platform import log
 from raylite.actors.service.service import Service

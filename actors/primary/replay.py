@@ -9,7 +9,7 @@ from functools import partial
 
 from raylite.actors.cold import pools
 from raylite.actors.cold.access import ArchiveAccess
-from raylite.actors.cold.boot import catch_up, catch_up_to
+from raylite.actors.cold.catch_up import catch_up, catch_up_to
 from raylite.actors.core import messages as m
 from raylite.actors.platform import threads
 from raylite.actors.storage.directory import Directory

@@ -14,7 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from raylite.actors.cold.boot import catch_up, catch_up_to, open_archive
+from raylite.actors.cold.catch_up import catch_up, catch_up_to, open_archive
 from raylite.actors.core import replica as core
 from raylite.actors.core.replica import Publish
 from raylite.actors.features.extensions import READER_EXTENSIONS

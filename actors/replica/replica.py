@@ -11,7 +11,7 @@ from pathlib import Path
 
 import msgspec
 
-from raylite.actors.cold.boot import open_archive
+from raylite.actors.cold.catch_up import open_archive
 from raylite.actors.cold.past import PastStateCache
 from raylite.actors.core import messages as m
 from raylite.actors.core import replica as core

@@ -9,7 +9,7 @@ from click.testing import CliRunner
 from tests.releases.stored import run, unpack
 
 from raylite.actors.cold import backup, codec, marker
-from raylite.actors.cold.boot import open_archive
+from raylite.actors.cold.catch_up import open_archive
 from raylite.actors.cold.folder import open_store
 from raylite.actors.follower import records
 from raylite.actors.registry.catalogue import schema

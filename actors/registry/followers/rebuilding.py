@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Collection
 import msgspec
 
 from raylite.actors.cold.archive import Archive, without_prefix
-from raylite.actors.cold.boot import open_archive
+from raylite.actors.cold.catch_up import open_archive
 from raylite.actors.cold.names import folder
 from raylite.actors.cold.recovery import RescueStore, archive_recovery_entry, plan_recovery
 from raylite.actors.cold.snapshot import Run

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from tests.services.cold.test_archiving import ColdSystem, archiving_of, until
 
-from raylite.actors.cold import boot, marker
+from raylite.actors.cold import catch_up, marker
 from raylite.actors.core import messages as m
 from raylite.actors.follower.follower import Follower
 from raylite.actors.primary.primary import Primary
@@ -140,7 +140,7 @@ def test_a_primary_uses_its_own_files_as_long_as_cold_storage_leads_on_from_ther
         place = await write(system, 10)
         await archiving_of(primary).flush(place)
         await trimmed(system, place)
-        monkeypatch.setattr(boot, "restore", restore_nothing)
+        monkeypatch.setattr(catch_up, "restore", restore_nothing)
         await restarted(system, "old")
         assert await numbers(system, "primary:shop", place) == list(range(11))
 

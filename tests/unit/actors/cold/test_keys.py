@@ -10,7 +10,7 @@ import pytest
 from tests.unit.cold_world import DATABASE, Log, begun, new_run, upload
 
 from raylite.actors.cold.archive import Archive
-from raylite.actors.cold.boot import catch_up
+from raylite.actors.cold.catch_up import catch_up
 from raylite.actors.cold.manifest import State
 from raylite.actors.cold.restore import restore
 from raylite.actors.cold.snapshot import FilePages

@@ -28,7 +28,7 @@ from tests.unit.log_disk import Disk, PowerLoss
 from tests.unit.s3_server import Server
 
 from raylite.actors.cold.archive import Archive, RestorePlan
-from raylite.actors.cold.boot import catch_up, catch_up_to
+from raylite.actors.cold.catch_up import catch_up, catch_up_to
 from raylite.actors.cold.chain import SegmentChain
 from raylite.actors.cold.folder import open_store
 from raylite.actors.cold.fork import fork
