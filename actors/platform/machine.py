@@ -44,7 +44,7 @@ class Machine:
         """Return the wall clock in microseconds since 1970. It can be wrong, and can jump."""
         return time.time_ns() // 1000
 
-    def boot(self) -> str:
+    def boot_id(self) -> str:
         """Return the id of this boot, which changes when the machine restarts."""
         return _kernel.boot_id()
 

@@ -1,6 +1,6 @@
 """OpenTelemetry spans for queries. They need Ray's tracing, which gives every process a tracer provider.
 
-This module imports OpenTelemetry only when it records a span. A caller first looks for `SDK` in `sys.modules`.
+This module imports OpenTelemetry only when it records a span. A caller first looks for `SDK_MODULE` in `sys.modules`.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from raylite.policies.query import Query
 if TYPE_CHECKING:
     from opentelemetry.trace import Span, Tracer
 
-SDK: Final = "opentelemetry.sdk.trace"
+SDK_MODULE: Final = "opentelemetry.sdk.trace"
 _PARENT: Final = "traceparent"
 _SQL_CHARACTERS: Final = 200
 
 
-def begin(query: Query, database: str) -> tuple[Query, Span]:
+def start_client_span(query: Query, database: str) -> tuple[Query, Span]:
     """Start a client span within the caller's current span. Return the query with the span's context, and the span."""
     from opentelemetry import trace  # noqa: PLC0415 - only if tracing is on
     from opentelemetry.propagate import inject  # noqa: PLC0415 - only if tracing is on
@@ -42,7 +42,7 @@ def begin(query: Query, database: str) -> tuple[Query, Span]:
     return msgspec.structs.replace(query, trace=carrier.get(_PARENT, "")), span
 
 
-def end(span: Span, reply: asyncio.Future[Any]) -> None:
+def end_client_span(span: Span, reply: asyncio.Future[Any]) -> None:
     """End a client span, with an error status if the request failed or was cancelled."""
     from opentelemetry.trace import StatusCode  # noqa: PLC0415 - only if tracing is on
 
@@ -52,7 +52,7 @@ def end(span: Span, reply: asyncio.Future[Any]) -> None:
     span.end()
 
 
-def served(query: Query, actor: str, arrived: float, finished: float, sql_ms: float) -> None:
+def record_server_spans(query: Query, actor: str, arrived: float, finished: float, sql_ms: float) -> None:
     """Record the spans of a query that an actor responds to now: its own, SQLite's, and a primary's wait for a quorum.
 
     Args:

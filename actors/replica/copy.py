@@ -22,7 +22,7 @@ from raylite.actors.platform import machine, threads
 from raylite.actors.platform.machine import boottime, wall_us
 from raylite.actors.replica.file import ReplicaFile
 from raylite.actors.scheduler.job import wait_until
-from raylite.actors.scheduler.read_pool import Counters, ReadPool, Sink
+from raylite.actors.scheduler.read_pool import Counters, ReadPool, ReadSink
 from raylite.actors.scheduler.workers import JobQueue, Workers
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.snapshot import Snapshot, Snapshots, check_file
@@ -50,7 +50,7 @@ class ReplicaDatabase:
     """
 
     def __init__(
-        self, database_id: str, database: str, settings: Settings, workers: Workers, sink: Sink
+        self, database_id: str, database: str, settings: Settings, workers: Workers, sink: ReadSink
     ) -> None:
         self._workers, self._sink = workers, sink
         self.disk_full: StorageFull | None = None
@@ -204,20 +204,20 @@ class ReplicaDatabase:
         return self._reads
 
     def position(self, _deadline: float) -> Bookmark:
-        """See `read_pool.Source`. The position rises before an entry is visible, so it covers a finished read."""
+        """See `read_pool.ReadSource`. The position rises before an entry is visible, so it covers a finished read."""
         assert self._file is not None, "the file is opened before the read pool"
         return self._file.max_visible
 
     def counters(self) -> Counters:
-        """See `read_pool.Source`. A replica forwards the queries that use these values."""
+        """See `read_pool.ReadSource`. A replica forwards the queries that use these values."""
         return 0, 0, 0
 
     def is_committing(self) -> bool:
-        """See `read_pool.Source`."""
+        """See `read_pool.ReadSource`."""
         return False
 
     def needs_wal_restart(self) -> bool:
-        """See `read_pool.Source`. A replica's checkpoint waits for readers by itself."""
+        """See `read_pool.ReadSource`. A replica's checkpoint waits for readers by itself."""
         return False
 
     def apply(self, changes: Sequence[Change]) -> asyncio.Future[None] | None:
@@ -233,7 +233,7 @@ class ReplicaDatabase:
             return self._writer.run(partial(self._open_applier.apply, changes))
         began = boottime()
         self._open_applier.apply(changes)
-        workers.blocked_loop(boottime() - began)
+        workers.add_blocked_time(boottime() - began)
         return None
 
     async def discard_unpublished(self) -> Bookmark:

@@ -46,7 +46,9 @@ _OPEN_REPLICAS: Final[dict[Path, InProcessReplica]] = {}
 def current_boot_id() -> bytes:
     """Return the kernel's boot id, padded to the size of its field in the `marks` file."""
     return (
-        machine.here.boot().encode()[: _MARKS_BYTES - _BOOT_ID_OFFSET].ljust(_MARKS_BYTES - _BOOT_ID_OFFSET)
+        machine.here.boot_id()
+        .encode()[: _MARKS_BYTES - _BOOT_ID_OFFSET]
+        .ljust(_MARKS_BYTES - _BOOT_ID_OFFSET)
     )
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from raylite.actors.scheduler.read_pool import Found, ReadPool
+from raylite.actors.scheduler.read_pool import ReadPool, ReadResult
 from raylite.actors.scheduler.request import Request, Transition
 from raylite.actors.sqlite.execution import Execution
 from raylite.policies.bookmark import Bookmark
@@ -13,16 +13,16 @@ from raylite.policies.errors import Error
 
 
 class PendingReads:
-    """The `read_pool.Sink` of a replica. `restart` ends the replica."""
+    """The `read_pool.ReadSink` of a replica. `restart` ends the replica."""
 
     def __init__(self, restart: Callable[[Error], None]) -> None:
         self._restart: Callable[[Error], None] | None = restart
-        self._results: dict[Request, asyncio.Future[Found]] = {}
+        self._results: dict[Request, asyncio.Future[ReadResult]] = {}
 
-    async def run(self, pool: ReadPool, request: Request) -> Found:
+    async def run(self, pool: ReadPool, request: Request) -> ReadResult:
         """Run a read in the pool and return its result. Raises `Overloaded` if the replica's host is full."""
         pool.admission.check(pool.name, len(self._results))
-        result: asyncio.Future[Found] = asyncio.get_running_loop().create_future()
+        result: asyncio.Future[ReadResult] = asyncio.get_running_loop().create_future()
         self._results[request] = result
         pool.admission.in_flight += 1
         try:

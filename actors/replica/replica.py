@@ -29,7 +29,7 @@ from raylite.actors.replica.following import LogSubscription
 from raylite.actors.replica.reads import PendingReads
 from raylite.actors.scheduler.cursors import Cursor, Cursors
 from raylite.actors.scheduler.past_read import read_past
-from raylite.actors.scheduler.read_pool import Found
+from raylite.actors.scheduler.read_pool import ReadResult
 from raylite.actors.scheduler.request import Request
 from raylite.actors.scheduler.workers import Workers
 from raylite.actors.service.idle_timer import IdleTimer
@@ -190,7 +190,7 @@ class Replica(Service):
             return self.served.answer(query, *found, arrived)
         return self._respond(Request(query, arrived, seconds), found)
 
-    async def _respond(self, request: Request, found: Found | None) -> Payload | None:
+    async def _respond(self, request: Request, found: ReadResult | None) -> Payload | None:
         """Run a read in the pool unless it has run inline. Forward a query that the replica cannot serve."""
         query, request.cursor = request.query, self._cursor(request.query)
         try:

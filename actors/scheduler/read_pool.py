@@ -29,12 +29,12 @@ from raylite.policies.errors import Corrupt, Error, Overloaded, Unreachable
 from raylite.policies.query import Query
 from raylite.policies.sql.hints import SpeedHints
 
-Found = tuple[Execution, Bookmark]
+ReadResult = tuple[Execution, Bookmark]
 """The result of a read, and a log position that covers everything that the read saw."""
 Counters = tuple[int, int, int]
 
 
-class Source(Protocol):
+class ReadSource(Protocol):
     """The database file that a pool reads."""
 
     def position(self, deadline: float) -> Bookmark:
@@ -54,7 +54,7 @@ class Source(Protocol):
         ...
 
 
-class Sink(Protocol):
+class ReadSink(Protocol):
     """Receives the outcome of each request."""
 
     def read_finished(self, request: Request, execution: Execution, position: Bookmark) -> None:
@@ -124,8 +124,8 @@ class ReadPool:
         path: str,
         config: Config,
         workers: Workers,
-        source: Source,
-        sink: Sink,
+        source: ReadSource,
+        sink: ReadSink,
         *,
         on_primary: bool,
         extensions: Extensions,
@@ -161,7 +161,7 @@ class ReadPool:
         """Whether a read is running that may keep the WAL from restarting for a long time."""
         return len(self._general) < limits.READ_CONNECTIONS or self._running_isolated > 0
 
-    def read_inline(self, query: Query, seconds: float) -> Found | None:
+    def read_inline(self, query: Query, seconds: float) -> ReadResult | None:
         """Run a read on the event loop if its SQL was fast before. Return None if the read needs `submit`."""
         if not self._allows_inline:
             return None
@@ -177,7 +177,7 @@ class ReadPool:
         finally:
             engine.on_loop = False
         took = boottime() - began
-        self._workers.blocked_loop(took)
+        self._workers.add_blocked_time(took)
         if execution.slow_sql or took > limits.SLOW_SECONDS:
             self._hints.forget(query.statements)
         return None if execution.slow_sql else (execution, source.position(began + seconds))
@@ -338,11 +338,11 @@ class ReadPool:
     ) -> None:
         source = self._source
 
-        def read() -> Found:
+        def read() -> ReadResult:
             execution = execute(request.query, request.deadline - boottime(), source.counters())
             return execution, source.position(request.deadline)
 
-        def done(job: Job[Found]) -> None:
+        def done(job: Job[ReadResult]) -> None:
             del self._running[reader]
             release()
             if request.cursor is not None and request.cursor.has_responded:
@@ -358,7 +358,7 @@ class ReadPool:
             read, done, partial(self._watch, reader, request), wait=not request.query.only_reads
         )
 
-    def _finish(self, request: Request, job: Job[Found]) -> None:
+    def _finish(self, request: Request, job: Job[ReadResult]) -> None:
         try:
             execution, position = job.result()
         except Error as error:
@@ -386,7 +386,7 @@ class ReadPool:
             reader.interrupt()
         if isinstance(reader, _Connection) and reader.engine and (error := check_overrun(reader.engine)):
             self._sink.fail(request, error)
-            self._workers.note_stuck()
+            self._workers.mark_stuck()
             self._sink.stuck(error)
 
     def _expired(self, request: Request) -> None:

@@ -41,7 +41,7 @@ class Workers:
         """Whether the loop may spend more time on SQL before it handles other events, such as heartbeats."""
         return self._threads.may_block_loop
 
-    def blocked_loop(self, seconds: float) -> None:
+    def add_blocked_time(self, seconds: float) -> None:
         """Count time for which SQL blocked the loop."""
         self._threads.add_blocked_time(seconds)
 
@@ -84,12 +84,12 @@ class Workers:
         """Call `callback` on the loop whenever the database should release its caches. No job is running then."""
         self._idle_callbacks.append(callback)
 
-    def note_activity(self) -> None:
+    def record_activity(self) -> None:
         """Postpone the callbacks of `on_idle`, and make sure that they are called again."""
         if not self._is_stopped:
             self.resources.idle_detector.record_activity(self._became_idle)
 
-    def note_stuck(self) -> None:
+    def mark_stuck(self) -> None:
         """Watch the running jobs less often, because one of them cannot be stopped."""
         self._tenant.is_stuck = True
 
@@ -109,7 +109,7 @@ class Workers:
 
     def _became_idle(self) -> None:
         if self._tenant.jobs:
-            self.note_activity()
+            self.record_activity()
             return
         try:
             for callback in self._idle_callbacks:

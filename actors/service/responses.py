@@ -58,7 +58,7 @@ class Responder:
         """
         if query.trace:
             sql_ms = sum(one.meta.duration_ms for one in execution.results)
-            tracing.served(query, self._actor, began, boottime() if ran is None else ran, sql_ms)
+            tracing.record_server_spans(query, self._actor, began, boottime() if ran is None else ran, sql_ms)
         work, host = self.work, self._host
         texts = chain(query.statements, cycle(query.statements[-1:]))  # A script has many results.
         for statement, result in zip(texts, execution.results, strict=False):

@@ -349,5 +349,5 @@ def _journal(path: Path, number: int) -> JournalDirectory | None:
             "the file that identifies the follower cannot be decoded",
         ) from error
     stat = path.stat()
-    boot = machine.here.boot()
+    boot = machine.here.boot_id()
     return JournalDirectory(number, owner.system_id, str(path), f"{boot}/{stat.st_dev}/{stat.st_ino}")

@@ -132,7 +132,7 @@ class Directory:
                     str(path), f"the directory is locked by another process (waited {seconds:g} s)"
                 ) from error
             if _is_same_file(path / _LOCK, lock):
-                return cls(path, lock, machine.here.boot())
+                return cls(path, lock, machine.here.boot_id())
             os.close(lock)
 
     @classmethod

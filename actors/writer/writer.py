@@ -130,7 +130,7 @@ class Writer:
         self._is_scheduling = False
         file.memory, self._allows_inline = workers.resources.memory, workers.resources.allows_inline
         workers.on_idle(self._release_memory)
-        workers.note_activity()
+        workers.record_activity()
 
     @property
     def is_executing(self) -> bool:
@@ -433,7 +433,7 @@ class Writer:
         running = self._running or ()
         if len(running) > 1 and boottime() < max(one.deadline for one in running) + limits.STUCK_SECONDS:
             return  # a group is interrupted early, but its queries have their own timeouts
-        self._workers.note_stuck()
+        self._workers.mark_stuck()
         self._owner.stuck(error)  # from here on no log entry leaves this process
         self.stop()
         reason = f"another query that was to commit together with this one failed: {error.summary}"

@@ -47,8 +47,8 @@ def read_directly(
     began, answer, span = boottime(), None, None
     if not query.expect_read:
         query = msgspec.structs.replace(query, expect_read=True)
-    if tracing.SDK in sys.modules:
-        query, span = tracing.begin(query, destination.name)
+    if tracing.SDK_MODULE in sys.modules:
+        query, span = tracing.start_client_span(query, destination.name)
     replica_file = None if query.primary else destination.directory.replica_file(route)
     if replica_file is not None and (found := replica_file.read(query, seen)) is not None:
         execution, bookmark = found

@@ -105,9 +105,9 @@ class Request(abc.ABC):
         self._began = loop.time()
         self._began_precisely = boottime()  # uvloop's clock has a resolution of one millisecond
         self.reply = loop.create_future()
-        if tracing.SDK in sys.modules:
-            self._query, span = tracing.begin(self._query, destination.name)
-            self.reply.add_done_callback(partial(tracing.end, span))
+        if tracing.SDK_MODULE in sys.modules:
+            self._query, span = tracing.start_client_span(self._query, destination.name)
+            self.reply.add_done_callback(partial(tracing.end_client_span, span))
         query = self._query
         route = destination.directory.known(destination.name)
         if route is not None and route.database_id == query.database:

@@ -22,7 +22,7 @@ class Kernel(Protocol):
         """Replace those defaults of the operating system that raylite cannot run with."""
 
     def boot_id(self) -> str:
-        """See `Machine.boot`."""
+        """See `Machine.boot_id`."""
 
     def sync_data(self, descriptor: int) -> None:
         """See `Machine.sync_data`."""

@@ -45,7 +45,7 @@ class Simulated(Machine):
         node = self._node()
         return EPOCH_US + int(self._loop.now * 1e6) + (node.wall_us if node else 0)
 
-    def boot(self) -> str:
+    def boot_id(self) -> str:
         node = self._node()
         return f"boot {node.boots}" if node else "boot"
 

@@ -152,7 +152,7 @@ def test_after_a_restart_of_the_machine_a_copy_is_none_before_its_replica_is_bac
     tmp_path: Path, copy: Copy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It was not synced; and the clock may show any time, that of the replica's last sign of life, too."""
-    monkeypatch.setattr(machine.here, "boot", lambda: "another")
+    monkeypatch.setattr(machine.here, "boot_id", lambda: "another")
     assert InProcessReplica.find(tmp_path / "replica") is None
 
 

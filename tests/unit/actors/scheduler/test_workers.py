@@ -93,7 +93,7 @@ def test_waiting_start_calls_done_before_it_returns(monkeypatch: pytest.MonkeyPa
 
 def test_blocking_budget_is_restored_when_the_loop_runs() -> None:
     async def case(workers: Workers) -> None:
-        workers.blocked_loop(limits.SLOW_SECONDS)
+        workers.add_blocked_time(limits.SLOW_SECONDS)
         allowed = [workers.may_block_loop]
         await asyncio.sleep(0)
         assert [*allowed, workers.may_block_loop] == [False, True]
