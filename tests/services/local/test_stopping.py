@@ -30,7 +30,7 @@ def run(directory, case):
         try:
             system.start_primary()
             await system.query("primary:shop", "CREATE TABLE t (n)")
-            await system.stop_actor("primary:shop")
+            await system.end("primary:shop")
             await case(system)
         finally:
             await system.stop()
@@ -59,7 +59,7 @@ class Pause:
     async def stop(self, system, actor, meanwhile=lambda: None):
         """Stop an actor while its thread is held. Return whether the stop waited for the thread."""
         assert await asyncio.to_thread(self.reached.wait, 30)
-        stopping = asyncio.ensure_future(system.stop_actor(actor))
+        stopping = asyncio.ensure_future(system.end(actor))
         _, pending = await asyncio.wait([stopping], timeout=0.2)
         meanwhile()
         self.resume.set()
