@@ -25,8 +25,8 @@ from raylite.actors.platform.machine import boottime, wall
 from raylite.actors.platform.shutdown import Shutdown
 from raylite.actors.ports.cluster import Surroundings
 from raylite.actors.replica.copy import ReplicaDatabase, VisiblePosition
-from raylite.actors.replica.following import LogSubscription
 from raylite.actors.replica.reads import PendingReads
+from raylite.actors.replica.subscription import LogSubscription
 from raylite.actors.scheduler.cursors import Cursor, Cursors
 from raylite.actors.scheduler.past_read import read_past
 from raylite.actors.scheduler.read_pool import ReadResult

@@ -8,7 +8,7 @@ from tests.simulation.system.helpers import insert, played, rows, until, used
 from tests.simulation.system.test_watch import PRIMARY, REPLICA, near_session
 from tests.simulation.system.workload import Ledger, prepared
 
-from raylite.actors.replica.following import LogSubscription
+from raylite.actors.replica.subscription import LogSubscription
 from raylite.policies.errors import DatabaseNotFound
 from raylite.policies.system import REGISTRY
 
