@@ -20,7 +20,7 @@ from raylite.actors.cold.codec import CHECKSUM_BYTES, checksum, compress, decomp
 from raylite.actors.cold.manifest import Manifest, SnapshotChunkRef, State, write_manifest
 from raylite.actors.cold.names import SNAPSHOT_CHUNK_DIGEST_BYTES, SnapshotChunkName
 from raylite.actors.cold.store import Store, fetch_range
-from raylite.actors.storage.wal_format import EMPTY, PAGE_SIZE
+from raylite.actors.storage.wal_format import EMPTY_DATABASE, PAGE_SIZE
 from raylite.policies.bookmark import origin
 from raylite.policies.errors import Corrupt, Unreachable
 from raylite.policies.limits import COLD_CHUNK_BYTES, COLD_OBJECT_BYTES, COLD_RUN_SECONDS
@@ -59,7 +59,7 @@ class EmptyDatabasePages(msgspec.Struct, frozen=True):
 
     def read(self, first: int, count: int) -> bytes:
         """See `PageSource.read`."""
-        return EMPTY[(first - 1) * PAGE_SIZE : (first - 1 + count) * PAGE_SIZE]
+        return EMPTY_DATABASE[(first - 1) * PAGE_SIZE : (first - 1 + count) * PAGE_SIZE]
 
 
 class Run(msgspec.Struct, frozen=True):

@@ -28,7 +28,7 @@ from raylite.actors.core.chunk import decode_pages, describe, outcomes_of
 from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.actors.storage.directory import DATABASE, Directory, FileRecord, remove_generation, stop_readers
 from raylite.actors.storage.files import as_storage_full, write_all
-from raylite.actors.storage.wal_format import EMPTY, PAGE_SIZE
+from raylite.actors.storage.wal_format import EMPTY_DATABASE, PAGE_SIZE
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.errors import Corrupt, Unreachable
 
@@ -85,7 +85,7 @@ class Generation:
 
         def write(path: Path) -> None:
             try:
-                path.write_bytes(EMPTY)
+                path.write_bytes(EMPTY_DATABASE)
             except OSError as error:
                 raise as_storage_full(error, str(path)) from error
 

@@ -52,7 +52,7 @@ def _empty_database() -> bytes:
     return (header + schema).ljust(PAGE_SIZE, b"\0")
 
 
-EMPTY: Final[bytes] = _empty_database()
+EMPTY_DATABASE: Final[bytes] = _empty_database()
 """The empty database from which every log starts: page 1 in WAL mode, with the same bytes on every machine.
 
 It follows https://sqlite.org/fileformat2.html, sections 1.3 and 1.6: 4096-byte pages, UTF-8, and write and read version

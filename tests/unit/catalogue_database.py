@@ -6,7 +6,7 @@ from pathlib import Path
 
 from raylite.actors.registry.catalogue.catalogue import Catalogue
 from raylite.actors.sqlite.engine import Engine
-from raylite.actors.storage.wal_format import EMPTY
+from raylite.actors.storage.wal_format import EMPTY_DATABASE
 from raylite.policies.errors import Error
 from raylite.policies.query import Answer, Failure, Query, to_failure
 
@@ -15,7 +15,7 @@ class CatalogueDatabase:
     """Where the catalogue is kept. refusal: why nothing may be written now."""
 
     def __init__(self, path: Path) -> None:
-        path.write_bytes(EMPTY)
+        path.write_bytes(EMPTY_DATABASE)
         self.engine = Engine.writer(str(path))
         self.refusal: Error | None = None
         self.catalogue = Catalogue("registry", self._ask)

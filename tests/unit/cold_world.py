@@ -23,7 +23,7 @@ from raylite.actors.core.chunk import decode_pages
 from raylite.actors.core.entry_writer import EntryWriter, NewChunk, WalChunk
 from raylite.actors.sqlite.connection import connect
 from raylite.actors.storage.files import RealFiles
-from raylite.actors.storage.wal_format import EMPTY, PAGE_SIZE
+from raylite.actors.storage.wal_format import EMPTY_DATABASE, PAGE_SIZE
 from raylite.actors.writer.wal_reader import WalReader
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.errors import Error
@@ -138,7 +138,7 @@ class Log:
         database_id: str = DATABASE,
         epoch: int = 1,
         start: Bookmark | None = None,
-        image: bytes = EMPTY,
+        image: bytes = EMPTY_DATABASE,
     ) -> None:
         directory.mkdir(parents=True, exist_ok=True)
         self.path = directory / "log.db"

@@ -21,7 +21,7 @@ from raylite.actors.sqlite.connection import connect
 from raylite.actors.storage.directory import Directory
 from raylite.actors.storage.files import WalMedium
 from raylite.actors.storage.generation import Generation
-from raylite.actors.storage.wal_format import EMPTY, PAGE_SIZE
+from raylite.actors.storage.wal_format import EMPTY_DATABASE, PAGE_SIZE
 from raylite.actors.writer.wal_reader import WalCommit, WalReader
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.query import Value
@@ -82,7 +82,7 @@ class Primary:
     def __init__(self, directory: Path, epoch: int = 1, cache_pages: int = 0) -> None:
         directory.mkdir(parents=True, exist_ok=True)
         self.path = directory / "primary.db"
-        self.path.write_bytes(EMPTY)
+        self.path.write_bytes(EMPTY_DATABASE)
         self.epoch = epoch
         self.per_chunk = 4
         self.keeps_states = True

@@ -27,7 +27,7 @@ from raylite.actors.cold.names import SegmentName
 from raylite.actors.cold.restore import restore
 from raylite.actors.cold.snapshot import Run
 from raylite.actors.storage.files import RealFiles
-from raylite.actors.storage.wal_format import EMPTY
+from raylite.actors.storage.wal_format import EMPTY_DATABASE
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.errors import BookmarkError, Corrupt, Unreachable
 from raylite.policies.limits import COLD_CHUNK_BYTES, COLD_RUN_SECONDS
@@ -72,7 +72,7 @@ def test_an_archive_begins_with_the_empty_database(archive: Archive, tmp_path: P
     held = archive.held()
     assert held is not None
     assert held.newest.bookmark == origin(DATABASE)
-    assert restored(archive, origin(DATABASE), tmp_path / "r") == EMPTY
+    assert restored(archive, origin(DATABASE), tmp_path / "r") == EMPTY_DATABASE
     assert archive.bootstrap(new_run()) == held.manifest, "the same at each call"
 
 

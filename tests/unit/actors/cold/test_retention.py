@@ -30,7 +30,7 @@ from raylite.actors.cold.names import pin_name
 from raylite.actors.cold.retention import Retention, RetentionResult
 from raylite.actors.cold.snapshot import write_snapshot
 from raylite.actors.cold.timeline import entry_at_time, restorable_range
-from raylite.actors.storage.wal_format import EMPTY, PAGE_SIZE
+from raylite.actors.storage.wal_format import EMPTY_DATABASE, PAGE_SIZE
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import BookmarkError, Corrupt, ParameterError
 from raylite.policies.limits import COLD_CLOCK_SECONDS, COLD_GRACE_SECONDS, COLD_RETENTION_SECONDS
@@ -341,7 +341,7 @@ def test_a_fork_of_a_fork_that_is_made_during_a_retention_pass_keeps_what_its_pa
             store.fail = lambda _operation, _name: None
             fork(Archive(store, FORK), "5ec0", made.state.bookmark, lambda: 0.0)
             state = State(FORK, Bookmark(1, 2, made.state.bookmark.history, bytes(12)), 0, 1)
-            write_snapshot(store, ImagePages(state, EMPTY), None, new_run())
+            write_snapshot(store, ImagePages(state, EMPTY_DATABASE), None, new_run())
             store.delete(str(made.state.name))
 
     store.fail = move_on

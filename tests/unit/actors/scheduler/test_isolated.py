@@ -19,7 +19,7 @@ from raylite.actors.scheduler.isolated import IsolatedReader
 from raylite.actors.scheduler.isolated_protocol import DatabaseFile
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import Execution
-from raylite.actors.storage.wal_format import EMPTY
+from raylite.actors.storage.wal_format import EMPTY_DATABASE
 from raylite.policies.config import DEFAULT_CONFIG, Config
 from raylite.policies.errors import Cancelled, Error, Interrupted, LimitExceeded, Unreachable
 from raylite.policies.query import Mode, Query, Statement, Value
@@ -42,7 +42,7 @@ class Reader(IsolatedReader):
 
 @pytest.fixture
 def path(tmp_path: Path) -> str:
-    (tmp_path / "db").write_bytes(EMPTY)
+    (tmp_path / "db").write_bytes(EMPTY_DATABASE)
     return str(tmp_path / "db")
 
 

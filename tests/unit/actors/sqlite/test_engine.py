@@ -16,7 +16,7 @@ from raylite.actors.sqlite.connection import connect
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import Execution, GroupRolledBack
 from raylite.actors.sqlite.statement_run import StatementRun
-from raylite.actors.storage.wal_format import EMPTY
+from raylite.actors.storage.wal_format import EMPTY_DATABASE
 from raylite.policies.config import DEFAULT_CONFIG, Config
 from raylite.policies.errors import (
     ConstraintError,
@@ -35,7 +35,7 @@ class Database:
 
     def __init__(self, folder: Path, config: Config = DEFAULT_CONFIG) -> None:
         self.path = folder / "db"
-        self.path.write_bytes(EMPTY)
+        self.path.write_bytes(EMPTY_DATABASE)
         self.commits: list[int] = []
         self.writer = Engine.writer(
             str(self.path),
@@ -227,7 +227,7 @@ def test_a_script_is_split_by_sqlite_and_commits_statement_by_statement(database
 
 def test_commits_of_a_script_are_handed_on_before_the_next_statement_runs(tmp_path: Path) -> None:
     path = tmp_path / "db"
-    path.write_bytes(EMPTY)
+    path.write_bytes(EMPTY_DATABASE)
     seen: list[Value] = []
     other = connect(str(path), apsw.SQLITE_OPEN_READONLY)
     engine = Engine.writer(
@@ -298,7 +298,7 @@ def test_after_a_commit_that_was_never_handed_on_nothing_is_run(
         raise MemoryError
 
     path = tmp_path / "db"
-    path.write_bytes(EMPTY)
+    path.write_bytes(EMPTY_DATABASE)
     handed_on: list[int] = []
     engine = Engine.writer(str(path), lambda frames, _: handed_on.append(frames))
     with monkeypatch.context() as patch:
@@ -313,7 +313,7 @@ def test_after_a_commit_that_was_never_handed_on_nothing_is_run(
 
 def test_an_on_commit_that_raises_ends_the_engine(tmp_path: Path) -> None:
     path = tmp_path / "db"
-    path.write_bytes(EMPTY)
+    path.write_bytes(EMPTY_DATABASE)
 
     def refuse(_frames: int, _done: Sequence[Execution]) -> None:
         raise Corrupt("the WAL", "frame 1", "test")
@@ -329,7 +329,7 @@ def test_an_on_commit_that_raises_ends_the_engine(tmp_path: Path) -> None:
 
 def test_an_on_commit_that_raises_ends_a_script_at_once(tmp_path: Path) -> None:
     path = tmp_path / "db"
-    path.write_bytes(EMPTY)
+    path.write_bytes(EMPTY_DATABASE)
     calls: list[int] = []
 
     def refuse(frames: int, _done: Sequence[Execution]) -> None:
@@ -363,7 +363,7 @@ def test_nothing_is_checkpointed_unless_asked_not_even_at_the_close(tmp_path: Pa
     for _ in range(1100):
         made.run("INSERT INTO t VALUES (hex(randomblob(4000)))")
     made.writer.close()
-    assert made.path.read_bytes() == EMPTY
+    assert made.path.read_bytes() == EMPTY_DATABASE
     again = Engine.writer(str(made.path))
     frames, copied = again.checkpoint_passive()
     assert frames == copied > 1000
@@ -387,7 +387,7 @@ def test_only_an_existing_database_in_wal_mode_opens(tmp_path: Path) -> None:
 def test_closing_twice_is_harmless_and_interrupting_a_closed_engine_too(
     database: Database, tmp_path: Path
 ) -> None:
-    (tmp_path / "other").write_bytes(EMPTY)
+    (tmp_path / "other").write_bytes(EMPTY_DATABASE)
     engine = Engine.writer(str(tmp_path / "other"))
     engine.close()
     engine.close()
@@ -461,7 +461,7 @@ def impatient(engine: Engine, mode: Mode, *texts: str, budget_seconds: float = -
 
 
 def test_what_has_only_read_for_long_is_put_aside(database: Database, tmp_path: Path) -> None:
-    (tmp_path / "other").write_bytes(EMPTY)
+    (tmp_path / "other").write_bytes(EMPTY_DATABASE)
     database.run("CREATE TABLE u (a)")
     for found, text in (
         (impatient(database.writer, Mode.RUN, LONG, budget_seconds=0.0001), LONG),
@@ -510,7 +510,7 @@ def test_a_commit_has_begun_before_others_may_see_it_and_ends_once_it_was_handed
     database.writer.execute_group([query(Mode.RUN, Statement("INSERT INTO u VALUES (5)"))], 1.0)
     database.run("VACUUM")
     database.run("CREATE VIRTUAL TABLE f USING fts5 (a)")
-    (tmp_path / "other").write_bytes(EMPTY)
+    (tmp_path / "other").write_bytes(EMPTY_DATABASE)
     database.writer.replace(open_immutable(tmp_path / "other"))
     assert len(open_ones) == len(database.commits) == 9
     assert set(open_ones) == {1}
@@ -548,7 +548,7 @@ def test_inline_read_with_few_slow_steps_leaves_the_loop(
 def test_a_whole_file_after_a_shared_transaction_that_failed_is_handed_on(
     database: Database, tmp_path: Path
 ) -> None:
-    (tmp_path / "other").write_bytes(EMPTY)
+    (tmp_path / "other").write_bytes(EMPTY_DATABASE)
     with pytest.raises(GroupRolledBack):
         database.writer.execute_group([query(Mode.RUN, Statement("INSERT INTO nowhere VALUES (5)"))], 1.0)
     database.writer.replace(open_immutable(tmp_path / "other"))
@@ -560,7 +560,7 @@ def test_after_a_commit_that_was_not_handed_on_nothing_runs_together_or_is_repla
     def fail(_frames: int, _done: Sequence[Execution]) -> None:
         raise OSError("the WAL cannot be read")
 
-    (tmp_path / "db").write_bytes(EMPTY)
+    (tmp_path / "db").write_bytes(EMPTY_DATABASE)
     writer = Engine.writer(str(tmp_path / "db"), fail, extensions=WRITER_EXTENSIONS)
     with pytest.raises(OSError, match="cannot be read"):
         run(writer, "CREATE TABLE t (a)")

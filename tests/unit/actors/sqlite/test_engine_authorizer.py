@@ -8,7 +8,7 @@ import pytest
 from raylite.actors.sqlite.authorizer import PRAGMAS, PragmaUse, is_vacuum
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import Execution
-from raylite.actors.storage.wal_format import EMPTY
+from raylite.actors.storage.wal_format import EMPTY_DATABASE
 from raylite.policies.errors import NotAllowed, StatementError
 from raylite.policies.query import Mode, Query, Statement, Value
 
@@ -16,7 +16,7 @@ from raylite.policies.query import Mode, Query, Statement, Value
 @pytest.fixture
 def engine(tmp_path: Path) -> Iterator[Engine]:
     path = tmp_path / "db"
-    path.write_bytes(EMPTY)
+    path.write_bytes(EMPTY_DATABASE)
     made = Engine.writer(str(path))
     run(made, "CREATE TABLE t (id INTEGER PRIMARY KEY, name TEXT, CHECK (id > 0))")
     yield made

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from raylite.actors.sqlite.apsw_types import Connection
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import Execution
-from raylite.actors.storage.wal_format import EMPTY
+from raylite.actors.storage.wal_format import EMPTY_DATABASE
 from raylite.policies.errors import StatementError
 from raylite.policies.query import Mode, Query, Statement
 
@@ -30,7 +30,7 @@ def run(engine: Engine, sql: str) -> Execution:
 
 @pytest.fixture
 def writer(tmp_path: Path) -> Iterator[Engine]:
-    (tmp_path / "db").write_bytes(EMPTY)
+    (tmp_path / "db").write_bytes(EMPTY_DATABASE)
     with closing(Engine.writer(str(tmp_path / "db"))) as engine:
         run(engine, "CREATE TABLE t (id INTEGER PRIMARY KEY)")
         yield engine

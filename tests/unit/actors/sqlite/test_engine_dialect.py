@@ -9,7 +9,7 @@ import pytest
 from raylite.actors.sqlite.d1_rules import LIMITS
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import Execution
-from raylite.actors.storage.wal_format import EMPTY
+from raylite.actors.storage.wal_format import EMPTY_DATABASE
 from raylite.policies.query import Dialect, Mode, Query, Statement, StatementMeta, Value
 
 WIDE = f"CREATE TABLE wide ({', '.join(f'c{n}' for n in range(LIMITS[apsw.SQLITE_LIMIT_COLUMN] + 1))})"
@@ -20,7 +20,7 @@ DEEP = f"SELECT {'abs(' * DEPTH}1{')' * DEPTH} AS n"
 @pytest.fixture
 def writer(tmp_path: Path) -> Iterator[Engine]:
     path = tmp_path / "db"
-    path.write_bytes(EMPTY)
+    path.write_bytes(EMPTY_DATABASE)
     made = Engine.writer(str(path))
     run(made, "CREATE TABLE t (id INTEGER PRIMARY KEY, name TEXT)")
     yield made

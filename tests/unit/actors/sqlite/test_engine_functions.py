@@ -17,14 +17,14 @@ from raylite.actors.sqlite.apsw_types import Cursor, viewed
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.sqlite.functions import add_functions
-from raylite.actors.storage.wal_format import EMPTY
+from raylite.actors.storage.wal_format import EMPTY_DATABASE
 from raylite.policies.errors import ConstraintError, StatementError
 from raylite.policies.query import Dialect, Mode, Query, Statement
 
 
 @pytest.fixture
 def path(tmp_path: Path) -> Path:
-    (tmp_path / "db").write_bytes(EMPTY)
+    (tmp_path / "db").write_bytes(EMPTY_DATABASE)
     return tmp_path / "db"
 
 

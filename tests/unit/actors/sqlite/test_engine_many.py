@@ -9,7 +9,7 @@ import pytest
 
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import Execution
-from raylite.actors.storage.wal_format import EMPTY
+from raylite.actors.storage.wal_format import EMPTY_DATABASE
 from raylite.policies import limits
 from raylite.policies.errors import ConstraintError, LimitExceeded, NotAllowed, ParameterError
 from raylite.policies.query import Mode, Query, Statement, StatementMeta, Value
@@ -19,7 +19,7 @@ INSERT = "INSERT INTO t (id, name) VALUES (?, ?)"
 
 @pytest.fixture
 def engine(tmp_path: Path) -> Iterator[Engine]:
-    (tmp_path / "db").write_bytes(EMPTY)
+    (tmp_path / "db").write_bytes(EMPTY_DATABASE)
     commits = list[int]()
     made = Engine.writer(str(tmp_path / "db"), lambda frames, _: commits.append(frames))
     execute(made, "CREATE TABLE t (id INTEGER PRIMARY KEY, name TEXT UNIQUE)", [()])

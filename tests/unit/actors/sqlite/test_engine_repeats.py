@@ -16,7 +16,7 @@ from raylite.actors.sqlite.connection import CACHED_STATEMENTS
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import Execution, GroupRolledBack
 from raylite.actors.sqlite.trace import Tracer
-from raylite.actors.storage.wal_format import EMPTY
+from raylite.actors.storage.wal_format import EMPTY_DATABASE
 from raylite.policies.config import DEFAULT_CONFIG, Config
 from raylite.policies.errors import LimitExceeded, NotAllowed, StatementError
 from raylite.policies.query import Dialect, Mode, Query, Statement, Value
@@ -88,7 +88,7 @@ class Database:
 
     def __init__(self, folder: Path, config: Config = DEFAULT_CONFIG) -> None:
         path = folder / "db"
-        path.write_bytes(EMPTY)
+        path.write_bytes(EMPTY_DATABASE)
         self.commits = 0
         self.writer = Engine.writer(str(path), self._committed, config)
         self.ask(query((TABLE, ())))

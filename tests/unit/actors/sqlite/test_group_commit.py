@@ -10,7 +10,7 @@ import pytest
 
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import Execution, GroupRolledBack
-from raylite.actors.storage.wal_format import EMPTY
+from raylite.actors.storage.wal_format import EMPTY_DATABASE
 from raylite.policies.errors import Error
 from raylite.policies.query import Dialect, Mode, Query, Statement, Value
 
@@ -28,7 +28,7 @@ class Database:
 
     def __init__(self, folder: Path) -> None:
         path = folder / "db"
-        path.write_bytes(EMPTY)
+        path.write_bytes(EMPTY_DATABASE)
         self.commits: list[Sequence[Execution]] = []
         self.engine = Engine.writer(str(path), lambda _, done: self.commits.append(done))
         self.run("CREATE TABLE t (id INTEGER PRIMARY KEY, a UNIQUE)")

@@ -19,7 +19,7 @@ from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.storage.directory import Directory, FileRecord, encode_keys_file
 from raylite.actors.storage.generation import FileReplay, Generation
-from raylite.actors.storage.wal_format import EMPTY, PAGE_SIZE
+from raylite.actors.storage.wal_format import EMPTY_DATABASE, PAGE_SIZE
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.errors import Corrupt, Unreachable
 
@@ -101,7 +101,7 @@ def test_who_does_not_get_a_directory_takes_a_fresh_one_that_is_removed_later(tm
 
 def test_a_first_generation_is_the_empty_image_at_the_origin(directory: Directory) -> None:
     generation = Generation.begin(directory, DATABASE)
-    assert generation.database.read_bytes() == EMPTY
+    assert generation.database.read_bytes() == EMPTY_DATABASE
     assert generation.certain == origin(DATABASE)
     assert generation.goal is None
     assert generation.reset_reason == ""
@@ -231,7 +231,11 @@ def test_a_first_page_with_an_impossible_size_costs_the_file_and_not_the_start(
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, limit)
     assert "page 1 gives an invalid database size" in again.reset_reason
-    assert (again.certain, again.goal, again.database.read_bytes()) == (origin(DATABASE), None, EMPTY)
+    assert (again.certain, again.goal, again.database.read_bytes()) == (
+        origin(DATABASE),
+        None,
+        EMPTY_DATABASE,
+    )
     replay(again, primary.entries, primary.tail)
     assert again.database.read_bytes() == primary.path.read_bytes()
 
@@ -256,7 +260,7 @@ def change(directory: Directory, record: FileRecord | None, what: str) -> None:
         case "no file":
             database.unlink()
         case "two files":
-            (directory.next_folder() / "database").write_bytes(EMPTY)
+            (directory.next_folder() / "database").write_bytes(EMPTY_DATABASE)
         case "half a page":
             with database.open("r+b") as file:
                 file.truncate(PAGE_SIZE + 100)
@@ -287,7 +291,7 @@ def test_whatever_is_doubtful_is_thrown_away_and_said(
     change(directory, directory.read_record(), what)
     generation = Generation.begin(directory, DATABASE)
     assert generation.reset_reason
-    assert generation.database.read_bytes() == EMPTY
+    assert generation.database.read_bytes() == EMPTY_DATABASE
     assert (generation.certain, generation.goal) == (origin(DATABASE), None)
     assert directory.folders() == [generation.path]
 
@@ -305,13 +309,13 @@ def test_a_forgotten_copy_begins_empty(directory: Directory, primary: Primary) -
     forgotten.set_certain(primary.entries[0].position)
     generation = Generation.begin(directory, DATABASE)
     assert generation.certain == origin(DATABASE)
-    assert generation.database.read_bytes() == EMPTY
+    assert generation.database.read_bytes() == EMPTY_DATABASE
 
 
 def test_a_process_that_died_before_its_first_record_leaves_nothing_that_counts(directory: Directory) -> None:
     (directory.next_folder() / "database").write_bytes(b"x" * PAGE_SIZE)
     generation = Generation.begin(directory, DATABASE)
-    assert generation.database.read_bytes() == EMPTY
+    assert generation.database.read_bytes() == EMPTY_DATABASE
 
 
 @pytest.mark.parametrize(

@@ -19,7 +19,7 @@ from raylite.actors.sqlite.connection import connect
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.storage.directory import Directory
 from raylite.actors.storage.generation import Generation
-from raylite.actors.storage.wal_format import EMPTY
+from raylite.actors.storage.wal_format import EMPTY_DATABASE
 from raylite.actors.writer.file import PrimaryFile
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.errors import Corrupt, StorageFull
@@ -84,14 +84,14 @@ def test_no_page_reaches_the_file_while_an_entry_is_not_committed(copy: Copy) ->
     copy.write()
     size = copy.file.checkpoint(committed)
     assert size > 0
-    assert copy.image == EMPTY
+    assert copy.image == EMPTY_DATABASE
     assert copy.record() == (origin(DATABASE), None)
 
 
 def test_another_entry_of_the_same_sequence_is_no_confirmation(copy: Copy) -> None:
     last = copy.write()
     copy.file.checkpoint(Bookmark(2, last.sequence, last.history, bytes(12)))
-    assert copy.image == EMPTY
+    assert copy.image == EMPTY_DATABASE
 
 
 def test_once_all_is_committed_the_file_alone_holds_it_and_the_record_says_so(
@@ -140,7 +140,7 @@ def test_a_record_that_cannot_be_written_ends_the_checkpoint_before_it_begins(co
     blocked.mkdir()
     with pytest.raises(OSError, match="Is a directory"):
         copy.file.checkpoint(last)
-    assert copy.image == EMPTY
+    assert copy.image == EMPTY_DATABASE
     blocked.rmdir()
     assert copy.file.checkpoint(last) == 0
 
@@ -181,7 +181,7 @@ def test_a_goal_that_is_beyond_the_log_is_corruption(copy: Copy) -> None:
     copy.generation.set_goal(beyond)
     with pytest.raises(Corrupt):
         copy.file.checkpoint(last)
-    assert copy.image == EMPTY
+    assert copy.image == EMPTY_DATABASE
 
 
 def test_after_a_snapshot_nobody_else_copies_what_is_not_committed_into_the_file(

@@ -24,7 +24,7 @@ from raylite.actors.features.files.load import open_immutable
 from raylite.actors.sqlite.connection import connect
 from raylite.actors.storage.directory import Directory, FileRecord
 from raylite.actors.storage.generation import FileReplay, Generation
-from raylite.actors.storage.wal_format import EMPTY, PAGE_SIZE
+from raylite.actors.storage.wal_format import EMPTY_DATABASE, PAGE_SIZE
 from raylite.actors.writer.file import PrimaryFile
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.query import KEY_BYTES, Mode, Query, Statement
@@ -100,7 +100,7 @@ class Life:
     def __init__(self, path: Path) -> None:
         self._path = path
         self.left: list[Left] = []
-        self.entries: list[Entry] = [Entry(origin(DATABASE), (), EMPTY)]
+        self.entries: list[Entry] = [Entry(origin(DATABASE), (), EMPTY_DATABASE)]
         self.committed = origin(DATABASE)
         self._directory = _Directory.claim(path / "primary", 0)
         generation = Generation.begin(self._directory, DATABASE)

@@ -14,7 +14,7 @@ from tests.unit.replica_world import EXAMPLES, Primary
 
 from raylite.actors.core.chunk import decode_pages
 from raylite.actors.sqlite.connection import connect
-from raylite.actors.storage.wal_format import EMPTY, PAGE_SIZE
+from raylite.actors.storage.wal_format import EMPTY_DATABASE, PAGE_SIZE
 from raylite.actors.writer.wal_reader import WalReader
 from raylite.policies.errors import Corrupt
 
@@ -31,7 +31,7 @@ class Image:
 
     def __init__(self, primary: Primary) -> None:
         self._primary, self._taken = primary, 0
-        self.pages = {1: EMPTY}
+        self.pages = {1: EMPTY_DATABASE}
         self.size = 1
 
     def bytes(self) -> bytes:

@@ -20,7 +20,7 @@ from raylite.actors.features.vectors.extension import VectorExtension
 from raylite.actors.platform import machine
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import GroupRolledBack
-from raylite.actors.storage.wal_format import EMPTY
+from raylite.actors.storage.wal_format import EMPTY_DATABASE
 from raylite.policies import limits
 from raylite.policies.config import DEFAULT_CONFIG
 from raylite.policies.errors import (
@@ -65,7 +65,7 @@ class Writer:
 
     def __init__(self, folder):
         self.folder, self.commits, self.steps = folder, 0, 0
-        (folder / "db").write_bytes(EMPTY)
+        (folder / "db").write_bytes(EMPTY_DATABASE)
         self.open()
         self.run("CREATE TABLE t (id INTEGER PRIMARY KEY, a UNIQUE)")
         self.alter(enable=("t",))

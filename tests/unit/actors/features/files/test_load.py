@@ -15,7 +15,7 @@ from raylite.actors.features.files.load import apply_load
 from raylite.actors.features.files.load_state import Load
 from raylite.actors.sqlite.apsw_types import viewed
 from raylite.actors.sqlite.engine import Engine
-from raylite.actors.storage.wal_format import EMPTY
+from raylite.actors.storage.wal_format import EMPTY_DATABASE
 from raylite.policies import limits
 from raylite.policies.config import DEFAULT_CONFIG
 from raylite.policies.errors import (
@@ -36,7 +36,7 @@ class Loading:
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
-        (folder / "db").write_bytes(EMPTY)
+        (folder / "db").write_bytes(EMPTY_DATABASE)
         self.commits: list[int] = []
         self.engine = Engine.writer(
             str(folder / "db"), lambda frames, _: self.commits.append(frames), extensions=WRITER_EXTENSIONS

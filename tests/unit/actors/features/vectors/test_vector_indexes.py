@@ -20,7 +20,7 @@ from raylite.actors.features.files.load_state import Load
 from raylite.actors.features.vectors import schema
 from raylite.actors.features.vectors.extension import VectorExtension
 from raylite.actors.sqlite.engine import Engine
-from raylite.actors.storage.wal_format import EMPTY
+from raylite.actors.storage.wal_format import EMPTY_DATABASE
 from raylite.policies import limits
 from raylite.policies.errors import (
     ConstraintError,
@@ -48,7 +48,7 @@ def trained():
 
 
 class Database:
-    def __init__(self, path, content=EMPTY):
+    def __init__(self, path, content=EMPTY_DATABASE):
         self.path = path
         path.write_bytes(content)
         self.open()
