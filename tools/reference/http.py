@@ -25,7 +25,7 @@ OTHER_ROUTES = (
     ),
     ("`GET /health`, `/ready`, `/metrics`", "Monitor the gateway and the cluster."),
 )
-"""The OpenAPI document does not describe these routes."""
+"""The routes that the OpenAPI document does not describe."""
 
 
 def render() -> str:

@@ -28,12 +28,12 @@ FIRST = (
     "Result",
     "Session",
 )
-"""These come first in their module. Async classes come last."""
+"""The names that come first in their module's section. Async classes come last."""
 INTERNAL = "Internal:"
-"""A docstring that starts with this word marks a method that programs should not call."""
+"""The prefix of a docstring whose method keeps working, but is left out of the reference."""
 LINE_LENGTH = 100
 RETURNED = (Running, ActorStatus, Work)
-"""Public calls return these classes, although no public module exports them."""
+"""The classes that public calls return, although no public module exports them."""
 INTRODUCTION = """\
 [Errors](errors.md) have their own page. The examples assume `import raylite` and a `Database` named `db`. Its table
 `orders(id, customer, qty)` has the rows `(1, 'ada', 3)` and `(2, 'grace', 5)`."""
