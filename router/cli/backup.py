@@ -32,7 +32,7 @@ from raylite.router.cli.progress import moving
 from raylite.router.client import api
 from raylite.router.client.moments import as_text
 from raylite.router.execution.background import background
-from raylite.router.features.files.transfer.moving import Step
+from raylite.router.features.files.transfer.common import Step
 
 _UPLOAD_SECONDS = 5 * limits.COLD_FLUSH_SECONDS
 """Time for the uploads of all awake databases. Without it, each group of a host's guests could time out in turn."""

@@ -36,8 +36,8 @@ from raylite.policies.query import OwnSql
 from raylite.policies.sql.splitting import file_statements
 from raylite.policies.sql.tokens import first_word, is_empty
 from raylite.router.client.database import AsyncDatabase
+from raylite.router.features.files.transfer.common import ProgressCallback
 from raylite.router.features.files.transfer.input_files import read_utf8
-from raylite.router.features.files.transfer.moving import ProgressCallback
 
 TABLE: Final = "d1_migrations"
 CHECKSUMS: Final = "d1_migrations_checksums"

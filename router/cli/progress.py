@@ -25,7 +25,7 @@ from raylite.router.cli.escaping import escape, escape_message
 if TYPE_CHECKING:
     from rich.text import Text
 
-    from raylite.router.features.files.transfer.moving import Step
+    from raylite.router.features.files.transfer.common import Step
 
 _PIPE_WIDTH: Final = 1 << 20
 

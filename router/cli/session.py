@@ -40,7 +40,7 @@ from raylite.router.client.moments import as_text
 from raylite.router.client.regions import check_region
 from raylite.router.client.sync import Database
 from raylite.router.execution.background import background
-from raylite.router.features.files.transfer.moving import ProgressCallback
+from raylite.router.features.files.transfer.common import ProgressCallback
 
 
 class SystemStatus(msgspec.Struct, frozen=True):

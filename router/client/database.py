@@ -41,10 +41,10 @@ from raylite.router.features.feed.settings import alter_feed, retention_alterati
 from raylite.router.features.files import loading
 from raylite.router.features.files.tables.formats import export_format
 from raylite.router.features.files.tables.options import Loaded, ReadOptions
+from raylite.router.features.files.transfer.common import Exported, ImportedFile, ProgressCallback, Step
 from raylite.router.features.files.transfer.exporting import Exporter
 from raylite.router.features.files.transfer.formats import Selection, export_kind
 from raylite.router.features.files.transfer.importing import Importer
-from raylite.router.features.files.transfer.moving import Exported, ImportedFile, ProgressCallback, Step
 from raylite.router.features.vectors import indexes as vector_indexes
 from raylite.router.query.router import Router
 

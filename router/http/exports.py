@@ -19,7 +19,7 @@ from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Overloaded
 from raylite.policies.tokens import Scope
-from raylite.router.features.files.transfer.moving import Exported, ProgressCallback
+from raylite.router.features.files.transfer.common import Exported, ProgressCallback
 from raylite.router.http.endpoints import BASE, DATABASE, Endpoints
 from raylite.router.http.envelope import Answered, success_response
 from raylite.router.http.guard import AccessRule, Guard, audited

@@ -24,7 +24,7 @@ from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.features.transfer import UNNAMED
 from raylite.policies.tokens import Scope
 from raylite.router.client.database import AsyncDatabase
-from raylite.router.features.files.transfer.moving import ImportedFile, ProgressCallback
+from raylite.router.features.files.transfer.common import ImportedFile, ProgressCallback
 from raylite.router.http.endpoints import BASE, DATABASE, Endpoints
 from raylite.router.http.envelope import Answered, success_response
 from raylite.router.http.error_text import error_text

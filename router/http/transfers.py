@@ -21,7 +21,7 @@ from raylite.actors.platform import threads
 from raylite.actors.platform.transfer_files import translated
 from raylite.policies import limits
 from raylite.policies.errors import Error, OutcomeUnknown, Overloaded
-from raylite.router.features.files.transfer.moving import ProgressCallback, Step
+from raylite.router.features.files.transfer.common import ProgressCallback, Step
 from raylite.router.http.error_text import error_text
 from raylite.router.http.reading import RejectedRequest
 

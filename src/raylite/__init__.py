@@ -74,7 +74,7 @@ if TYPE_CHECKING:
     from raylite.router.features.feed.snapshot import AsyncSnapshot, Snapshot
     from raylite.router.features.feed.streams import AsyncChanges, Changes
     from raylite.router.features.files.tables.options import Loaded
-    from raylite.router.features.files.transfer.moving import Exported, ImportedFile, Step
+    from raylite.router.features.files.transfer.common import Exported, ImportedFile, Step
     from raylite.router.features.live.queries import AsyncLiveQuery, LiveQuery, LiveResult
     from raylite.router.ray_data.query_all import query_all
     from raylite.router.ray_data.read_sql import read_sql
@@ -114,7 +114,7 @@ _LAZY: Final = {
     "router.ray_data.read_sql": ("read_sql",),
     "router.ray_data.write_dataset": ("write_dataset",),
     "router.features.files.tables.options": ("Loaded",),
-    "router.features.files.transfer.moving": ("Exported", "ImportedFile", "Step"),
+    "router.features.files.transfer.common": ("Exported", "ImportedFile", "Step"),
 }
 
 __version__ = RELEASE

@@ -37,7 +37,7 @@ MOVED_MODULES: Final = {
     "router.tables": "router.features.files.tables",
     "router.tables.options": "router.features.files.tables.options",
     "router.transfer": "router.features.files.transfer",
-    "router.transfer.moving": "router.features.files.transfer.moving",
+    "router.transfer.moving": "router.features.files.transfer.common",
 }
 """The current module for each former one that a pickle can name. Both are relative to `raylite`."""
 

@@ -28,7 +28,7 @@ from raylite.router.execution.parameters import checked_statement, timeout_secon
 from raylite.router.execution.results import Result, results_of
 from raylite.router.features.feed.settings import alter_feed, retention_alteration, table_names
 from raylite.router.features.files.tables.options import Loaded
-from raylite.router.features.files.transfer.moving import Exported, ImportedFile, ProgressCallback
+from raylite.router.features.files.transfer.common import Exported, ImportedFile, ProgressCallback
 
 T = TypeVar("T")
 

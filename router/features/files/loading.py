@@ -26,9 +26,9 @@ from raylite.router.features.files.tables.options import Loaded, ReadOptions
 from raylite.router.features.files.tables.output import TableOutput
 from raylite.router.features.files.tables.target import COLUMNS_SQL, TargetTable, check_table_name
 from raylite.router.features.files.tables.upload import write_chunks, write_trailer
+from raylite.router.features.files.transfer.common import Exported, ProgressCallback, Step, on_thread
 from raylite.router.features.files.transfer.importing import Importer
 from raylite.router.features.files.transfer.local_files import regular_input, temporary_folder
-from raylite.router.features.files.transfer.moving import Exported, ProgressCallback, Step, on_thread
 
 
 async def load(

@@ -40,7 +40,7 @@ from raylite.policies.sql.tokens import quoted
 from raylite.router.execution.askers import PrimaryAsker, select
 from raylite.router.execution.parameters import bound_statement, checked_statement, timeout_seconds
 from raylite.router.execution.session_order import session_of
-from raylite.router.features.files.transfer.moving import on_thread
+from raylite.router.features.files.transfer.common import on_thread
 from raylite.router.features.vectors.search import check_metric, check_names
 
 _POLL: Final = Backoff(0.005, 0.25)

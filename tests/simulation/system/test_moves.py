@@ -16,7 +16,7 @@ from raylite.actors.features.files import imports
 from raylite.actors.writer.file import PrimaryFile
 from raylite.policies import limits
 from raylite.policies.errors import DrainIncomplete, OutcomeUnknown, TransactionLost
-from raylite.router.features.files.transfer.moving import TransferPeer
+from raylite.router.features.files.transfer.common import TransferPeer
 
 PRIMARY = "primary:shop"
 

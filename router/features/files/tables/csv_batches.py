@@ -24,7 +24,7 @@ from raylite.router.features.files.tables.target import (
     listed_for_message,
 )
 from raylite.router.features.files.tables.text_files import TextFile
-from raylite.router.features.files.transfer.moving import Step
+from raylite.router.features.files.transfer.common import Step
 
 
 class CsvSource:

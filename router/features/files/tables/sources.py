@@ -18,7 +18,7 @@ from raylite.router.features.files.tables.json_batches import json_batches
 from raylite.router.features.files.tables.options import ReadOptions
 from raylite.router.features.files.tables.target import TargetTable
 from raylite.router.features.files.tables.text_files import TextFile
-from raylite.router.features.files.transfer.moving import Step
+from raylite.router.features.files.transfer.common import Step
 
 _PARQUET: Final = b"PAR1"
 _ZIP: Final = b"PK\x03\x04"

@@ -17,9 +17,7 @@ from raylite.policies import limits
 from raylite.policies.errors import Error, Unavailable, Unreachable
 from raylite.policies.features.transfer import Kind, Opened, OpenExport, Part, ReadExport
 from raylite.policies.sql.splitting import EXPORT_END, EXPORT_START
-from raylite.router.features.files.transfer.formats import Selection, is_gzip_name
-from raylite.router.features.files.transfer.local_files import Destination, compressing
-from raylite.router.features.files.transfer.moving import (
+from raylite.router.features.files.transfer.common import (
     Exported,
     ProgressCallback,
     Step,
@@ -29,6 +27,8 @@ from raylite.router.features.files.transfer.moving import (
     on_thread,
     run_with_restarts,
 )
+from raylite.router.features.files.transfer.formats import Selection, is_gzip_name
+from raylite.router.features.files.transfer.local_files import Destination, compressing
 from raylite.router.query.router import Router
 
 _REPORT_BYTES: Final = 1 << 20

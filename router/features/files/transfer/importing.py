@@ -32,9 +32,7 @@ from raylite.policies.features.transfer import (
     WriteImport,
 )
 from raylite.router.features.files.transfer import pipes
-from raylite.router.features.files.transfer.input_files import prepare
-from raylite.router.features.files.transfer.local_files import regular_input, temporary_folder
-from raylite.router.features.files.transfer.moving import (
+from raylite.router.features.files.transfer.common import (
     ImportedFile,
     ProgressCallback,
     Step,
@@ -44,6 +42,8 @@ from raylite.router.features.files.transfer.moving import (
     on_thread,
     run_with_restarts,
 )
+from raylite.router.features.files.transfer.input_files import prepare
+from raylite.router.features.files.transfer.local_files import regular_input, temporary_folder
 from raylite.router.query.router import Router
 
 

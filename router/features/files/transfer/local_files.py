@@ -17,7 +17,7 @@ from raylite.actors.platform.stop import Stop
 from raylite.actors.platform.transfer_files import translated
 from raylite.policies.errors import ParameterError
 from raylite.router.features.files.transfer import pipes
-from raylite.router.features.files.transfer.moving import ProgressCallback
+from raylite.router.features.files.transfer.common import ProgressCallback
 
 GZIP_ERRORS: Final = (gzip.BadGzipFile, EOFError, zlib.error)
 """The errors from reading a corrupt or truncated gzip file."""

@@ -18,7 +18,7 @@ from raylite.actors.platform.stop import Stop
 from raylite.actors.platform.transfer_files import translated
 from raylite.policies import limits
 from raylite.policies.errors import LimitExceeded, ParameterError
-from raylite.router.features.files.transfer.moving import ProgressCallback, Step
+from raylite.router.features.files.transfer.common import ProgressCallback, Step
 
 STDIN: Final = Path("/dev/stdin")
 STDOUT: Final = Path("/dev/stdout")

@@ -18,7 +18,7 @@ from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import NotAllowed, Overloaded, ParameterError, Unavailable
 from raylite.policies.features.transfer import OpenExport
 from raylite.policies.query import Mode, Value
-from raylite.router.features.files.transfer.moving import Step
+from raylite.router.features.files.transfer.common import Step
 
 REPLICA = "replica:shop:weur"
 NUMBERS = "WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 3000)"

@@ -27,7 +27,7 @@ from raylite.policies.errors import (
     Unreachable,
 )
 from raylite.policies.features.transfer import CloseTransfer, Kind, Opened, OpenImport, RunImport, WriteImport
-from raylite.router.features.files.transfer.moving import Step
+from raylite.router.features.files.transfer.common import Step
 
 REPLICA = "replica:shop:weur"
 

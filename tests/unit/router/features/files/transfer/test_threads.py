@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import pytest
 from starlette.requests import Request
 
-from raylite.router.features.files.transfer.moving import on_thread
+from raylite.router.features.files.transfer.common import on_thread
 from raylite.router.http import imports
 from raylite.router.http.transfers import Spool
 
