@@ -15,7 +15,7 @@ from raylite.actors.cold.catch_up import open_archive
 from raylite.actors.cold.folder import open_store
 from raylite.actors.cold.marker import Marker
 from raylite.actors.cold.recovery import archive_recovery_entry, plan_recovery
-from raylite.actors.cold.snapshot import Run
+from raylite.actors.cold.snapshot import SnapshotUpload
 from raylite.actors.platform.machine import boottime, token_hex
 from raylite.actors.startup.data_directory import DataDirectory, DirectoryContents
 from raylite.policies.bookmark import origin
@@ -52,7 +52,7 @@ def take_over(record: SystemRecord, address: str) -> None:
     mark = Marker(record.system_id, record.registry_id)
     marker.take_over(open_store(address), mark, record.predecessor)
     archive = open_archive(address, record.system_id, record.registry_id)
-    archive_recovery_entry(archive, record.rebuilt, Run(token_hex(8), boottime))
+    archive_recovery_entry(archive, record.rebuilt, SnapshotUpload(token_hex(8), boottime))
 
 
 def unlisted_databases(address: str, known: Iterable[str]) -> list[str]:

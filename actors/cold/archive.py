@@ -18,7 +18,7 @@ from raylite.actors.cold.manifest import Manifest, read_manifest
 from raylite.actors.cold.names import SegmentName, SnapshotName
 from raylite.actors.cold.segment import IndexedChunk, SegmentIndex, encode_segment
 from raylite.actors.cold.segment_reader import SegmentReader
-from raylite.actors.cold.snapshot import EmptyDatabasePages, PageSource, Run, write_snapshot
+from raylite.actors.cold.snapshot import EmptyDatabasePages, PageSource, SnapshotUpload, write_snapshot
 from raylite.actors.cold.store import ObjectInfo, Store
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.errors import BookmarkError, Corrupt
@@ -99,7 +99,7 @@ class Archive:
 
     # Writing
 
-    def bootstrap(self, snapshot_upload: Run) -> Manifest:
+    def bootstrap(self, snapshot_upload: SnapshotUpload) -> Manifest:
         """Archive the empty snapshot with which every database except a fork starts.
 
         The call is idempotent.
@@ -125,7 +125,9 @@ class Archive:
             self.store.put(str(segment.name), segment.data)
             return self.reader.verify(segment.name)
 
-    def snapshot(self, source: PageSource, snapshot_upload: Run, corrupt: Collection[str] = ()) -> Manifest:
+    def snapshot(
+        self, source: PageSource, snapshot_upload: SnapshotUpload, corrupt: Collection[str] = ()
+    ) -> Manifest:
         """Archive a snapshot of `source`. Snapshot chunks named in `corrupt` are uploaded again instead of reused.
 
         Raises `BookmarkError` unless the archived log leads to the source's entry, because a snapshot that is

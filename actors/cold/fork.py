@@ -16,7 +16,7 @@ import msgspec
 from raylite.actors.cold import names
 from raylite.actors.cold.archive import Archive, RestorePlan
 from raylite.actors.cold.codec import encode_envelope
-from raylite.actors.cold.manifest import LogTail, Manifest, State, read_manifest, write_manifest
+from raylite.actors.cold.manifest import LogTail, Manifest, SnapshotState, read_manifest, write_manifest
 from raylite.actors.cold.store import fetch_object
 from raylite.policies.bookmark import Bookmark, extend, origin
 from raylite.policies.errors import BookmarkError, Corrupt, Unreachable
@@ -81,7 +81,7 @@ def _fork_manifest(archive: Archive, plan: RestorePlan, fork_id: str) -> Manifes
                 LogTail(after, segment_range.last, tuple(part), sum(sizes.get(name, 0) for name in part))
             )
             after, part = segment_range.last, []
-    state = State(fork_id, fork_base(fork_id, plan.goal), time_us, _database_pages(archive, plan))
+    state = SnapshotState(fork_id, fork_base(fork_id, plan.goal), time_us, _database_pages(archive, plan))
     return Manifest(state, parent.chunks, tuple(tails), str(plan.goal))
 
 

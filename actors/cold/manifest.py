@@ -29,7 +29,7 @@ from raylite.policies.quorum import Members
 MAGIC: Final = b"RLCM"
 
 
-class State(msgspec.Struct, frozen=True, array_like=True):
+class SnapshotState(msgspec.Struct, frozen=True, array_like=True):
     """All of a database's state at a complete log entry, except for its pages.
 
     Attributes:
@@ -91,7 +91,7 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True):
     `state`.
     """
 
-    state: State
+    state: SnapshotState
     chunks: tuple[SnapshotChunkRef, ...]
     tails: tuple[LogTail, ...] = ()
     parent_bookmark: str = ""

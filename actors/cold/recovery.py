@@ -18,7 +18,7 @@ import msgspec
 from raylite.actors.cold import names
 from raylite.actors.cold.archive import Archive, ArchiveState
 from raylite.actors.cold.segment_reader import SegmentReader
-from raylite.actors.cold.snapshot import Run
+from raylite.actors.cold.snapshot import SnapshotUpload
 from raylite.actors.cold.store import ObjectInfo, Store, fetch_object
 from raylite.actors.core.entry_writer import EntryWriter, NewChunk
 from raylite.actors.core.history import History
@@ -138,7 +138,7 @@ def plan_recovery(archive: Archive) -> Rebuilt:
     return Rebuilt(str(origin(archive.database_id)), 0, (), epoch)
 
 
-def archive_recovery_entry(archive: Archive, rebuilt: Rebuilt, snapshot_upload: Run) -> None:
+def archive_recovery_entry(archive: Archive, rebuilt: Rebuilt, snapshot_upload: SnapshotUpload) -> None:
     """Archive the empty entry with which a recovered log continues.
 
     Idempotent. Raises as `Archive.upload`.

@@ -15,7 +15,7 @@ from typing import Final, TypeVar
 
 from raylite.actors.cold.archive import Archive, RestorePlan
 from raylite.actors.cold.chain import SegmentRange
-from raylite.actors.cold.manifest import LogTail, State
+from raylite.actors.cold.manifest import LogTail, SnapshotState
 from raylite.actors.cold.names import SegmentName
 from raylite.actors.cold.object_store import BackgroundCall
 from raylite.actors.cold.segment_reader import SegmentReader
@@ -37,7 +37,7 @@ _RETRIES: Final = 5
 _BACKOFF: Final = Backoff(0.5, 8.0)
 
 
-def restore(archive: Archive, goal: Bookmark, files: Files, path: Path) -> State:
+def restore(archive: Archive, goal: Bookmark, files: Files, path: Path) -> SnapshotState:
     """Write the database as of the complete entry `goal` to `path`, fsync the file, and return its state.
 
     An existing file is overwritten, and is useless after an error. Raises `BookmarkError` if the archive does
@@ -60,7 +60,7 @@ def restore(archive: Archive, goal: Bookmark, files: Files, path: Path) -> State
             corrupt[error.where] = f"{error.where}: {error.reason}"
 
 
-def restore_by_plan(archive: Archive, plan: RestorePlan, files: Files, path: Path) -> State:
+def restore_by_plan(archive: Archive, plan: RestorePlan, files: Files, path: Path) -> SnapshotState:
     """Restore a file by one plan, as `restore` describes.
 
     Raise `Corrupt` with the name of the first bad object.
@@ -98,7 +98,7 @@ class _FileRestorer:
         self._members: Members | None = state.members
         self._keys = IdempotencyKeys.decode(state.keys, state.bookmark.sequence)
 
-    def run(self) -> State:
+    def run(self) -> SnapshotState:
         self._write_snapshot_chunks()
         for tail in self._plan.manifest.tails:
             self._apply_tail(tail)
@@ -116,7 +116,7 @@ class _FileRestorer:
                     self._apply_log_chunk(encoded, where), outcomes_of(decode_header(encoded)[0])
                 )
         self._check_result()
-        return State(
+        return SnapshotState(
             state.database_id, self._position, self._time_us, self._pages, PAGE_SIZE, tuple(self._epochs),
             self._members, self._keys.encode(),
         )  # fmt: skip

@@ -17,7 +17,7 @@ from typing import Final, Protocol, Self
 import msgspec
 
 from raylite.actors.cold.codec import CHECKSUM_BYTES, checksum, compress, decompress
-from raylite.actors.cold.manifest import Manifest, SnapshotChunkRef, State, write_manifest
+from raylite.actors.cold.manifest import Manifest, SnapshotChunkRef, SnapshotState, write_manifest
 from raylite.actors.cold.names import SNAPSHOT_CHUNK_DIGEST_BYTES, SnapshotChunkName
 from raylite.actors.cold.store import Store, fetch_range
 from raylite.actors.storage.wal_format import EMPTY_DATABASE, PAGE_SIZE
@@ -38,7 +38,7 @@ class PageSource(Protocol):
     """
 
     @property
-    def state(self) -> State:
+    def state(self) -> SnapshotState:
         """The database's id, log position and other state."""
         ...
 
@@ -53,16 +53,16 @@ class EmptyDatabasePages(msgspec.Struct, frozen=True):
     database_id: str
 
     @property
-    def state(self) -> State:
+    def state(self) -> SnapshotState:
         """See `PageSource.state`."""
-        return State(self.database_id, origin(self.database_id), 0, 1)
+        return SnapshotState(self.database_id, origin(self.database_id), 0, 1)
 
     def read(self, first: int, count: int) -> bytes:
         """See `PageSource.read`."""
         return EMPTY_DATABASE[(first - 1) * PAGE_SIZE : (first - 1 + count) * PAGE_SIZE]
 
 
-class Run(msgspec.Struct, frozen=True):
+class SnapshotUpload(msgspec.Struct, frozen=True):
     """One attempt to upload a snapshot.
 
     `upload_id` is 16 fresh random hexadecimal digits, and `clock` is monotonic.
@@ -73,7 +73,11 @@ class Run(msgspec.Struct, frozen=True):
 
 
 def write_snapshot(
-    store: Store, source: PageSource, basis: Manifest | None, upload: Run, corrupt: Collection[str] = ()
+    store: Store,
+    source: PageSource,
+    basis: Manifest | None,
+    upload: SnapshotUpload,
+    corrupt: Collection[str] = (),
 ) -> Manifest:
     """Upload a snapshot of `source`, read back each new object, and return the manifest.
 
@@ -160,7 +164,7 @@ class FilePages:
     Use it as a context manager.
     """
 
-    def __init__(self, path: Path, state: State) -> None:
+    def __init__(self, path: Path, state: SnapshotState) -> None:
         """Raise OSError if the file is missing, and `Corrupt` if its size does not match `state`."""
         self._state = state
         self._descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
@@ -174,7 +178,7 @@ class FilePages:
             )
 
     @property
-    def state(self) -> State:
+    def state(self) -> SnapshotState:
         """See `PageSource.state`."""
         return self._state
 

@@ -14,7 +14,7 @@ import msgspec
 from raylite.actors.cold.access import describe_problem
 from raylite.actors.cold.archive import Archive, ArchiveState
 from raylite.actors.cold.segment import SegmentIndex
-from raylite.actors.cold.snapshot import Run
+from raylite.actors.cold.snapshot import SnapshotUpload
 from raylite.actors.cold.upload_schedule import InspectArchive, UploadSchedule, UploadSegment, UploadState
 from raylite.actors.core.chunk import decode_header, describe_all
 from raylite.policies.bookmark import Bookmark
@@ -248,7 +248,7 @@ class Uploader:
                 self._archive.store.sync(str(archive_state.chain.ranges[-1].segment))
             return archive_state.newest.bookmark, archive_state.chain.end
         # A fork has a snapshot before it has a log, so a database with an empty archive is not a fork.
-        snapshot_upload = Run(self._environment.new_upload_id(), self._environment.now)
+        snapshot_upload = SnapshotUpload(self._environment.new_upload_id(), self._environment.now)
         start = self._archive.bootstrap(snapshot_upload).state.bookmark
         return start, start
 

@@ -18,7 +18,7 @@ from raylite.actors.cold.names import SnapshotName, is_manifest
 from raylite.actors.cold.restore import restore
 from raylite.actors.cold.retention import Retention
 from raylite.actors.cold.schedule import start_delay
-from raylite.actors.cold.snapshot import FilePages, Run
+from raylite.actors.cold.snapshot import FilePages, SnapshotUpload
 from raylite.actors.cold.uploader import Uploader
 from raylite.actors.platform import machine, threads
 from raylite.actors.platform.machine import boottime, wall
@@ -180,7 +180,9 @@ class ArchiveMaintenance:
             state = restore(archive, held.newest.bookmark, RealFiles(), folder / "database")
             with FilePages(folder / "database", state) as pages:
                 archive.snapshot(
-                    pages, Run(self._worker.new_upload_id(), self._worker.now), self._corrupt_objects
+                    pages,
+                    SnapshotUpload(self._worker.new_upload_id(), self._worker.now),
+                    self._corrupt_objects,
                 )
             self._corrupt_objects, self._unreadable = (), None
         except (Corrupt, StorageFull) as error:  # the attempt was expensive, so do not repeat it soon

@@ -19,9 +19,9 @@ import msgspec
 from raylite.actors.cold import pools, timeline
 from raylite.actors.cold.access import ArchiveAccess, ArchiveWorker
 from raylite.actors.cold.fork import fork
-from raylite.actors.cold.manifest import State
+from raylite.actors.cold.manifest import SnapshotState
 from raylite.actors.cold.past import PastStateCache, copy_live_database, verify
-from raylite.actors.cold.snapshot import FilePages, Run, write_snapshot
+from raylite.actors.cold.snapshot import FilePages, SnapshotUpload, write_snapshot
 from raylite.actors.cold.upload_schedule import UploadState
 from raylite.actors.cold.uploader import Uploader
 from raylite.actors.features.extensions import READER_EXTENSIONS
@@ -215,10 +215,12 @@ class Archiving:
 
     def _write_snapshot(self, path: Path, position: Bookmark, epochs: tuple[tuple[int, int], ...]) -> None:
         pages = path.stat().st_size // PAGE_SIZE
-        state = State(self._access.database_id, position, self._clock_us(), pages, epochs=epochs)
+        state = SnapshotState(self._access.database_id, position, self._clock_us(), pages, epochs=epochs)
         with FilePages(path, state) as source:
             store = self._access.archive(marker_age_seconds=0.0).store
-            write_snapshot(store, source, None, Run(self._repairs.new_upload_id(), self._repairs.now))
+            write_snapshot(
+                store, source, None, SnapshotUpload(self._repairs.new_upload_id(), self._repairs.now)
+            )
 
     # Reading. Each `goal` is a committed entry, which is uploaded first.
 

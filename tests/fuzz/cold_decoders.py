@@ -15,7 +15,7 @@ from tests.unit.cold_world import DATABASE, ImagePages, MemoryStore, new_run
 from raylite.actors.cluster.system import ClusterFile, read_cluster_file, write_cluster_file
 from raylite.actors.cold import codec, marker
 from raylite.actors.cold.manifest import MAGIC as MANIFEST_MAGIC
-from raylite.actors.cold.manifest import State, read_manifest
+from raylite.actors.cold.manifest import SnapshotState, read_manifest
 from raylite.actors.cold.names import SegmentName, SnapshotName
 from raylite.actors.cold.segment import MAGIC as SEGMENT_MAGIC
 from raylite.actors.cold.segment import decode_index, decode_segment, encode_segment
@@ -37,7 +37,7 @@ _BODY = codec.ENVELOPE_BYTES
 _START = origin(DATABASE)
 _STORE = MemoryStore()
 (_CHUNK,) = write_snapshot(
-    _STORE, ImagePages(State(DATABASE, _START, 0, 1), b"page" * (PAGE_SIZE // 4)), None, new_run()
+    _STORE, ImagePages(SnapshotState(DATABASE, _START, 0, 1), b"page" * (PAGE_SIZE // 4)), None, new_run()
 ).chunks
 _CHUNKS = [
     encode(

@@ -14,10 +14,10 @@ import msgspec
 from tests.unit.replica_process import check_of
 
 from raylite.actors.cold.archive import Archive
-from raylite.actors.cold.manifest import Manifest, State
+from raylite.actors.cold.manifest import Manifest, SnapshotState
 from raylite.actors.cold.names import SegmentName, time_name
 from raylite.actors.cold.restore import restore
-from raylite.actors.cold.snapshot import Run
+from raylite.actors.cold.snapshot import SnapshotUpload
 from raylite.actors.cold.store import ObjectInfo, Store
 from raylite.actors.core.chunk import decode_pages
 from raylite.actors.core.entry_writer import EntryWriter, NewChunk, WalChunk
@@ -231,8 +231,8 @@ def _bytes(source: bytes | WalChunk) -> bytes:
 _RUNS = iter(range(1, 1 << 62))
 
 
-def new_run() -> Run:
-    return Run(f"{next(_RUNS):016x}", lambda: 0.0)
+def new_run() -> SnapshotUpload:
+    return SnapshotUpload(f"{next(_RUNS):016x}", lambda: 0.0)
 
 
 def begun(store: Store | None = None) -> Archive:
@@ -254,7 +254,7 @@ def upload(archive: Archive, log: Log, cuts: Sequence[int], first: int = 0) -> l
 class ImagePages(msgspec.Struct, frozen=True):
     """A source of pages in memory."""
 
-    state: State
+    state: SnapshotState
     image: bytes
 
     def read(self, first: int, count: int) -> bytes:
@@ -262,12 +262,12 @@ class ImagePages(msgspec.Struct, frozen=True):
 
 
 def snapshot_at(
-    archive: Archive, log: Log, count: int, run: Run | None = None, corrupt: Collection[str] = ()
+    archive: Archive, log: Log, count: int, run: SnapshotUpload | None = None, corrupt: Collection[str] = ()
 ) -> Manifest:
     """A snapshot of the log's database after `count` entries."""
     entry = log.entries[count - 1]
     pages = len(entry.image) // PAGE_SIZE
-    state = State(log.database_id, entry.position, entry.time_us, pages, epochs=((1, 1),))
+    state = SnapshotState(log.database_id, entry.position, entry.time_us, pages, epochs=((1, 1),))
     return archive.snapshot(ImagePages(state, entry.image), run or new_run(), corrupt)
 
 

@@ -16,7 +16,7 @@ from raylite.actors.cold.archive import Archive, without_prefix
 from raylite.actors.cold.catch_up import open_archive
 from raylite.actors.cold.names import folder
 from raylite.actors.cold.recovery import RescueStore, archive_recovery_entry, plan_recovery
-from raylite.actors.cold.snapshot import Run
+from raylite.actors.cold.snapshot import SnapshotUpload
 from raylite.actors.cold.uploader import until_clock_set_back
 from raylite.actors.core import messages as m
 from raylite.actors.platform.machine import boottime, token_hex
@@ -188,7 +188,7 @@ class DatabaseRebuilder:
         archive = self._archive_with_rescue(database_id)
         held = await asyncio.to_thread(archive.held)
         if held is None:
-            await asyncio.to_thread(archive.bootstrap, Run(token_hex(8), boottime))
+            await asyncio.to_thread(archive.bootstrap, SnapshotUpload(token_hex(8), boottime))
         after, last_us = (held.newest.bookmark, held.last_us) if held else (origin(database_id), 0)
         while True:
             found = await self._ask(
@@ -237,7 +237,7 @@ class DatabaseRebuilder:
     def _write_log_base(self, database_id: str, rebuilt: Rebuilt) -> None:
         archive = self._open_archive(database_id)
         RescueStore(archive.store, database_id).publish()
-        archive_recovery_entry(archive, rebuilt, Run(token_hex(8), boottime))
+        archive_recovery_entry(archive, rebuilt, SnapshotUpload(token_hex(8), boottime))
 
     def _archive_with_rescue(self, database_id: str) -> Archive:
         """Return a database's archive, including the rescued entries."""

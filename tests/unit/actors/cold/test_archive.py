@@ -25,7 +25,7 @@ from tests.unit.cold_world import (
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.names import SegmentName
 from raylite.actors.cold.restore import restore
-from raylite.actors.cold.snapshot import Run
+from raylite.actors.cold.snapshot import SnapshotUpload
 from raylite.actors.storage.files import RealFiles
 from raylite.actors.storage.wal_format import EMPTY_DATABASE
 from raylite.policies.bookmark import Bookmark, origin
@@ -229,7 +229,7 @@ def test_a_snapshot_that_takes_too_long_is_given_up(archive: Archive, log: Log) 
     upload(archive, log, [10])
     now = iter([0.0, COLD_RUN_SECONDS + 1])
     with pytest.raises(Unreachable, match="uploading a snapshot timed out after"):
-        snapshot_at(archive, log, 10, Run("f" * 16, lambda: next(now)))
+        snapshot_at(archive, log, 10, SnapshotUpload("f" * 16, lambda: next(now)))
     assert [name.bookmark for name, _ in archive.snapshots()] == [log.start]
 
 

@@ -11,7 +11,7 @@ from tests.unit.cold_world import DATABASE, Log, begun, new_run, upload
 
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.catch_up import catch_up
-from raylite.actors.cold.manifest import State
+from raylite.actors.cold.manifest import SnapshotState
 from raylite.actors.cold.restore import restore
 from raylite.actors.cold.snapshot import FilePages
 from raylite.actors.core.idempotency import IdempotencyKeys, encode_outcomes
@@ -33,11 +33,11 @@ def log(tmp_path: Path) -> Iterator[Log]:
         yield made
 
 
-def restored(archive: Archive, log: Log, path: Path) -> State:
+def restored(archive: Archive, log: Log, path: Path) -> SnapshotState:
     return restore(archive, log.end, RealFiles(), path)
 
 
-def keys_of(state: State) -> IdempotencyKeys:
+def keys_of(state: SnapshotState) -> IdempotencyKeys:
     return IdempotencyKeys.decode(state.keys, state.bookmark.sequence)
 
 

@@ -18,7 +18,7 @@ from raylite.actors.cold.manifest import (
     LogTail,
     Manifest,
     SnapshotChunkRef,
-    State,
+    SnapshotState,
     read_manifest,
     write_manifest,
 )
@@ -36,7 +36,7 @@ START = origin(DATABASE)
 PARENT = "9a2e"
 SEGMENT = SegmentName(PARENT, origin(PARENT), Bookmark(1, 4, origin(PARENT).history, b"x" * 12), 1_000, True)
 FORKED = Manifest(
-    State(
+    SnapshotState(
         DATABASE, Bookmark(3, 9, START.history, b"d" * 12), 77, 2000, epochs=((1, 1), (3, 8)),
         members=Members((Member("follower:0", "a"),)), keys=b"keys",
     ),

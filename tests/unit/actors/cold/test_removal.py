@@ -28,7 +28,7 @@ from tests.unit.cold_world import (
 from raylite.actors.cold import marker
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.fork import fork
-from raylite.actors.cold.manifest import State
+from raylite.actors.cold.manifest import SnapshotState
 from raylite.actors.cold.marker import Marker
 from raylite.actors.cold.names import folder, pin_name
 from raylite.actors.cold.retention import Retention, delete_archive, orphaned_forks
@@ -168,7 +168,7 @@ def test_a_deleted_parent_is_given_up_once_a_fork_has_snapshots_of_its_own(
     assert not remove_now(store, DATABASE)
     archive = Archive(store, CHILD)
     end, image = family.ends[CHILD]
-    state = State(CHILD, end, 0, len(image) // PAGE_SIZE)
+    state = SnapshotState(CHILD, end, 0, len(image) // PAGE_SIZE)
     archive.snapshot(ImagePages(state, image), new_run())
     store.time += COLD_RETENTION_SECONDS + DAY
     sweep(store, CHILD)

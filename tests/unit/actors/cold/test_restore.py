@@ -32,7 +32,7 @@ from raylite.actors.cold.catch_up import catch_up, catch_up_to
 from raylite.actors.cold.chain import SegmentChain
 from raylite.actors.cold.folder import open_store
 from raylite.actors.cold.fork import fork
-from raylite.actors.cold.manifest import State
+from raylite.actors.cold.manifest import SnapshotState
 from raylite.actors.cold.past import PastStateCache
 from raylite.actors.cold.restore import map_ahead, restore, restore_by_plan
 from raylite.actors.cold.retention import Retention
@@ -76,7 +76,7 @@ def archive(log: Log) -> Archive:
 def image_source(log: Log, count: int) -> ImagePages:
     entry = log.entries[count - 1]
     return ImagePages(
-        State(DATABASE, entry.position, entry.time_us, len(entry.image) // PAGE_SIZE), entry.image
+        SnapshotState(DATABASE, entry.position, entry.time_us, len(entry.image) // PAGE_SIZE), entry.image
     )
 
 

@@ -25,7 +25,7 @@ from tests.unit.cold_world import (
 
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.fork import fork
-from raylite.actors.cold.manifest import State, read_manifest
+from raylite.actors.cold.manifest import SnapshotState, read_manifest
 from raylite.actors.cold.names import pin_name
 from raylite.actors.cold.retention import Retention, RetentionResult
 from raylite.actors.cold.snapshot import write_snapshot
@@ -267,7 +267,7 @@ def test_what_a_fork_needs_no_more_goes_with_its_pin(store: MemoryStore, log: Lo
     upload(archive, own, [1])
     image = own.image
     snapshot = archive.snapshot(
-        ImagePages(State(FORK, own.end, own.time_us, len(image) // PAGE_SIZE), image), new_run()
+        ImagePages(SnapshotState(FORK, own.end, own.time_us, len(image) // PAGE_SIZE), image), new_run()
     )
     assert snapshot.owners == set()
     store.time += COLD_RETENTION_SECONDS + DAY
@@ -340,7 +340,7 @@ def test_a_fork_of_a_fork_that_is_made_during_a_retention_pass_keeps_what_its_pa
         if (operation, name) == ("list", f"databases/{FORK}/snapshots"):
             store.fail = lambda _operation, _name: None
             fork(Archive(store, FORK), "5ec0", made.state.bookmark, lambda: 0.0)
-            state = State(FORK, Bookmark(1, 2, made.state.bookmark.history, bytes(12)), 0, 1)
+            state = SnapshotState(FORK, Bookmark(1, 2, made.state.bookmark.history, bytes(12)), 0, 1)
             write_snapshot(store, ImagePages(state, EMPTY_DATABASE), None, new_run())
             store.delete(str(made.state.name))
 
