@@ -144,7 +144,7 @@ async def upload(
         await primary.flush()
 
     async def close(primary: Primary, actor: str, database_id: str) -> None:
-        if await primary.settle(database_id, 0.0, False) is None:
+        if await primary.quiesce(database_id, 0.0, False) is None:
             raise Unreachable(actor, "the primary is restarting")
 
     # The catalogue goes last, but a database that cannot upload must not hold it or the others back.

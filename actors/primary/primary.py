@@ -489,7 +489,7 @@ class Primary(Service):
             registrar = self.around.peers.registrar(2 * limits.SETTLE_SECONDS)
             self.hold(request_hibernation(self.idleness, registrar, self.config.database_id, seconds))
 
-    async def settle(self, database_id: str, idle_seconds: float, trims: bool) -> Members | None:
+    async def quiesce(self, database_id: str, idle_seconds: float, compacts: bool) -> Members | None:
         """Stop serving before a hibernation or deletion, with every committed entry in cold storage, if that is on.
 
         The registry must then end the primary. If it does not, the primary restarts after a while.
@@ -498,7 +498,7 @@ class Primary(Service):
             database_id: The database's id.
             idle_seconds: Stop only if the database has been idle this long. With 0, for a deletion, stop even if it is
                 in use.
-            trims: Have the followers compact their logs at once, because the next primary may not start for long.
+            compacts: Have the followers compact their logs at once, because the next primary may not start for long.
                 Otherwise they compact later, so that an actor that starts soon still finds the entries.
 
         Returns:
@@ -517,13 +517,13 @@ class Primary(Service):
             return None
         if self.settings.cold and self.archiving is None:  # not open yet, so it cannot upload the last writes
             return None
-        if trims and self.replicator is not None:
+        if compacts and self.replicator is not None:
             await self.replicator.reconnect()
         if self._dispatcher is not None and self._file is not None:
             await checkpoint(self._dispatcher.writer, self._file, leader.committed)
         if not await upload_and_check_idle(leader, self.archiving) or self.idleness.seconds < idle_seconds:
             return None
-        if trims and self.replicator is not None and self.archiving is not None:
+        if compacts and self.replicator is not None and self.archiving is not None:
             self.replicator.compact(leader.committed)
         self.fence()
         self._restart.start()

@@ -720,9 +720,9 @@ class Registry:
         """Upload the catalogue's committed entries to cold storage. See `Primary.flush`."""
         await self.primary.flush()
 
-    async def settle(self, database_id: str, idle_seconds: float, trims: bool) -> Members | None:
-        """Quiesce the catalogue's primary. See `Primary.settle`."""
-        return await self.primary.settle(database_id, idle_seconds, trims)
+    async def quiesce(self, database_id: str, idle_seconds: float, compacts: bool) -> Members | None:
+        """Quiesce the catalogue's primary. See `Primary.quiesce`."""
+        return await self.primary.quiesce(database_id, idle_seconds, compacts)
 
     async def replace_follower(self, follower: str, other: str = "") -> str:
         """Replace one of the catalogue's followers. See `Primary.replace_follower`."""

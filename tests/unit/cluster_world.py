@@ -42,8 +42,8 @@ class FakeActor:
             raise Unreachable(self._name, "it does not respond")
         return ActorStatus(self._name, "primary", "enam", 1, cluster.state, idle_seconds=cluster.idle_seconds)
 
-    async def settle(self, database_id: str, idle_seconds: float, trims: bool) -> Members | None:
-        self._cluster.done.append(("settle", self._name))
+    async def quiesce(self, database_id: str, idle_seconds: float, compacts: bool) -> Members | None:
+        self._cluster.done.append(("quiesce", self._name))
         return self._cluster.settles
 
     async def replace_follower(self, follower: str) -> None:

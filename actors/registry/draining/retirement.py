@@ -142,7 +142,7 @@ class Retirement:
             current = self._databases.awake.by_id(entry.database_id)
             with contextlib.suppress(Error):
                 if current is None or await self._hibernation.hibernate(
-                    current, EVICTION_IDLE_SECONDS, trims=True
+                    current, EVICTION_IDLE_SECONDS, compacts=True
                 ):
                     return
             await asyncio.sleep(EVICTION_IDLE_SECONDS)

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from raylite.actors.platform.machine import boottime
 from raylite.actors.ports.cluster import Cluster
 from raylite.actors.registry.catalogue.databases import Databases
-from raylite.actors.registry.lifecycle.hibernation import settle
+from raylite.actors.registry.lifecycle.hibernation import quiesce
 from raylite.actors.registry.placement.reconciler import Reconciler
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
@@ -64,7 +64,7 @@ class Deletion:
                         current = self._databases.awake.by_id(entry.database_id)
                         if current is None:  # it has hibernated or been deleted, so the caller looks again
                             return -math.inf
-                        if await settle(self._cluster, current, 0.0, trims=False):
+                        if await quiesce(self._cluster, current, 0.0, compacts=False):
                             return until
                     except DatabaseNotFound:  # another database has the name by now
                         break

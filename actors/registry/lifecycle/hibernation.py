@@ -59,10 +59,10 @@ class Hibernation:
     async def hibernate_if_due(self, entry: DatabaseEntry) -> bool:
         """Hibernate a database if it has been idle for `seconds`. Return whether it hibernated."""
         # With a short idle time, no primary would run long enough to compact its followers' logs.
-        return await self.hibernate(entry, self.seconds, trims=self.seconds < 2 * limits.COLD_TRIM_SECONDS)
+        return await self.hibernate(entry, self.seconds, compacts=self.seconds < 2 * limits.COLD_TRIM_SECONDS)
 
     async def hibernate(
-        self, entry: DatabaseEntry, idle_seconds: float, *, trims: bool, is_evicted: bool = False
+        self, entry: DatabaseEntry, idle_seconds: float, *, compacts: bool, is_evicted: bool = False
     ) -> bool:
         """Hibernate a database if its primary and replicas have been idle this long. Return whether it hibernated.
 
@@ -76,12 +76,12 @@ class Hibernation:
         replicas = (self._idle_seconds(one.actor, one.host) for one in entry.route.replicas)
         primary = (
             () if entry.host else (self._idle_seconds(primary_name(entry.name), ""),)
-        )  # `settle` checks too
+        )  # `quiesce` checks too
         if min(await asyncio.gather(*primary, *replicas), default=math.inf) < idle_seconds:
             return False
         if not is_evicted:
             await self._cluster.nodes()  # only the head can answer this
-        members = await settle(self._cluster, entry, idle_seconds, trims=trims)
+        members = await quiesce(self._cluster, entry, idle_seconds, compacts=compacts)
         if members is None:
             return False
         until = boottime() + limits.SETTLED_SECONDS / 2  # later, the primary restarts and accepts writes
@@ -138,7 +138,7 @@ class Hibernation:
                     is_closed = await self._close_replica(entry, actor)
                 elif is_evicted:
                     is_closed = await self.hibernate(
-                        entry, EVICTION_IDLE_SECONDS, trims=True, is_evicted=True
+                        entry, EVICTION_IDLE_SECONDS, compacts=True, is_evicted=True
                     )
                 else:
                     is_closed = await self.hibernate_if_due(entry)
@@ -163,10 +163,10 @@ class Hibernation:
             return math.inf
 
 
-async def settle(
-    cluster: Cluster, entry: DatabaseEntry, idle_seconds: float, *, trims: bool
+async def quiesce(
+    cluster: Cluster, entry: DatabaseEntry, idle_seconds: float, *, compacts: bool
 ) -> Members | None:
-    """Call `Primary.settle` on a database's primary."""
+    """Call `Primary.quiesce` on a database's primary."""
     seconds = limits.SETTLE_SECONDS + limits.CALL_SECONDS
     primary = cluster.actor(Primary, primary_name(entry.name), host=entry.host, seconds=seconds)
-    return await primary.settle(entry.database_id, idle_seconds, trims)
+    return await primary.quiesce(entry.database_id, idle_seconds, compacts)

@@ -85,5 +85,5 @@ class MembershipRepair:
                     )
                     await primary.replace_follower(gone)
                     gone = ""
-                if await self._hibernation.hibernate(current, limits.WOKEN_SECONDS, trims=True):
+                if await self._hibernation.hibernate(current, limits.WOKEN_SECONDS, compacts=True):
                     return

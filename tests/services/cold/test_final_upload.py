@@ -44,7 +44,7 @@ def test_upload_covers_the_catalogue_and_every_database(tmp_path):
 
 def test_closing_includes_writes_during_the_upload_and_accepts_none_later(tmp_path):
     async def write(actor, method):
-        if (actor, method) == ("primary:a", "settle"):
+        if (actor, method) == ("primary:a", "quiesce"):
             await (await raylite.connect_async("a")).exec("INSERT INTO t VALUES (2)")
             late = await raylite.connect_async("late", create=True)
             await late.exec("CREATE TABLE t (n); INSERT INTO t VALUES (3)")

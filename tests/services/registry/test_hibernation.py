@@ -128,8 +128,8 @@ def test_an_idle_database_is_settled_then_its_actors_end_and_routers_are_told(tm
         await world.create("b")
         hibernating(world)
         assert await world.now.rest(await id_of(world, "a"))
-        done = [one for one in world.cluster.done if one[0] in ("settle", "kill")]
-        assert (done[0], sorted(killed(world))) == (("settle", "primary:a"), ACTORS)
+        done = [one for one in world.cluster.done if one[0] in ("quiesce", "kill")]
+        assert (done[0], sorted(killed(world))) == (("quiesce", "primary:a"), ACTORS)
         assert list(world.cluster.table.routes) == ["b"]
         asleep = await world.now.lookup("a")
         assert (asleep.asleep, asleep.members) == (True, world.cluster.settles)
@@ -141,13 +141,13 @@ def test_an_idle_database_is_settled_then_its_actors_end_and_routers_are_told(tm
     run(tmp_path, case)
 
 
-@pytest.mark.parametrize("why", ["a copy was used", "it cannot settle", "it is unknown"])
+@pytest.mark.parametrize("why", ["a copy was used", "it cannot quiesce", "it is unknown"])
 def test_what_is_in_use_or_not_safe_stays_awake(tmp_path: Path, why: str) -> None:
     async def case(world: World) -> None:
         await world.create("a")
         hibernating(world)
         world.cluster.idle_seconds -= why == "a copy was used"
-        if why == "it cannot settle":
+        if why == "it cannot quiesce":
             world.cluster.settles = None
         assert not await world.now.rest("0" * 32 if why == "it is unknown" else await id_of(world, "a"))
         assert (killed(world), (await world.now.lookup("a")).asleep) == ([], False)
@@ -256,11 +256,11 @@ def test_an_idle_primary_asks_for_rest_and_gives_everything_up_when_it_is_told_t
 
         await until(asked)
         await system.query("primary:shop", "INSERT INTO t VALUES (1)")
-        assert not await primary.settle(system.database_id, 1.0, False)  # somebody has used it
+        assert not await primary.quiesce(system.database_id, 1.0, False)  # somebody has used it
         await asyncio.sleep(1.1)
         status = await primary.status()
         assert status.idle_seconds > 1
-        assert await primary.settle(system.database_id, 1.0, False)
+        assert await primary.quiesce(system.database_id, 1.0, False)
         assert (await primary.status()).cold == status.bookmark  # all of it is in cold storage
         with pytest.raises((Unreachable, NotPrimary)):
             await system.ask_once("primary:shop", "SELECT 1")
@@ -282,7 +282,7 @@ def test_one_that_settled_and_is_not_ended_starts_anew(
     async def case(system: LocalSystem, primary: Primary) -> None:
         await system.query("primary:shop", "CREATE TABLE t (a)")
         await asyncio.sleep(1.1)
-        assert await primary.settle(system.database_id, 1.0, False)
+        assert await primary.quiesce(system.database_id, 1.0, False)
         del system.around.services["primary:shop"]
 
         async def crashed() -> bool:
@@ -334,7 +334,7 @@ def test_database_stays_awake_while_rays_head_is_down(tmp_path: Path) -> None:
             patch.setattr(world.cluster, "nodes", no_head)
             with pytest.raises(Unreachable):
                 await world.now.rest(await id_of(world, "a"))
-        assert ("settle", "primary:a") not in world.cluster.done
+        assert ("quiesce", "primary:a") not in world.cluster.done
         assert await world.now.rest(await id_of(world, "a"))
 
     run(tmp_path, case)

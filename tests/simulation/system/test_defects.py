@@ -87,7 +87,7 @@ def _founded_anew(patch: Patch) -> None:
             self.promises[member] = msgspec.structs.replace(one, committed=known)
         return adopt(self, now)
 
-    patch.setattr(StoredLog, "found", found)
+    patch.setattr(StoredLog, "bootstrap", found)
     patch.setattr(MembershipChange, "propose_current_members", _nothing)
     patch.setattr(Takeover, "_adopt", adopted)
 

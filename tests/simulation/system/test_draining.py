@@ -50,7 +50,7 @@ async def members(driver, name):
 
 async def hibernate(system, driver, name):
     registry, entry = system.service(REGISTRY), await ask(driver, "lookup", name)
-    registry.hibernate_now = lambda: registry._hibernation.hibernate(entry, 0.1, trims=True)
+    registry.hibernate_now = lambda: registry._hibernation.hibernate(entry, 0.1, compacts=True)
     await asyncio.sleep(0.2)
     assert await ask(driver, "hibernate_now")
 

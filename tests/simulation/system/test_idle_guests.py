@@ -235,7 +235,7 @@ def test_hibernation_trims_and_a_wake_takes_two_round_trips() -> None:
         world.system.kill("follower:4")
         await world.rest(5.0)
         position = world.primary("shop").position
-        assert await world.call(HOST, "call_guest", "primary:shop", "settle", database_id, 1.0, True)
+        assert await world.call(HOST, "call_guest", "primary:shop", "quiesce", database_id, 1.0, True)
         directory = world.primary("shop")._directory
         assert directory.read_record().certain == position
         await world.close("shop")
@@ -254,7 +254,7 @@ def test_settled_guest_that_is_not_closed_asks_for_a_restart() -> None:
         limits.SETTLED_SECONDS = 2.0
         await world.rest(1.0)
         database_id = world.configs["shop"].database_id
-        assert await world.call(HOST, "call_guest", "primary:shop", "settle", database_id, 0.5, False)
+        assert await world.call(HOST, "call_guest", "primary:shop", "quiesce", database_id, 0.5, False)
         await until(lambda: world.primary("shop") is None)
         assert "did not finish" in world.system.crashes.pop()
 
@@ -390,6 +390,8 @@ def test_guest_that_has_not_opened_does_not_hibernate() -> None:
         await world.open("shop")
         await world.rest(1.0)
         database_id = world.configs["shop"].database_id
-        assert await world.call(HOST, "call_guest", "primary:shop", "settle", database_id, 0.25, True) is None
+        assert (
+            await world.call(HOST, "call_guest", "primary:shop", "quiesce", database_id, 0.25, True) is None
+        )
 
     hosted(use, cold=True)

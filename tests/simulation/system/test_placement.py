@@ -401,15 +401,15 @@ def test_idle_primary_with_a_busy_replica_does_not_hide_other_idle_guests():
 
 def test_guest_serves_again_soon_if_the_registry_dies_during_its_hibernation():
     async def use(system, driver):
-        database, settle, settled = await created(driver, "a"), hibernation.settle, []
+        database, quiesce, settled = await created(driver, "a"), hibernation.quiesce, []
 
         async def die(*arguments, **keywords):
-            hibernation.settle = settle
-            settled.append(await settle(*arguments, **keywords))
+            hibernation.quiesce = quiesce
+            settled.append(await quiesce(*arguments, **keywords))
             system.kill(REGISTRY)
             await asyncio.sleep(1)
 
-        hibernation.settle = die
+        hibernation.quiesce = die
         await until(lambda: settled)
         assert settled[0] is not None
         async with asyncio.timeout(limits.SETTLED_SECONDS / 2):

@@ -210,7 +210,7 @@ def test_lost_writes_are_reported_and_kept_until_the_operator_saves_them(writes,
         shop.start(late)
         await asyncio.sleep(limits.COLD_TRIM_SECONDS + 2)
         assert (await shop.problems()).count("data loss") == 2
-        assert await shop.driver.around.call(PRIMARY, "settle", shop.id, 1.0, True) is None
+        assert await shop.driver.around.call(PRIMARY, "quiesce", shop.id, 1.0, True) is None
         assert [await shop.log_of(one) for one in late] == logs
 
         limits.FOLLOWER_GONE_SECONDS = 600.0

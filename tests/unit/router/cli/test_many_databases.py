@@ -74,7 +74,7 @@ class Cluster:
         self.uploaded.add(actor)
         return Members(())
 
-    settle = flush
+    quiesce = flush
 
     async def call_guest(self, host, actor, *_):
         if actor == self.moved:
