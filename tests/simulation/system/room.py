@@ -134,7 +134,7 @@ def _play(seed: int, scenario: Scenario, log: Path | None, options: dict[str, An
     async def main() -> Any:
         nonlocal system
         system = System(loop, seed, directory, **options)
-        machine.here, event_log.failure = system.machine, system.guest_crashed
+        machine.here, event_log.write_failure = system.machine, system.guest_crashed
         vfs = Vfs(system.machine)
         apsw.connection_hooks.append(closed_with_its_process)
         bucket = system.bucket
