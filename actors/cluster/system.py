@@ -33,7 +33,7 @@ from raylite.actors.core import messages as m
 from raylite.actors.startup import cold_location, data_format
 from raylite.actors.startup.data_directory import DataDirectory, DirectoryContents
 from raylite.actors.stream.codec import decode_payload, encode_payload
-from raylite.actors.stream.hello import derive_key
+from raylite.actors.stream.handshake import derive_key
 from raylite.policies import limits
 from raylite.policies.config import checked_config, extra_takeover_seconds
 from raylite.policies.errors import NotAllowed, Unreachable, UnsupportedVersion

@@ -31,7 +31,7 @@ from raylite.actors.storage.files import Files
 from raylite.actors.storage.mounts import network_file_system, network_warning
 from raylite.actors.stream.codec import Payload
 from raylite.actors.stream.connection import Connection, DeferredReply
-from raylite.actors.stream.hello import Endpoint
+from raylite.actors.stream.handshake import Endpoint
 from raylite.policies import limits
 from raylite.policies.errors import (
     Corrupt,

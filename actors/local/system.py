@@ -39,7 +39,7 @@ from raylite.actors.startup.configs import follower_directory, registry_config, 
 from raylite.actors.startup.data_directory import DataDirectory
 from raylite.actors.startup.machine_check import check_process
 from raylite.actors.stream.codec import decode_payload, encode_payload
-from raylite.actors.stream.hello import derive_key
+from raylite.actors.stream.handshake import derive_key
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, RoutingTable
 from raylite.policies.config import checked_config

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Protocol
 
-from raylite.actors.stream.hello import Endpoint
+from raylite.actors.stream.handshake import Endpoint
 from raylite.policies.catalogue import DatabaseEntry, DatabasePage, Fork
 from raylite.policies.hosting import GuestBookmarks
 from raylite.policies.quorum import Members

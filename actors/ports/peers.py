@@ -11,7 +11,7 @@ from typing import Any, Final, TypeVar
 from raylite.actors.platform.machine import boottime
 from raylite.actors.ports.actors import Registrar, RegistryMethods, RoutingMethods, ServiceMethods
 from raylite.actors.ports.rpc import Call, actor_in_words, is_not_running, remote, through_host
-from raylite.actors.stream.hello import Endpoint
+from raylite.actors.stream.handshake import Endpoint
 from raylite.policies import limits
 from raylite.policies.errors import Error, Unreachable
 from raylite.policies.hosting import is_copy

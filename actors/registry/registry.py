@@ -47,7 +47,7 @@ from raylite.actors.registry.supervision.supervisor import ActorSupervisor
 from raylite.actors.registry.upkeep import PeriodicChecks
 from raylite.actors.service.metrics import Metric
 from raylite.actors.service.service import Surroundings
-from raylite.actors.stream.hello import Endpoint
+from raylite.actors.stream.handshake import Endpoint
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, DatabasePage, DatabaseState, Fork
 from raylite.policies.config import extra_takeover_seconds

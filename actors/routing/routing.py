@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from raylite.actors.ports.cluster import RoutingSurroundings
 from raylite.actors.routing.health import HealthWatch
 from raylite.actors.routing.subscriptions import Subscriptions
-from raylite.actors.stream.hello import Endpoint
+from raylite.actors.stream.handshake import Endpoint
 from raylite.policies.catalogue import RouteEntry, RoutingTable
 from raylite.policies.routes import RouteChanges, copies_of
 

@@ -19,7 +19,7 @@ from raylite.actors.service.responses import Responder
 from raylite.actors.stream.codec import Payload, decode_payload, encode_payload
 from raylite.actors.stream.connection import Connection, Cork, Handler, stopped_before_reply
 from raylite.actors.stream.group import LocalActor
-from raylite.actors.stream.hello import STOPPED, Endpoint, Identity, Tls, tls_from_environment
+from raylite.actors.stream.handshake import STOPPED, Endpoint, Identity, Tls, tls_from_environment
 from raylite.actors.stream.server import Server, answers_nothing, connect, distance_of
 from raylite.actors.stream.trunk_pool import TrunkPool
 from raylite.policies import limits

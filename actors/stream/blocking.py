@@ -18,7 +18,7 @@ from raylite.actors.stream.codec import (
     append_payload,
     decode_payload,
 )
-from raylite.actors.stream.hello import DiallerHandshake, Endpoint, Identity, Tls
+from raylite.actors.stream.handshake import DiallerHandshake, Endpoint, Identity, Tls
 from raylite.actors.stream.server import RegionDelay, set_silence_timeout
 from raylite.policies import limits
 from raylite.policies.errors import LimitExceeded, NoReply, Unreachable

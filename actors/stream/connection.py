@@ -39,7 +39,7 @@ from raylite.actors.stream.codec import (
     append_payload,
     decode_payload,
 )
-from raylite.actors.stream.hello import STOPPED, Peer
+from raylite.actors.stream.handshake import STOPPED, Peer
 from raylite.policies import limits
 from raylite.policies.errors import Error, LimitExceeded, NoReply, OutcomeUnknown, Overloaded, Unreachable
 from raylite.policies.query import Failure, from_failure, to_failure

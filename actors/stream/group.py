@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from raylite.actors.stream.connection import Connection, Handler, OnCrash
-from raylite.actors.stream.hello import STOPPED, Identity
+from raylite.actors.stream.handshake import STOPPED, Identity
 
 
 class ConnectionGroup:

@@ -22,7 +22,7 @@ from raylite.actors.platform.machine import describe_cause
 from raylite.actors.stream.codec import Frame, FrameParser, Payload, ProtocolViolation
 from raylite.actors.stream.connection import Connection, Cork, Handler, OnCrash
 from raylite.actors.stream.group import ConnectionGroup, LocalActor
-from raylite.actors.stream.hello import (
+from raylite.actors.stream.handshake import (
     DiallerHandshake,
     Endpoint,
     HandshakeRefused,

@@ -19,7 +19,7 @@ from raylite.actors.stream.channel import TrunkChannel
 from raylite.actors.stream.codec import PING, PONG, FrameParser, ProtocolViolation
 from raylite.actors.stream.connection import Buffer, Connection, Cork, SendBuffer
 from raylite.actors.stream.group import LocalActor
-from raylite.actors.stream.hello import Peer
+from raylite.actors.stream.handshake import Peer
 from raylite.policies import limits
 from raylite.policies.errors import Unreachable
 

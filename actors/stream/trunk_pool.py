@@ -9,7 +9,7 @@ from functools import partial
 from typing import Final, Protocol
 
 from raylite.actors.stream.connection import Cork
-from raylite.actors.stream.hello import Endpoint, Identity, Tls
+from raylite.actors.stream.handshake import Endpoint, Identity, Tls
 from raylite.actors.stream.server import RegionDelay, connect_trunk
 from raylite.actors.stream.trunk import Trunk
 from raylite.policies.errors import Error, Unreachable

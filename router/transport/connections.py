@@ -13,7 +13,7 @@ from raylite.actors.ports.peers import Peers
 from raylite.actors.stream.blocking import BlockingConnection
 from raylite.actors.stream.connection import Connection, Cork
 from raylite.actors.stream.group import LocalActor
-from raylite.actors.stream.hello import Endpoint, Identity, tls_from_environment
+from raylite.actors.stream.handshake import Endpoint, Identity, tls_from_environment
 from raylite.actors.stream.server import answers_nothing, connect, distance_of, report_crash
 from raylite.actors.stream.trunk import Trunk
 from raylite.actors.stream.trunk_pool import TrunkPool

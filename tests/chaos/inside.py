@@ -21,7 +21,7 @@ from raylite.actors.follower import journal
 from raylite.actors.platform import machine
 from raylite.actors.service import service
 from raylite.actors.stream import server, trunk_pool
-from raylite.actors.stream.hello import Identity
+from raylite.actors.stream.handshake import Identity
 from raylite.router.transport import connections
 
 HOOK = {"__RAY_WORKER_PROCESS_SETUP_HOOK_ENV_VAR": "tests.chaos.inside.install"}

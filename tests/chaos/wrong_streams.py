@@ -12,7 +12,7 @@ from typing import Any
 from tests.chaos.rules import Cut, World
 
 from raylite.actors.stream.connection import Connection
-from raylite.actors.stream.hello import Endpoint, Identity
+from raylite.actors.stream.handshake import Endpoint, Identity
 from raylite.actors.stream.server import connect
 from raylite.policies import limits
 from raylite.policies.errors import Unreachable

@@ -20,7 +20,7 @@ from raylite.actors.stream.codec import (
     decode_payload,
     encode_payload,
 )
-from raylite.actors.stream.hello import (
+from raylite.actors.stream.handshake import (
     DiallerHandshake,
     Endpoint,
     HandshakeRefused,

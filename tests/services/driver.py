@@ -9,7 +9,7 @@ from tests.services.local_system import LocalSystem
 
 from raylite.actors.primary.primary import Primary
 from raylite.actors.stream.connection import Connection
-from raylite.actors.stream.hello import Identity
+from raylite.actors.stream.handshake import Identity
 from raylite.actors.stream.server import connect
 from raylite.policies.errors import NoReply, Unreachable
 from raylite.policies.features.transfer import TransferReply, TransferRequest

@@ -20,7 +20,7 @@ from raylite.actors.replica.replica import Replica
 from raylite.actors.service.service import Service
 from raylite.actors.storage.files import Files
 from raylite.actors.stream.connection import Connection
-from raylite.actors.stream.hello import Endpoint, Identity
+from raylite.actors.stream.handshake import Endpoint, Identity
 from raylite.actors.stream.server import connect
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Error, Unreachable

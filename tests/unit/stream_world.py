@@ -8,7 +8,7 @@ from collections.abc import Callable, Coroutine
 import uvloop
 
 from raylite.actors.core.messages import Append
-from raylite.actors.stream.hello import Identity, derive_key
+from raylite.actors.stream.handshake import Identity, derive_key
 from raylite.policies.bookmark import origin
 
 KEY = derive_key(b"token", "system")

@@ -17,7 +17,7 @@ from raylite.actors.ports.peers import Peers
 from raylite.actors.stream.blocking import BlockingConnection
 from raylite.actors.stream.codec import Payload
 from raylite.actors.stream.connection import Connection
-from raylite.actors.stream.hello import Endpoint, Identity, Tls, derive_key
+from raylite.actors.stream.handshake import Endpoint, Identity, Tls, derive_key
 from raylite.actors.stream.server import Server
 from raylite.policies.errors import NoReply, ParameterError, Unauthorized, Unreachable
 from raylite.policies.query import Answer, Mode, Query, Rows, Statement, StatementMeta

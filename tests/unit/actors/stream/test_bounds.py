@@ -20,7 +20,7 @@ from raylite.actors.stream.codec import (
     decode_payload,
 )
 from raylite.actors.stream.connection import Connection
-from raylite.actors.stream.hello import DiallerHandshake, Endpoint, ListenerHandshake
+from raylite.actors.stream.handshake import DiallerHandshake, Endpoint, ListenerHandshake
 from raylite.actors.stream.server import Server, connect
 from raylite.policies import limits
 from raylite.policies.errors import NoReply, Overloaded

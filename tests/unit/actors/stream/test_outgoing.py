@@ -13,7 +13,7 @@ from tests.unit.stream_world import KEY, LOOPS, Run, after, append, run_on, unti
 from raylite.actors.core.messages import InspectLog
 from raylite.actors.stream.codec import REQUEST, FrameParser, Payload
 from raylite.actors.stream.connection import Connection, Cork, SendBuffer
-from raylite.actors.stream.hello import Identity
+from raylite.actors.stream.handshake import Identity
 from raylite.actors.stream.server import Server, connect
 from raylite.policies import limits
 from raylite.policies.errors import LimitExceeded, Unreachable

@@ -17,7 +17,7 @@ from raylite.actors.platform import machine
 from raylite.actors.platform.machine import Machine
 from raylite.actors.stream.codec import Payload
 from raylite.actors.stream.connection import Connection, Handler, OnCrash
-from raylite.actors.stream.hello import Endpoint, Identity, derive_key
+from raylite.actors.stream.handshake import Endpoint, Identity, derive_key
 from raylite.actors.stream.server import RegionDelay, Server, connect, report_crash
 from raylite.policies import limits
 from raylite.policies.errors import (

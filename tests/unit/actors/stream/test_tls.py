@@ -13,7 +13,7 @@ from tests.unit.stream_world import DIALLER, LARGE, LISTENER, LOOPS, Run, run_on
 
 from raylite.actors.stream.codec import Payload
 from raylite.actors.stream.connection import Connection
-from raylite.actors.stream.hello import Tls, tls_from_environment
+from raylite.actors.stream.handshake import Tls, tls_from_environment
 from raylite.actors.stream.server import Server, connect
 from raylite.policies.errors import Unreachable
 

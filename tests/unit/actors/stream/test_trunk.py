@@ -24,7 +24,7 @@ from raylite.actors.stream.codec import (
 )
 from raylite.actors.stream.connection import Connection, Cork, Handler
 from raylite.actors.stream.group import LocalActor
-from raylite.actors.stream.hello import Identity, Peer
+from raylite.actors.stream.handshake import Identity, Peer
 from raylite.actors.stream.trunk import Trunk
 from raylite.policies import limits
 from raylite.policies.errors import NoReply, Unreachable

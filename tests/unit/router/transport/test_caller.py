@@ -9,7 +9,7 @@ import pytest
 from tests.unit import virtual_loop
 
 from raylite.actors.ports.peers import Peers
-from raylite.actors.stream.hello import Endpoint
+from raylite.actors.stream.handshake import Endpoint
 from raylite.policies import limits
 from raylite.policies.backoff import Backoff
 from raylite.policies.errors import Error, NoReply, NotAllowed, Overloaded, Unreachable

@@ -20,7 +20,7 @@ from raylite.actors.service.service import Service
 from raylite.actors.stream import trunk_pool
 from raylite.actors.stream.codec import Payload, decode_payload, encode_payload
 from raylite.actors.stream.connection import Connection, DeferredReply, Handler
-from raylite.actors.stream.hello import Endpoint
+from raylite.actors.stream.handshake import Endpoint
 from raylite.policies import limits
 from raylite.policies.errors import Error, NoReply, NotPrimary, Unreachable
 from raylite.policies.query import Failure, Mode, Query, Statement, from_failure

@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raylite.actors.stream.codec import PROOF, WELCOME, Frame, FrameParser, ProtocolViolation
-from raylite.actors.stream.hello import (
+from raylite.actors.stream.handshake import (
     DiallerHandshake,
     Endpoint,
     HandshakeRefused,
