@@ -1,4 +1,4 @@
-"""What runs where: protocol cores, files, and the Ray actors around them."""
+"""The server side: the actors, and everything that they are built from."""
 
 import sys
 
