@@ -35,7 +35,7 @@ class Trail:
     def __init__(self) -> None:
         self._samples: list[tuple[float, str]] = []
 
-    def saw(self, bookmark: str, now: float) -> None:
+    def record(self, bookmark: str, now: float) -> None:
         """Record that the primary had committed this bookmark by the time `now`."""
         if self._samples and bookmark <= self._samples[-1][1]:
             return

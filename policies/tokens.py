@@ -68,7 +68,7 @@ class Token(msgspec.Struct, frozen=True):
     created_us: int
     expires_us: int = 0
 
-    def proves(self, secret: str, now_us: int) -> bool:
+    def accepts(self, secret: str, now_us: int) -> bool:
         """Return whether the secret is correct and the token has not expired. The comparison takes constant time."""
         same = hmac.compare_digest(self.digest, digest_of(secret))
         return same and not 0 < self.expires_us <= now_us

@@ -172,7 +172,7 @@ class HealthWatch:
     def _saw_primary(self, database: _Database, bookmark: str, now: float) -> None:
         """Note the primary's bookmark. A hosted replica that stops following reports nothing, so mark it here."""
         if bookmark:
-            database.trail.saw(bookmark, now)
+            database.trail.record(bookmark, now)
             for replica in database.route.replicas:
                 if replica.host:
                     self._hosts[replica.host].to_check[replica.actor] = None

@@ -67,7 +67,7 @@ class TokenAuthorizer:
         """Return the cached token that `text` proves, or None if it is unknown, wrong or expired."""
         parts = parts_of(text)
         token = self._tokens.get(parts[0]) if parts else None
-        return token if parts and token and token.proves(parts[1], time.time_ns() // 1000) else None
+        return token if parts and token and token.accepts(parts[1], time.time_ns() // 1000) else None
 
     async def _is_same_database(self, database: str, database_id: str) -> bool:
         """Return whether a name or id refers to the database with `database_id`.

@@ -50,7 +50,7 @@ def test_data_directory_opens_whole(release, fixture, tmp_path):
                 assert await past.prepare(READ).raw() == rows_of(moment["sql"])
         tokens = {one.scope.value: one for one in await world.ask("tokens")}
         assert tokens.keys() == expected["tokens"].keys()
-        assert all(tokens[scope].proves(parts_of(text)[1], 0) for scope, text in expected["tokens"].items())
+        assert all(tokens[scope].accepts(parts_of(text)[1], 0) for scope, text in expected["tokens"].items())
         for database in found.values():
             await database.prepare(NEW_ROW).run()
             assert not (await database.verify()).problems

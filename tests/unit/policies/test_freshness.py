@@ -13,7 +13,7 @@ from raylite.policies.limits import HEALTH_SAMPLES
 def _trail(*samples: tuple[float, str]) -> Trail:
     trail = Trail()
     for now, bookmark in samples:
-        trail.saw(bookmark, now)
+        trail.record(bookmark, now)
     return trail
 
 
@@ -53,7 +53,7 @@ def test_an_age_is_never_too_high_and_who_is_behind_is_never_taken_for_fresh(
     for number, pause in enumerate(pauses):
         now += pause
         moments.append(now)
-        trail.saw(f"{number:04}", now)
+        trail.record(f"{number:04}", now)
     shown = data.draw(st.integers(0, len(moments) - 1))
     age = now + 1000 - moments[shown + 1] if shown + 1 < len(moments) else 0.0
     told = trail.lag_ms(f"{shown:04}", now + 1000) / 1000

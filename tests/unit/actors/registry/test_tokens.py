@@ -75,10 +75,10 @@ def test_a_token_lets_through_whoever_has_its_secret_until_it_expires() -> None:
     token, text = made("app", expires_us=now_us + 1_000_000)
     parts = parts_of(text)
     assert parts is not None
-    assert token.proves(parts[1], now_us)
-    assert not token.proves(parts[1], now_us + 1_000_000)
-    assert not token.proves(secrets.token_hex(32), now_us)
-    assert not token.proves("é", now_us)
+    assert token.accepts(parts[1], now_us)
+    assert not token.accepts(parts[1], now_us + 1_000_000)
+    assert not token.accepts(secrets.token_hex(32), now_us)
+    assert not token.accepts("é", now_us)
     assert parts[1].encode() not in token.digest
 
 
