@@ -52,7 +52,7 @@ def catch_up(archive: Archive, generation: Generation, until: Bookmark | None = 
     while True:
         began = boottime()
         archive_state = archive.held()
-        if archive_state is None or archive_state.newest.bookmark.sequence <= generation.certain.sequence:
+        if archive_state is None or archive_state.newest.bookmark.sequence <= generation.applied.sequence:
             return generation
         goal = archive_state.newest.bookmark
         if until is not None and (goal.epoch, goal.sequence) > (until.epoch, until.sequence):
@@ -66,14 +66,14 @@ def catch_up(archive: Archive, generation: Generation, until: Bookmark | None = 
 
 
 def _apply_or_restore(archive: Archive, generation: Generation, goal: Bookmark) -> Generation:
-    chain = archive.chain_to(generation.certain, goal)
+    chain = archive.chain_to(generation.applied, goal)
     if chain is not None:
         try:
             return _apply_log(archive, generation, goal, chain)
         except Corrupt as error:
             return _restore(archive, generation, goal, error.summary)
     return _restore(
-        archive, generation, goal, f"the log in cold storage does not continue from {generation.certain}"
+        archive, generation, goal, f"the log in cold storage does not continue from {generation.applied}"
     )
 
 
@@ -90,5 +90,5 @@ def _restore(archive: Archive, generation: Generation, goal: Bookmark, reason: s
     fresh = Generation.create_empty(generation.directory, archive.database_id, reason)
     fresh.set_goal(goal)
     state = restore(archive, goal, RealFiles(), fresh.database)
-    fresh.set_certain(goal, IdempotencyKeys.decode(state.keys, goal.sequence))
+    fresh.set_applied(goal, IdempotencyKeys.decode(state.keys, goal.sequence))
     return fresh

@@ -8,7 +8,7 @@ from pathlib import Path
 from raylite.actors.cold import pools
 from raylite.actors.cold.access import ArchiveAccess, ArchiveWorker
 from raylite.actors.cold.catch_up import catch_up
-from raylite.actors.storage.directory import Directory
+from raylite.actors.storage.directory import DatabaseDirectory
 from raylite.actors.storage.generation import Generation
 from raylite.policies.system import Settings
 
@@ -27,7 +27,7 @@ async def prefetch(settings: Settings, database_id: str, path: Path) -> None:
     access = ArchiveAccess(settings, database_id)
 
     def download() -> None:
-        directory = Directory.claim(path, 0)
+        directory = DatabaseDirectory.claim(path, 0)
         try:
             catch_up(access.archive(), Generation.begin(directory, database_id))
         finally:

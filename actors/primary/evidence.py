@@ -54,7 +54,7 @@ def _in_local_files(directory: Path) -> list[Bookmark]:
         for path in directory.glob("*/record"):
             with suppress(OSError, Corrupt):
                 record = FileRecord.decode(path.read_bytes())
-                entries.append(record.goal or record.certain)
+                entries.append(record.goal or record.applied)
     return entries
 
 

@@ -50,7 +50,7 @@ from raylite.actors.scheduler.cursors import Cursors
 from raylite.actors.scheduler.workers import Workers
 from raylite.actors.service.idle_timer import IdleTimer
 from raylite.actors.service.service import Service
-from raylite.actors.storage.directory import Directory
+from raylite.actors.storage.directory import DatabaseDirectory
 from raylite.actors.storage.generation import Generation
 from raylite.actors.storage.spool import Spool
 from raylite.actors.stream.codec import Payload
@@ -90,7 +90,7 @@ class Primary(Service):
         )
         self._handoff = ChunkHandoff(self._replicate)
         self._workers = Workers(config.database, around.crash, self.hosting.resources)
-        self._directory: Directory | None = None
+        self._directory: DatabaseDirectory | None = None
         self.replicator: Replicator | None = None
         self._entry_writer: EntryWriter | None = None
         self._file: PrimaryFile | None = None
@@ -360,7 +360,7 @@ class Primary(Service):
 
     async def _start(self) -> None:
         config = self.config
-        self._directory = await Directory.acquire(
+        self._directory = await DatabaseDirectory.acquire(
             self.path(config.directory), max(config.lock_seconds, self.settings.config.lease_seconds)
         )
         if self.is_fenced:  # a takeover would fence the rightful primary
@@ -446,7 +446,7 @@ class Primary(Service):
         self._start_background_tasks(self.replicator, self._directory)
         await self.on_open()
 
-    def _start_background_tasks(self, replicator: Replicator, directory: Directory) -> None:
+    def _start_background_tasks(self, replicator: Replicator, directory: DatabaseDirectory) -> None:
         """Start follower repair, the spare process, uploads and restore checks."""
         registered = self.config.members if self.is_guest else None
         self._replacer = FollowerReplacer(replicator, self.registrar(), self.ask_once, registered)

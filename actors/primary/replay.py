@@ -12,7 +12,7 @@ from raylite.actors.cold.access import ArchiveAccess
 from raylite.actors.cold.catch_up import catch_up, catch_up_to
 from raylite.actors.core import messages as m
 from raylite.actors.platform import threads
-from raylite.actors.storage.directory import Directory
+from raylite.actors.storage.directory import DatabaseDirectory
 from raylite.actors.storage.generation import FileReplay, Generation
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Corrupt, Unreachable
@@ -53,7 +53,7 @@ class ArchiveReplay:
 
 
 async def recover_file(
-    read: Read, catch_up: ArchiveReplay, directory: Directory, database_id: str, position: Bookmark
+    read: Read, catch_up: ArchiveReplay, directory: DatabaseDirectory, database_id: str, position: Bookmark
 ) -> Generation:
     """Return a generation whose file holds exactly the log up to the committed entry `position`.
 
@@ -72,11 +72,11 @@ async def _recover_to(
     read: Read, catch_up: ArchiveReplay, generation: Generation, position: Bookmark
 ) -> Generation:
     first: m.Chunks | None = None
-    if generation.certain.digest != position.digest:
-        response = await read(generation.certain)
+    if generation.applied.digest != position.digest:
+        response = await read(generation.applied)
         if isinstance(response, m.Chunks):
             first = response
-        elif response.base.sequence > generation.certain.sequence:
+        elif response.base.sequence > generation.applied.sequence:
             generation = await _from_cold(read, catch_up, generation, response.base)
     generation = await _replay(read, generation, position, first)
     if generation.goal is not None:
@@ -96,13 +96,13 @@ async def _from_cold(
     The log lacks that entry if the followers were restored to an older state. The file then advances to `base`, after
     which the followers' logs start.
     """
-    behind = generation.certain
+    behind = generation.applied
     with suppress(Unreachable):
         generation = await catch_up(generation, None)
-        if isinstance(await read(generation.certain), m.Chunks):
+        if isinstance(await read(generation.applied), m.Chunks):
             return generation
     generation = await catch_up(generation, base)
-    if generation.certain == behind:
+    if generation.applied == behind:
         raise Unreachable(
             "cannot rebuild the database file",
             f"the log entries after {behind} are not in cold storage, and the followers have already discarded them. "

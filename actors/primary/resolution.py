@@ -16,7 +16,7 @@ from raylite.actors.primary.archiving import Archiving
 from raylite.actors.primary.replay import ArchiveReplay, recover_file
 from raylite.actors.primary.replicator import Replicator
 from raylite.actors.service.service import Service
-from raylite.actors.storage.directory import Directory
+from raylite.actors.storage.directory import DatabaseDirectory
 from raylite.actors.storage.files import RealFiles, translate_disk_full
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
@@ -136,7 +136,9 @@ class Resolution:
             folder / f"scratch-{token_hex(8)}",
         )
         with translate_disk_full(folder):
-            directory = await threads.run(Directory.claim, scratch, 0.0, discard=Directory.release)
+            directory = await threads.run(
+                DatabaseDirectory.claim, scratch, 0.0, discard=DatabaseDirectory.release
+            )
             try:
                 advance = ArchiveReplay(self._service.settings, holding.database, holding.tail)
                 generation = await recover_file(read, advance, directory, holding.database, holding.tail)

@@ -13,7 +13,7 @@ from raylite.actors.core.primary import PrimaryCore
 from raylite.actors.core.sending import DEFAULT_BOUNDS
 from raylite.actors.platform import machine, threads
 from raylite.actors.scheduler.workers import Workers
-from raylite.actors.storage.directory import Directory
+from raylite.actors.storage.directory import DatabaseDirectory
 from raylite.actors.storage.generation import Generation
 from raylite.actors.writer.file import PrimaryFile
 from raylite.policies import limits
@@ -22,7 +22,7 @@ from raylite.policies.system import PrimaryConfig
 
 
 def create_core(
-    config: PrimaryConfig, directory: Directory, lease_seconds: float, *, hosted: bool
+    config: PrimaryConfig, directory: DatabaseDirectory, lease_seconds: float, *, hosted: bool
 ) -> PrimaryCore:
     """Return a primary's state machine. A guest's takeover starts above the epoch of its local database file."""
     core = PrimaryCore(
@@ -39,7 +39,7 @@ def create_core(
         with contextlib.suppress(Corrupt, OSError):  # the takeover then has one more round trip
             record = directory.read_record()
             if record is not None and record.database_id == config.database_id:
-                core.takeover.start_above((record.goal or record.certain).epoch)
+                core.takeover.start_above((record.goal or record.applied).epoch)
     return core
 
 

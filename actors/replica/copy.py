@@ -26,7 +26,7 @@ from raylite.actors.scheduler.read_pool import Counters, ReadPool, ReadSink
 from raylite.actors.scheduler.workers import JobQueue, Workers
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.snapshot import Snapshot, Snapshots, check_file
-from raylite.actors.storage.directory import Directory
+from raylite.actors.storage.directory import DatabaseDirectory
 from raylite.actors.storage.generation import Generation
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
@@ -58,7 +58,7 @@ class ReplicaDatabase:
         self._database_id, self._database, self._settings = database_id, database, settings
         self._writer = JobQueue(workers)
         self._checks = JobQueue(workers)
-        self._directory: Directory | None = None
+        self._directory: DatabaseDirectory | None = None
         self._file: ReplicaFile | None = None
         self._applier: ChangeApplier | None = None
         self._snapshots = Snapshots()
@@ -102,7 +102,9 @@ class ReplicaDatabase:
 
         Return the entry that it certainly holds.
         """
-        directory = self._directory = await Directory.acquire(root, self._settings.config.lease_seconds)
+        directory = self._directory = await DatabaseDirectory.acquire(
+            root, self._settings.config.lease_seconds
+        )
         file = self._file = await self._open(directory, check)
         self._applier = ChangeApplier(file)
         path, config = str(file.database), self._settings.config
@@ -116,19 +118,19 @@ class ReplicaDatabase:
             on_primary=False,
             extensions=READER_EXTENSIONS,
         )
-        return file.record.certain
+        return file.record.applied
 
-    async def _open(self, directory: Directory, check: CheckHistory) -> ReplicaFile:
+    async def _open(self, directory: DatabaseDirectory, check: CheckHistory) -> ReplicaFile:
         while True:
             try:
                 generation, has_advanced = await threads.join(
                     self._writer.run(partial(self._load_from_cold_storage, directory))
                 )
-                if has_advanced and (base := await check(generation.certain)):
+                if has_advanced and (base := await check(generation.applied)):
                     generation = await threads.join(
                         self._writer.run(partial(self._rebuild_at, directory, base))
                     )
-                is_empty = not generation.certain.sequence
+                is_empty = not generation.applied.sequence
                 opening = self._writer.run(partial(ReplicaFile, generation, catches_up=is_empty))
                 file = await threads.join(opening, discard=ReplicaFile.close)
             except StorageFull as error:
@@ -138,14 +140,14 @@ class ReplicaDatabase:
                 self.disk_full = None
                 return file
 
-    def _load_from_cold_storage(self, directory: Directory) -> tuple[Generation, bool]:
+    def _load_from_cold_storage(self, directory: DatabaseDirectory) -> tuple[Generation, bool]:
         """Bring the existing file up to date from cold storage. Also return whether cold storage added anything.
 
         The primary's stream supplies the rest. Cold storage that is unreachable, denied or corrupt is
         therefore ignored here. The stream reports a problem if the followers lack those entries too.
         """
         generation = Generation.begin(directory, self._database_id)
-        settings, before = self._settings, generation.certain
+        settings, before = self._settings, generation.applied
         if settings.cold:
             try:
                 archive = open_archive(settings.cold, settings.system_id, self._database_id)
@@ -154,9 +156,9 @@ class ReplicaDatabase:
                 raise
             except Error:
                 generation = Generation.begin(directory, self._database_id)
-        return generation, generation.certain != before
+        return generation, generation.applied != before
 
-    def _rebuild_at(self, directory: Directory, base: Bookmark) -> Generation:
+    def _rebuild_at(self, directory: DatabaseDirectory, base: Bookmark) -> Generation:
         """Rebuild the file at the entry where the followers' logs begin. Leave it empty if cold storage fails."""
         settings, reason = self._settings, "cold storage holds a different history of this database"
         generation = Generation.create_empty(directory, self._database_id, reason)

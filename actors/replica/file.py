@@ -32,7 +32,7 @@ from raylite.actors.replica.wal_appender import AppendedFrames, WalAppender, Wal
 from raylite.actors.replica.wal_index import WalIndex
 from raylite.actors.sqlite.apsw_types import Connection
 from raylite.actors.sqlite.connection import connect
-from raylite.actors.storage.directory import Directory, FileRecord
+from raylite.actors.storage.directory import DatabaseDirectory, FileRecord
 from raylite.actors.storage.files import (
     RealWalMedium,
     WalMedium,
@@ -86,7 +86,7 @@ class ReplicaFile:
         """
         self._generation = generation
         self.database = generation.database
-        self.published = self.max_visible = generation.certain
+        self.published = self.max_visible = generation.applied
         self.goal = generation.goal
         self._pending: list[PendingChunk] = []
         self._hidden_committed = 0
@@ -111,7 +111,7 @@ class ReplicaFile:
             self._marks.set_visible(self.published)
 
     @classmethod
-    def open(cls, directory: Directory, database_id: str) -> ReplicaFile:
+    def open(cls, directory: DatabaseDirectory, database_id: str) -> ReplicaFile:
         """Open the directory's file in a new generation, at `record.certain`. It is empty without a valid record."""
         return cls(Generation.begin(directory, database_id))
 
@@ -207,7 +207,7 @@ class ReplicaFile:
         if not self.is_consistent:
             return False
         if not self._wal.published.frames:
-            self._generation.set_certain(self.published)
+            self._generation.set_applied(self.published)
             return True
         self._generation.set_goal(self.published)
         path = self._generation.path
@@ -216,7 +216,7 @@ class ReplicaFile:
                 with self._guard.unlocked():
                     if not self._guard.copy_wal():
                         return False
-                    self._generation.set_certain(self.published)
+                    self._generation.set_applied(self.published)
                     self._save_pending(saved)
                     self._guard.restart_wal()
             finally:

@@ -57,13 +57,13 @@ class FileRecord(msgspec.Struct, frozen=True):
 
     database_id: str
     boot: str
-    certain: Bookmark
+    applied: Bookmark
     goal: Bookmark | None = None
 
     def encode(self) -> bytes:
         """Encode the record as JSON with a checksum."""
         goal = str(self.goal) if self.goal else ""
-        stored = _StoredRecord(_RECORD_VERSION, self.database_id, self.boot, str(self.certain), goal)
+        stored = _StoredRecord(_RECORD_VERSION, self.database_id, self.boot, str(self.applied), goal)
         return msgspec.json.encode(msgspec.structs.replace(stored, check=stored.checksum()))
 
     @classmethod
@@ -72,7 +72,7 @@ class FileRecord(msgspec.Struct, frozen=True):
         try:
             stored = msgspec.json.decode(encoded, type=_StoredRecord)
             goal = Bookmark.parse(stored.goal) if stored.goal else None
-            certain = Bookmark.parse(stored.certain)
+            applied = Bookmark.parse(stored.applied)
         except (ValueError, RecursionError, BookmarkError) as error:  # includes invalid UTF-8
             raise Corrupt(
                 "the metadata of a local database copy", f"file `{_RECORD}`", "the file cannot be decoded"
@@ -85,14 +85,16 @@ class FileRecord(msgspec.Struct, frozen=True):
             )
         if stored.check != stored.checksum():
             raise Corrupt("the metadata of a local database copy", f"file `{_RECORD}`", "checksum mismatch")
-        return cls(stored.database_id, stored.boot, certain, goal)
+        return cls(stored.database_id, stored.boot, applied, goal)
 
 
 class _StoredRecord(msgspec.Struct, frozen=True):
+    """The JSON form of a `FileRecord`. Its keys are part of the stored format."""
+
     version: int
     database_id: str
     boot: str
-    certain: str
+    applied: str = msgspec.field(name="certain")
     goal: str
     check: str = ""
 
@@ -102,7 +104,7 @@ class _StoredRecord(msgspec.Struct, frozen=True):
         return blake2b(body, digest_size=_CHECK_BYTES).hexdigest()
 
 
-class Directory:
+class DatabaseDirectory:
     """The directory of a primary or replica, locked by this process until `release` or until it exits.
 
     Attributes:
@@ -203,16 +205,16 @@ class Directory:
         except OSError as error:
             raise as_storage_full(error, str(self.path)) from error
 
-    def read_keys(self, certain: Bookmark) -> IdempotencyKeys:
+    def read_keys(self, applied: Bookmark) -> IdempotencyKeys:
         """Return the idempotency keys saved at entry `applied`. Without them, all keys up to it count as evicted."""
         try:
-            return decode_keys_file(certain, (self.path / _KEYS).read_bytes())
+            return decode_keys_file(applied, (self.path / _KEYS).read_bytes())
         except (FileNotFoundError, Corrupt):
-            return IdempotencyKeys(certain.sequence)
+            return IdempotencyKeys(applied.sequence)
 
-    def write_keys(self, certain: Bookmark, keys: IdempotencyKeys) -> None:
+    def write_keys(self, applied: Bookmark, keys: IdempotencyKeys) -> None:
         """Save the idempotency keys as of entry `applied`. Raises `StorageFull` or OSError."""
-        sealed = encode_keys_file(certain, keys)
+        sealed = encode_keys_file(applied, keys)
         try:  # ext4 also flushes a file that was truncated to zero, so the old contents are overwritten
             with open(
                 os.open(self.path / _KEYS, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o666), "wb"
@@ -275,26 +277,26 @@ def generations_at(path: Path) -> list[Path]:
     return [folder for one in paths for folder in one.glob(f"{_FOLDER}*")]
 
 
-def encode_keys_file(certain: Bookmark, keys: IdempotencyKeys) -> bytes:
+def encode_keys_file(applied: Bookmark, keys: IdempotencyKeys) -> bytes:
     """Return the contents of the `keys` file: a checksum, the position `applied` and the idempotency keys."""
-    body = str(certain).encode() + keys.encode()
+    body = str(applied).encode() + keys.encode()
     return blake2b(body, digest_size=_CHECK_BYTES).digest() + body
 
 
-def decode_keys_file(certain: Bookmark, data: bytes) -> IdempotencyKeys:
+def decode_keys_file(applied: Bookmark, data: bytes) -> IdempotencyKeys:
     """Decode a `keys` file. Raise `Corrupt` if it is invalid, or was saved at a position other than `applied`.
 
     The file has a checksum because nothing else would reveal a changed key or outcome.
     """
     check, body = data[:_CHECK_BYTES], data[_CHECK_BYTES:]
-    position = str(certain).encode()
+    position = str(applied).encode()
     if check != blake2b(body, digest_size=_CHECK_BYTES).digest() or not body.startswith(position):
         raise Corrupt(
             "the stored idempotency keys",
-            f"at bookmark {certain}",
+            f"at bookmark {applied}",
             "the checksum is wrong, or the keys were saved at a different bookmark",
         )
-    return IdempotencyKeys.decode(body[len(position) :], certain.sequence)
+    return IdempotencyKeys.decode(body[len(position) :], applied.sequence)
 
 
 def _is_same_file(path: Path, descriptor: int) -> bool:
@@ -353,7 +355,7 @@ def remove_restored_files(cache: Path, database_id: str) -> None:
 
 def _remove_directory(path: Path) -> None:
     """Delete the directory of one primary or replica. Raise `Unreachable` while a process uses it."""
-    directory = Directory.claim(path, 0)
+    directory = DatabaseDirectory.claim(path, 0)
     try:
         for generation in directory.folders():
             with contextlib.suppress(OSError):

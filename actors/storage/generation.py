@@ -26,7 +26,13 @@ import msgspec
 
 from raylite.actors.core.chunk import decode_pages, describe, outcomes_of
 from raylite.actors.core.idempotency import IdempotencyKeys
-from raylite.actors.storage.directory import DATABASE, Directory, FileRecord, remove_generation, stop_readers
+from raylite.actors.storage.directory import (
+    DATABASE,
+    DatabaseDirectory,
+    FileRecord,
+    remove_generation,
+    stop_readers,
+)
 from raylite.actors.storage.files import as_storage_full, write_all
 from raylite.actors.storage.wal_format import EMPTY_DATABASE, PAGE_SIZE
 from raylite.policies.bookmark import Bookmark, origin
@@ -45,16 +51,22 @@ class Generation:
     """
 
     def __init__(
-        self, directory: Directory, path: Path, record: FileRecord, reset_reason: str, *, is_new: bool = True
+        self,
+        directory: DatabaseDirectory,
+        path: Path,
+        record: FileRecord,
+        reset_reason: str,
+        *,
+        is_new: bool = True,
     ) -> None:
         self.directory, self.path, self.record, self.reset_reason = directory, path, record, reset_reason
         self.is_new = is_new
         self.database = path / DATABASE
-        self.keys = directory.read_keys(record.certain)
+        self.keys = directory.read_keys(record.applied)
         self._invalidated = False
 
     @classmethod
-    def begin(cls, directory: Directory, database_id: str) -> Generation:
+    def begin(cls, directory: DatabaseDirectory, database_id: str) -> Generation:
         """Start a generation with the previous one's file if its record is valid, and otherwise with an empty file.
 
         If the record has a goal, the file may contain partly applied entries (see `FileRecord`).
@@ -80,7 +92,7 @@ class Generation:
         return generation
 
     @classmethod
-    def create_empty(cls, directory: Directory, database_id: str, reset_reason: str) -> Generation:
+    def create_empty(cls, directory: DatabaseDirectory, database_id: str, reset_reason: str) -> Generation:
         """Start a generation with an empty database at the origin of the log, and delete all earlier generations."""
 
         def write(path: Path) -> None:
@@ -94,14 +106,14 @@ class Generation:
         )
 
     @classmethod
-    def seed(cls, path: Path, database_id: str, certain: Bookmark, write: Callable[[Path], None]) -> None:
+    def seed(cls, path: Path, database_id: str, applied: Bookmark, write: Callable[[Path], None]) -> None:
         """Prepare the directory `path` for its next owner with a database file at `applied`, which `write` creates.
 
         Raises `Unreachable` if a process uses the directory. If `write` raises, the directory has no usable file.
         """
-        directory = Directory.claim(path, 0)
+        directory = DatabaseDirectory.claim(path, 0)
         try:
-            cls._create(directory, FileRecord(database_id, directory.boot, certain), write, "")
+            cls._create(directory, FileRecord(database_id, directory.boot, applied), write, "")
         finally:
             directory.release()
 
@@ -111,7 +123,7 @@ class Generation:
         if not path.is_dir():
             return
         try:
-            directory = Directory.claim(path, 0)
+            directory = DatabaseDirectory.claim(path, 0)
         except Unreachable:
             return
         try:
@@ -122,7 +134,11 @@ class Generation:
 
     @classmethod
     def _create(
-        cls, directory: Directory, record: FileRecord, write: Callable[[Path], None], reset_reason: str
+        cls,
+        directory: DatabaseDirectory,
+        record: FileRecord,
+        write: Callable[[Path], None],
+        reset_reason: str,
     ) -> Generation:
         directory.invalidate()
         folder = directory.next_folder()
@@ -132,9 +148,9 @@ class Generation:
         return cls(directory, folder, record, reset_reason)
 
     @property
-    def certain(self) -> Bookmark:
+    def applied(self) -> Bookmark:
         """The position up to which the database file certainly contains every entry."""
-        return self.record.certain
+        return self.record.applied
 
     @property
     def goal(self) -> Bookmark | None:
@@ -152,23 +168,23 @@ class Generation:
                 f"partly updated to bookmark {self.record.goal}",
                 f"the file may contain newer writes than the state to which it must be rebuilt ({goal})",
             )
-        if goal != self.record.goal and goal.digest != self.record.certain.digest:
+        if goal != self.record.goal and goal.digest != self.record.applied.digest:
             self._replace(msgspec.structs.replace(self.record, goal=goal))
 
-    def set_certain(self, certain: Bookmark, keys: IdempotencyKeys | None = None) -> None:
+    def set_applied(self, applied: Bookmark, keys: IdempotencyKeys | None = None) -> None:
         """Record that the file contains every entry up to `applied`, and beyond it only parts up to the goal.
 
         `keys` are the idempotency keys as of that entry, if they are known.
         """
         if keys is not None:
-            self.directory.write_keys(certain, keys)
+            self.directory.write_keys(applied, keys)
             self.keys = keys
         goal = self.record.goal
-        if goal is not None and goal.sequence > certain.sequence:
-            self._replace(msgspec.structs.replace(self.record, certain=certain))
+        if goal is not None and goal.sequence > applied.sequence:
+            self._replace(msgspec.structs.replace(self.record, applied=applied))
             self._extend_to_header_size()
-        elif goal or certain != self.record.certain:
-            self._replace(msgspec.structs.replace(self.record, certain=certain, goal=None))
+        elif goal or applied != self.record.applied:
+            self._replace(msgspec.structs.replace(self.record, applied=applied, goal=None))
 
     def invalidate(self) -> None:
         """Make the next generation start with an empty file. Any thread may call this."""
@@ -190,7 +206,7 @@ class Generation:
                 file.truncate(size)
 
 
-def _find_database_file(directory: Directory, database_id: str) -> tuple[FileRecord | None, Path]:
+def _find_database_file(directory: DatabaseDirectory, database_id: str) -> tuple[FileRecord | None, Path]:
     """Return the record and its database file, or raise `Corrupt`. Without a record, the path is meaningless."""
     record = directory.read_record()
     if record is None:
@@ -218,7 +234,7 @@ def _find_database_file(directory: Directory, database_id: str) -> tuple[FileRec
     return record, found[0]
 
 
-def _remove_all_but(directory: Directory, kept: Path) -> None:
+def _remove_all_but(directory: DatabaseDirectory, kept: Path) -> None:
     for folder in directory.folders():
         if folder != kept:
             remove_generation(folder)
@@ -233,7 +249,7 @@ class FileReplay:
     """
 
     def __init__(self, generation: Generation, position: Bookmark) -> None:
-        self.position, self.reached = position, generation.certain
+        self.position, self.reached = position, generation.applied
         self._generation = generation
         goal = generation.goal
         # A goal of an earlier epoch cannot come after `position` in any log.
@@ -279,7 +295,7 @@ class FileReplay:
                 f"last entry {self.reached}",
                 f"the log did not reach the target entry {self._old_goal or self.position}",
             )
-        self._generation.set_certain(self.position, self._keys)
+        self._generation.set_applied(self.position, self._keys)
 
     def _advance(self, position: Bookmark, *, whole: bool) -> None:
         self.reached, self._at_entry_end = position, whole

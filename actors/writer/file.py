@@ -253,7 +253,7 @@ class PrimaryFile:
         frames, copied = self.engine.checkpoint_passive()
         if frames != copied:
             return self._wal.size
-        self._generation.set_certain(committed, self._keys)
+        self._generation.set_applied(committed, self._keys)
         self._wal.checkpointed()
         return self._wal.size
 

@@ -20,7 +20,7 @@ from raylite.actors.replica.file import ReplicaFile
 from raylite.actors.replica.in_process import InProcessReplica
 from raylite.actors.sqlite.apsw_types import Connection
 from raylite.actors.sqlite.connection import connect
-from raylite.actors.storage.directory import Directory, FileRecord
+from raylite.actors.storage.directory import DatabaseDirectory, FileRecord
 from raylite.actors.storage.files import RealWalMedium
 from raylite.actors.storage.generation import Generation
 from raylite.policies.bookmark import Bookmark
@@ -158,7 +158,7 @@ class Numbered(RealWalMedium):
         super().copy(target, offset, data)
 
 
-class NumberedDirectory(Directory):
+class NumberedDirectory(DatabaseDirectory):
     counter = Counter(0)
 
     def write_record(self, record: FileRecord) -> None:

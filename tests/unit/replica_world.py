@@ -18,7 +18,7 @@ from raylite.actors.core.chunk import Chunk, ChunkHeader, ChunkPages, EntryKind,
 from raylite.actors.replica.file import ReplicaFile
 from raylite.actors.sqlite.apsw_types import Connection
 from raylite.actors.sqlite.connection import connect
-from raylite.actors.storage.directory import Directory
+from raylite.actors.storage.directory import DatabaseDirectory
 from raylite.actors.storage.files import WalMedium
 from raylite.actors.storage.generation import Generation
 from raylite.actors.storage.wal_format import EMPTY_DATABASE, PAGE_SIZE
@@ -212,7 +212,7 @@ class Copy:
         self.open()
 
     def open(self) -> None:
-        self.directory = Directory.claim(self._path, 0)
+        self.directory = DatabaseDirectory.claim(self._path, 0)
         self.generation = Generation.begin(self.directory, DATABASE)
         self.file = ReplicaFile(self.generation, self._medium)
         self.is_open = True

@@ -17,7 +17,7 @@ from raylite.actors.core.sending import SendAppend
 from raylite.actors.follower.journal import Journal
 from raylite.actors.primary.outbox import Outbox
 from raylite.actors.replica.file import ReplicaFile
-from raylite.actors.storage.directory import Directory
+from raylite.actors.storage.directory import DatabaseDirectory
 from raylite.actors.storage.generation import FileReplay, Generation
 from raylite.actors.writer.file import PrimaryFile
 from raylite.policies.bookmark import origin
@@ -96,10 +96,10 @@ def test_primary_stopped_during_replay_writes_into_no_other_file(tmp_path, monke
 @pytest.mark.parametrize(
     ("actor", "owner", "name"),
     [
-        ("primary:shop", Directory, "claim"),
+        ("primary:shop", DatabaseDirectory, "claim"),
         ("primary:shop", Generation, "begin"),
         ("primary:shop", PrimaryFile, "__init__"),
-        ("replica:shop:weur", Directory, "claim"),
+        ("replica:shop:weur", DatabaseDirectory, "claim"),
         ("replica:shop:weur", ReplicaFile, "__init__"),
         ("follower:5", Journal, "open"),
     ],

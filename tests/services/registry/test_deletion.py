@@ -13,7 +13,7 @@ from tests.services.primary.test_system import PRIMARY, run, until
 from raylite.actors.core import messages as m
 from raylite.actors.follower.follower import Follower
 from raylite.actors.primary.primary import Primary
-from raylite.actors.storage.directory import Directory
+from raylite.actors.storage.directory import DatabaseDirectory
 from raylite.policies.bookmark import origin
 from raylite.policies.errors import NotPrimary
 
@@ -70,7 +70,7 @@ def test_a_replica_of_an_earlier_database_of_that_name_gets_nothing_of_this_one(
 @contextlib.contextmanager
 def holding(path: Path) -> Generator[None]:
     """As a process does that uses the copy there."""
-    directory = Directory.claim(path, 0)
+    directory = DatabaseDirectory.claim(path, 0)
     try:
         yield
     finally:

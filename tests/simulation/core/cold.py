@@ -40,7 +40,7 @@ class Cold:
 
     def restore(self, file: DatabaseFile, until: Bookmark | None = None) -> None:
         """Rebuild a lagging file at the newest archived entry that is not later than `until`."""
-        if file.certain.sequence >= self.held.sequence:
+        if file.applied.sequence >= self.held.sequence:
             return
         file.create_empty()
         keys = file.keys.copy()

@@ -24,12 +24,12 @@ class DatabaseFile:
         self.origin, self._first_keys = start, keys or IdempotencyKeys()
         self.keys = self._first_keys
         self.pages: State = {}
-        self.certain = start
+        self.applied = start
         self.goal: Bookmark | None = None
 
     def create_empty(self) -> None:
         """Starts with an empty file."""
-        self.pages, self.certain, self.goal = {}, self.origin, None
+        self.pages, self.applied, self.goal = {}, self.origin, None
         self.keys = self._first_keys
 
     def write(self, encoded: bytes) -> None:
@@ -42,7 +42,7 @@ class DatabaseFile:
 
     def reach(self, position: Bookmark, keys: IdempotencyKeys | None = None) -> None:
         """The file holds everything up to `position` and nothing more. keys: there, if they are known."""
-        self.certain, self.goal = position, None
+        self.applied, self.goal = position, None
         self.keys = keys or self.keys
 
 
@@ -59,7 +59,7 @@ class ReplicaFile:
     def __init__(self, database: DatabaseFile, left_over: list[Frame]) -> None:
         self.database = database
         self.goal = database.goal
-        self.published = database.certain
+        self.published = database.applied
         self.view: State = dict(database.pages)
         self.wal: list[Frame] = []
         self._visible = 0

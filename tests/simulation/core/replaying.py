@@ -20,7 +20,7 @@ class Replaying:
     def __init__(self, primary: Primary, position: Bookmark) -> None:
         self._primary, self._position = primary, position
         self._file = primary.directory.file
-        self._reached = self._file.certain
+        self._reached = self._file.applied
         self._old_goal = self._file.goal
         self._keys = self._file.keys.copy()
         self._round = 0
@@ -33,14 +33,14 @@ class Replaying:
 
     def _start_empty(self) -> None:
         self._file.create_empty()
-        self._reached, self._old_goal = self._file.certain, None
+        self._reached, self._old_goal = self._file.applied, None
         self._keys = self._file.keys.copy()
 
     def _from_cold_storage(self) -> None:
         """Followers have compacted the next entries."""
         self._start_empty()
         self._primary.around.cold.restore(self._file, self._position)
-        self._reached = self._file.certain
+        self._reached = self._file.applied
         self._keys = self._file.keys.copy()
 
     def _go_on(self) -> None:

@@ -44,8 +44,8 @@ class Replica(Process):
         self.around, self.directory = around, directory
         self.file = around.cores.replica_file(directory.file, directory.left_over)
         directory.left_over = self.file.wal
-        self.log = around.cores.replica(around.database, directory.file.certain)
-        self.visible = directory.file.certain
+        self.log = around.cores.replica(around.database, directory.file.applied)
+        self.visible = directory.file.applied
         self._waiting: list[tuple[Bookmark, Request, float]] = []
         self._forwarded: dict[int, Request] = {}
         self._forwards = 0

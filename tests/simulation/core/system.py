@@ -198,7 +198,7 @@ class System:
 
     def _restart_replica(self, old: Replica) -> None:
         index = self.replicas.index(old)
-        if old.directory.file.certain == old.directory.file.origin:
+        if old.directory.file.applied == old.directory.file.origin:
             self.cold.restore(old.directory.file)
         self.replicas[index] = Replica(self, old.directory)
 

@@ -222,7 +222,7 @@ def test_primary_serves_until_its_next_node_has_the_database():
 
         def slowly(archive, generation):
             system.loop.park(5.0)
-            downloads.append(advance(archive, generation).certain.sequence)
+            downloads.append(advance(archive, generation).applied.sequence)
 
         prefetch.catch_up = slowly
         async with writing(*databases) as durations:

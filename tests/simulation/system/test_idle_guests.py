@@ -237,7 +237,7 @@ def test_hibernation_trims_and_a_wake_takes_two_round_trips() -> None:
         position = world.primary("shop").position
         assert await world.call(HOST, "call_guest", "primary:shop", "quiesce", database_id, 1.0, True)
         directory = world.primary("shop")._directory
-        assert directory.read_record().certain == position
+        assert directory.read_record().applied == position
         await world.close("shop")
         await world.rest(3.0)
         assert all(world.log(one, "shop").base == position for one in range(5))

@@ -19,7 +19,7 @@ from raylite.actors.registry.placement import balancer
 from raylite.actors.registry.placement.moves import Moves
 from raylite.actors.registry.placement.reconciler import Reconciler
 from raylite.actors.registry.repair import audit
-from raylite.actors.storage.directory import Directory
+from raylite.actors.storage.directory import DatabaseDirectory
 from raylite.actors.writer.file import PrimaryFile
 from raylite.policies import limits
 from raylite.policies.config import Config
@@ -454,7 +454,7 @@ def test_guest_unlocks_its_directory_after_it_has_closed_its_file():
     async def use(system, driver):
         await created(driver, "a")
         guest, steps = guests(system)["primary:a"], []
-        close, release = PrimaryFile.close, Directory.release
+        close, release = PrimaryFile.close, DatabaseDirectory.release
 
         def closing(self):
             close(self)
@@ -464,7 +464,7 @@ def test_guest_unlocks_its_directory_after_it_has_closed_its_file():
             steps.append(("unlocked", guest.is_fenced))
             release(self)
 
-        PrimaryFile.close, Directory.release = closing, releasing
+        PrimaryFile.close, DatabaseDirectory.release = closing, releasing
         guest.around.leave()
         assert guest.is_fenced
         await until(lambda: len(steps) >= 2)

@@ -15,7 +15,7 @@ from raylite.actors.cold.manifest import SnapshotState
 from raylite.actors.cold.restore import restore
 from raylite.actors.cold.snapshot import FilePages
 from raylite.actors.core.idempotency import IdempotencyKeys, encode_outcomes
-from raylite.actors.storage.directory import Directory
+from raylite.actors.storage.directory import DatabaseDirectory
 from raylite.actors.storage.files import RealFiles
 from raylite.actors.storage.generation import Generation
 from raylite.policies.query import KEY_BYTES
@@ -58,10 +58,10 @@ def test_a_restore_knows_what_segments_say_and_what_the_snapshot_says(log: Log, 
 def test_a_file_that_is_made_from_cold_storage_begins_with_them(log: Log, tmp_path: Path) -> None:
     archive = begun()
     upload(archive, log, [len(log.entries)])
-    directory = Directory.claim(tmp_path / "primary", 0)
+    directory = DatabaseDirectory.claim(tmp_path / "primary", 0)
     generation = Generation.begin(directory, DATABASE)
-    generation.set_certain(msgspec.structs.replace(log.start, digest=b"of another." + b"!"))
+    generation.set_applied(msgspec.structs.replace(log.start, digest=b"of another." + b"!"))
     made = catch_up(archive, generation)
-    assert made.certain == log.end
+    assert made.applied == log.end
     assert made.keys.outcome(KEY) == b"it was done"
     directory.release()

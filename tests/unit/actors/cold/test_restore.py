@@ -41,7 +41,7 @@ from raylite.actors.cold.timeline import entry_at_time
 from raylite.actors.core.chunk import ChunkHeader, ChunkPages, EntryKind, encode
 from raylite.actors.platform import machine
 from raylite.actors.sqlite.connection import connect
-from raylite.actors.storage.directory import Directory, remove_restored_files
+from raylite.actors.storage.directory import DatabaseDirectory, remove_restored_files
 from raylite.actors.storage.files import RealFiles
 from raylite.actors.storage.generation import Generation
 from raylite.actors.storage.wal_format import PAGE_SIZE
@@ -314,11 +314,11 @@ def test_a_copy_that_may_hold_more_than_cold_storage_goes_on_from_what_it_has(
 ) -> None:
     archive = begun()
     upload(archive, log, [3, 5])
-    directory = Directory.claim(tmp_path / "copy", 0)
+    directory = DatabaseDirectory.claim(tmp_path / "copy", 0)
     generation = catch_up_to(archive, Generation.begin(directory, DATABASE), log.position(3))
     generation.set_goal(log.end)
     assert catch_up(archive, generation) is generation
-    assert (generation.certain, generation.goal) == (log.position(5), log.end)
+    assert (generation.applied, generation.goal) == (log.position(5), log.end)
     directory.release()
 
 

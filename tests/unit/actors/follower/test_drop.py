@@ -20,7 +20,7 @@ from raylite.actors.core.log_index import LogIndex
 from raylite.actors.core.primary import Phase, PrimaryCore
 from raylite.actors.registry.catalogue.catalogue import Catalogue
 from raylite.actors.registry.lifecycle.removal import FollowerRemoval
-from raylite.actors.storage.directory import Directory, UnusedDirectories, remove_database_directories
+from raylite.actors.storage.directory import DatabaseDirectory, UnusedDirectories, remove_database_directories
 from raylite.actors.storage.files import RealFiles
 from raylite.policies import limits
 from raylite.policies.bookmark import origin
@@ -142,8 +142,8 @@ def test_one_that_never_had_members_is_forgotten_once_all_who_are_there_were_tol
 
 def test_copies_go_only_when_no_process_uses_them(tmp_path: Path) -> None:
     folder = tmp_path / "databases" / "db"
-    used = Directory.claim(folder / "primary", 0)
-    Directory.claim(folder / "replica-weur", 0).release()
+    used = DatabaseDirectory.claim(folder / "primary", 0)
+    DatabaseDirectory.claim(folder / "replica-weur", 0).release()
     (folder / "replica-weur" / "generation-00000001").mkdir()
     with pytest.raises(Unreachable):
         remove_database_directories(folder)
@@ -156,16 +156,16 @@ def test_copies_go_only_when_no_process_uses_them(tmp_path: Path) -> None:
 
 def test_copies_that_nobody_uses_any_more_go_in_time(tmp_path: Path) -> None:
     """Databases sleep and wake elsewhere: each node had them all in the end."""
-    used = Directory.claim(tmp_path / "used" / "primary", 0)
+    used = DatabaseDirectory.claim(tmp_path / "used" / "primary", 0)
     used.next_folder()
     for name in ("left", "woken"):
-        left = Directory.claim(tmp_path / name / "replica-weur", 0)
+        left = DatabaseDirectory.claim(tmp_path / name / "replica-weur", 0)
         left.next_folder()
         left.release()
     leftovers = UnusedDirectories(tmp_path)
     leftovers.remove(0.0, 10.0)
     leftovers.remove(9.0, 10.0)
-    woken = Directory.claim(tmp_path / "woken" / "replica-weur", 0)
+    woken = DatabaseDirectory.claim(tmp_path / "woken" / "replica-weur", 0)
     woken.next_folder()
     woken.release()
     assert sorted(os.listdir(tmp_path)) == ["left", "used", "woken"]
@@ -182,7 +182,7 @@ def test_of_two_followers_of_a_node_that_remove_copies_at_once_none_falls_over(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     folder = tmp_path / "shop"
-    Directory.claim(folder / "primary", 0).release()
+    DatabaseDirectory.claim(folder / "primary", 0).release()
     lock, removed = RealFiles.lock, list[Path]()
 
     def late(self: RealFiles, path: Path, seconds: float) -> int:

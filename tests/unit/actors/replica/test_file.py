@@ -15,7 +15,7 @@ from raylite.actors.core.chunk import EntryKind
 from raylite.actors.platform import machine
 from raylite.actors.replica.file import ReplicaFile
 from raylite.actors.sqlite.connection import connect
-from raylite.actors.storage.directory import Directory
+from raylite.actors.storage.directory import DatabaseDirectory
 from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.policies import limits
 from raylite.policies.bookmark import origin
@@ -89,7 +89,7 @@ def test_entries_without_pages_move_the_position_alone(copy: Copy, primary: Prim
     assert copy.file.checkpoint()
     copy.apply(primary.empty())
     assert copy.file.checkpoint()
-    assert copy.file.record.certain == primary.tail
+    assert copy.file.record.applied == primary.tail
 
 
 def test_entries_that_were_truncated_leave_nothing(copy: Copy, primary: Primary) -> None:
@@ -169,7 +169,7 @@ def test_after_a_checkpoint_the_file_is_the_primary_s(copy: Copy, primary: Prima
     before = copy.file.wal_bytes
     assert copy.file.checkpoint()
     assert copy.file.wal_bytes < before
-    assert copy.file.record.certain == primary.tail
+    assert copy.file.record.applied == primary.tail
     assert copy.file.record.goal is None
     copy.check(whole=True)
     copy.apply(primary.run("INSERT INTO t (x) VALUES (1)"))
@@ -228,7 +228,7 @@ def test_a_snapshot_is_kept_through_publications_and_checkpoints(copy: Copy, pri
     assert copy.process.ask("hold", far) == old
     copy.apply(*primary.entries[3:5])
     assert not copy.file.checkpoint(), "a snapshot needs the WAL"
-    assert copy.file.record.certain == origin(DATABASE)
+    assert copy.file.record.applied == origin(DATABASE)
     assert copy.file.record.goal == primary.entries[4].position
     copy.apply(primary.entries[5])
     copy.check(whole=True)
@@ -250,7 +250,7 @@ def test_a_reader_at_the_end_of_the_wal_delays_its_restart_and_nothing_else(
     near.execute("BEGIN")
     seen = state_of(near)
     assert not copy.file.checkpoint(), "the WAL cannot begin anew under the reader"
-    assert copy.file.record.certain == primary.entries[3].position
+    assert copy.file.record.applied == primary.entries[3].position
     copy.file.publish(primary.entries[4].position)
     copy.apply(primary.entries[5])
     copy.check(whole=True)
@@ -319,7 +319,7 @@ def test_a_reader_s_last_close_checkpoints_nothing_uncommitted(copy: Copy, prima
 
 
 def test_a_closed_copy_takes_nothing(copy: Copy, primary: Primary, tmp_path: Path) -> None:
-    directory = Directory.claim(tmp_path / "other", 0)
+    directory = DatabaseDirectory.claim(tmp_path / "other", 0)
     file = ReplicaFile.open(directory, DATABASE)
     file.append(primary.entries[0].chunks, primary.entries[0].encoded)
     file.close()

@@ -17,7 +17,7 @@ from raylite.actors.replica.file import ReplicaFile
 from raylite.actors.sqlite.apsw_types import Connection
 from raylite.actors.sqlite.connection import connect
 from raylite.actors.sqlite.engine import Engine
-from raylite.actors.storage.directory import Directory, FileRecord
+from raylite.actors.storage.directory import DatabaseDirectory, FileRecord
 from raylite.actors.storage.files import RealWalMedium
 from raylite.actors.storage.generation import Generation
 from raylite.actors.storage.wal_format import PAGE_SIZE
@@ -83,7 +83,7 @@ def test_a_start_without_free_space_keeps_the_next_one_from_nothing(full: tuple[
     """Who kept its error kept its lock, too."""
     copy, disk = full
     copy.close()
-    copy.directory = Directory.claim(copy.directory.path, 0)
+    copy.directory = DatabaseDirectory.claim(copy.directory.path, 0)
     disk.room = 0
     with pytest.raises(StorageFull) as kept:
         ReplicaFile(Generation.begin(copy.directory, DATABASE), disk)
@@ -154,7 +154,7 @@ def test_without_free_space_to_set_aside_what_is_not_committed_a_checkpoint_says
     copy.check(whole=True)
 
 
-class Robbed(Directory):
+class Robbed(DatabaseDirectory):
     """While a checkpoint notes what it did, and the guard is down, another client takes the write lock."""
 
     thief: Connection | None = None

@@ -27,7 +27,7 @@ from raylite.actors.scheduler.workers import Workers
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.sqlite.result_limits import ResultLimits
-from raylite.actors.storage.directory import MARKS, Directory
+from raylite.actors.storage.directory import MARKS, DatabaseDirectory
 from raylite.actors.storage.generation import Generation
 from raylite.policies import limits
 from raylite.policies.bookmark import PACKED_BYTES, Bookmark
@@ -160,7 +160,7 @@ def test_a_copy_that_began_empty_is_read_once_it_has_what_was_committed_then(
     tmp_path: Path, primary: Primary
 ) -> None:
     """A new session was told that there is no such table."""
-    directory = Directory.claim(tmp_path / "new", 0)
+    directory = DatabaseDirectory.claim(tmp_path / "new", 0)
     with closing(ReplicaFile(Generation.begin(directory, DATABASE), catches_up=True)) as file:
         file.heartbeat()
         found = InProcessReplica.find(tmp_path / "new")
@@ -222,7 +222,9 @@ def test_the_next_process_of_a_copy_waits_for_readers_and_dismisses_them(
     copy.close()
     begun: list[Generation] = []
     successor = threading.Thread(
-        target=lambda: begun.append(Generation.begin(Directory.claim(tmp_path / "replica", 0), DATABASE))
+        target=lambda: begun.append(
+            Generation.begin(DatabaseDirectory.claim(tmp_path / "replica", 0), DATABASE)
+        )
     )
     successor.start()
     successor.join(0.2)
@@ -305,7 +307,7 @@ def test_of_a_copy_that_is_being_removed_nobody_reads_what_is_left(
         remove(folder)
 
     monkeypatch.setattr(shutil, "rmtree", slowly)
-    directory = Directory.claim(tmp_path / "replica", 0)
+    directory = DatabaseDirectory.claim(tmp_path / "replica", 0)
     assert Generation.begin(directory, DATABASE).is_new
     directory.release()
     assert found == [None] * 3
@@ -318,7 +320,7 @@ def test_a_reader_that_never_ends_costs_the_next_process_its_copy_and_nothing_el
     with copy.file.database.with_name(MARKS).open("rb") as marks:
         machine.here.lock_file_shared(marks.fileno())
         copy.close()
-        directory = Directory.claim(tmp_path / "replica", 0)
+        directory = DatabaseDirectory.claim(tmp_path / "replica", 0)
         assert Generation.begin(directory, DATABASE).is_new
         directory.release()
 

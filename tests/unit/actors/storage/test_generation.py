@@ -17,7 +17,7 @@ from tests.unit.replica_world import DATABASE, Entry, Primary
 
 from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.actors.sqlite.engine import Engine
-from raylite.actors.storage.directory import Directory, FileRecord, encode_keys_file
+from raylite.actors.storage.directory import DatabaseDirectory, FileRecord, encode_keys_file
 from raylite.actors.storage.generation import FileReplay, Generation
 from raylite.actors.storage.wal_format import EMPTY_DATABASE, PAGE_SIZE
 from raylite.policies.bookmark import Bookmark, origin
@@ -25,8 +25,8 @@ from raylite.policies.errors import Corrupt, Unreachable
 
 
 @pytest.fixture
-def directory(tmp_path: Path) -> Iterator[Directory]:
-    made = Directory.claim(tmp_path / "replica", 0)
+def directory(tmp_path: Path) -> Iterator[DatabaseDirectory]:
+    made = DatabaseDirectory.claim(tmp_path / "replica", 0)
     yield made
     made.release()
 
@@ -53,19 +53,19 @@ def replay(generation: Generation, entries: list[Entry], position: Bookmark) -> 
                 running.write(one)
 
 
-def replayed(directory: Directory, primary: Primary) -> Generation:
+def replayed(directory: DatabaseDirectory, primary: Primary) -> Generation:
     generation = Generation.begin(directory, DATABASE)
     replay(generation, primary.entries, primary.tail)
     return generation
 
 
 def test_a_directory_has_one_owner_and_keeps_its_id(tmp_path: Path) -> None:
-    first = Directory.claim(tmp_path / "a", 0)
+    first = DatabaseDirectory.claim(tmp_path / "a", 0)
     with pytest.raises(Unreachable):
-        Directory.claim(tmp_path / "a", 0)
+        DatabaseDirectory.claim(tmp_path / "a", 0)
     first.release()
-    second = Directory.claim(tmp_path / "a", 0)
-    other = Directory.claim(tmp_path / "b", 0)
+    second = DatabaseDirectory.claim(tmp_path / "a", 0)
+    other = DatabaseDirectory.claim(tmp_path / "b", 0)
     assert second.id == first.id
     assert other.id != first.id
     assert len(first.id) == 32
@@ -74,41 +74,41 @@ def test_a_directory_has_one_owner_and_keeps_its_id(tmp_path: Path) -> None:
 
 
 def test_an_id_that_was_half_written_is_made_anew(tmp_path: Path) -> None:
-    first = Directory.claim(tmp_path / "a", 0)
+    first = DatabaseDirectory.claim(tmp_path / "a", 0)
     first.release()
     (tmp_path / "a" / "lock").write_text(first.id[:20])
-    second = Directory.claim(tmp_path / "a", 0)
+    second = DatabaseDirectory.claim(tmp_path / "a", 0)
     assert len(second.id) == 32
     assert second.id != first.id
     second.release()
 
 
 def test_who_does_not_get_a_directory_takes_a_fresh_one_that_is_removed_later(tmp_path: Path) -> None:
-    first = Directory.claim(tmp_path / "a", 0)
-    second = Directory.claim_or_fresh(tmp_path / "a", 0)
+    first = DatabaseDirectory.claim(tmp_path / "a", 0)
+    second = DatabaseDirectory.claim_or_fresh(tmp_path / "a", 0)
     assert second.path.parent == tmp_path
     assert second.path != first.path
     assert second.id != first.id
     first.release()
-    third = Directory.claim_or_fresh(tmp_path / "a", 0)
+    third = DatabaseDirectory.claim_or_fresh(tmp_path / "a", 0)
     assert third.path == first.path
     assert second.path.exists(), "it is in use"
     third.release()
     second.release()
-    Directory.claim_or_fresh(tmp_path / "a", 0).release()
+    DatabaseDirectory.claim_or_fresh(tmp_path / "a", 0).release()
     assert not second.path.exists()
 
 
-def test_a_first_generation_is_the_empty_image_at_the_origin(directory: Directory) -> None:
+def test_a_first_generation_is_the_empty_image_at_the_origin(directory: DatabaseDirectory) -> None:
     generation = Generation.begin(directory, DATABASE)
     assert generation.database.read_bytes() == EMPTY_DATABASE
-    assert generation.certain == origin(DATABASE)
+    assert generation.applied == origin(DATABASE)
     assert generation.goal is None
     assert generation.reset_reason == ""
 
 
 def test_a_replayed_file_is_the_primary_s_and_moves_on_without_wal_and_index(
-    directory: Directory, primary: Primary
+    directory: DatabaseDirectory, primary: Primary
 ) -> None:
     first = replayed(directory, primary)
     assert first.database.read_bytes() == primary.path.read_bytes()
@@ -116,29 +116,29 @@ def test_a_replayed_file_is_the_primary_s_and_moves_on_without_wal_and_index(
         first.database.with_name(f"database{suffix}").write_bytes(b"left over")
     second = Generation.begin(directory, DATABASE)
     assert second.reset_reason == ""
-    assert second.certain == primary.tail
+    assert second.applied == primary.tail
     assert second.path != first.path
     assert not first.path.exists()
     assert os.listdir(second.path) == ["database"]
     assert second.database.read_bytes() == primary.path.read_bytes()
 
 
-def test_a_folder_is_never_used_twice(directory: Directory) -> None:
+def test_a_folder_is_never_used_twice(directory: DatabaseDirectory) -> None:
     names = [Generation.begin(directory, DATABASE).path.name for _ in range(3)]
     names += [Generation.create_empty(directory, DATABASE, "for a reason").path.name for _ in range(3)]
     assert sorted(set(names)) == names
 
 
-def test_a_replay_goes_on_where_the_file_is(directory: Directory, primary: Primary) -> None:
+def test_a_replay_goes_on_where_the_file_is(directory: DatabaseDirectory, primary: Primary) -> None:
     replay(Generation.begin(directory, DATABASE), primary.entries[:3], primary.entries[2].position)
     generation = Generation.begin(directory, DATABASE)
-    assert generation.certain == primary.entries[2].position
+    assert generation.applied == primary.entries[2].position
     replay(generation, primary.entries[3:], primary.tail)
     assert generation.database.read_bytes() == primary.path.read_bytes()
 
 
 def test_a_replay_that_was_cut_short_leaves_a_goal_that_the_next_must_pass(
-    directory: Directory, primary: Primary
+    directory: DatabaseDirectory, primary: Primary
 ) -> None:
     goal = primary.entries[-1].position
     running = FileReplay(Generation.begin(directory, DATABASE), goal)
@@ -146,14 +146,14 @@ def test_a_replay_that_was_cut_short_leaves_a_goal_that_the_next_must_pass(
     running.write(primary.entries[0].encoded[0])
     running.__exit__(KeyboardInterrupt)
     generation = Generation.begin(directory, DATABASE)
-    assert (generation.certain, generation.goal) == (origin(DATABASE), goal)
+    assert (generation.applied, generation.goal) == (origin(DATABASE), goal)
     replay(generation, primary.entries, goal)
-    assert (generation.certain, generation.goal) == (goal, None)
+    assert (generation.applied, generation.goal) == (goal, None)
     assert generation.database.read_bytes() == primary.path.read_bytes()
 
 
 def test_a_replay_that_ends_before_an_older_goal_leaves_that_to_the_next(
-    directory: Directory, primary: Primary
+    directory: DatabaseDirectory, primary: Primary
 ) -> None:
     """Cold storage may be behind what a checkpoint had begun to copy: such files were fetched anew, whole."""
     entries = primary.entries
@@ -168,14 +168,14 @@ def test_a_replay_that_ends_before_an_older_goal_leaves_that_to_the_next(
         replay(Generation.begin(directory, DATABASE), entries[start + 1 : end + 1], entries[end].position)
         Engine.replica_reader(str(directory.folders()[-1] / "database")).close()
         generation = Generation.begin(directory, DATABASE)
-        assert (generation.certain, generation.goal) == (entries[end].position, entries[goal].position)
+        assert (generation.applied, generation.goal) == (entries[end].position, entries[goal].position)
         replay(generation, entries[end + 1 :], primary.tail)
-        assert (generation.certain, generation.goal) == (primary.tail, None)
+        assert (generation.applied, generation.goal) == (primary.tail, None)
         assert generation.database.read_bytes() == primary.path.read_bytes()
 
 
 def test_a_goal_of_an_epoch_before_that_of_the_end_is_not_in_the_log(
-    directory: Directory, primary: Primary, tmp_path: Path
+    directory: DatabaseDirectory, primary: Primary, tmp_path: Path
 ) -> None:
     """The log was rebuilt without its last entries; the goal would never have been reached."""
     with closing(Primary(tmp_path / "other", epoch=2)) as rebuilt:
@@ -187,7 +187,7 @@ def test_a_goal_of_an_epoch_before_that_of_the_end_is_not_in_the_log(
 
 
 def test_a_goal_that_is_not_in_the_log_is_corrupt(
-    directory: Directory, primary: Primary, tmp_path: Path
+    directory: DatabaseDirectory, primary: Primary, tmp_path: Path
 ) -> None:
     lost = Primary(tmp_path / "other", epoch=2)
     lost.run("CREATE TABLE lost (x)")
@@ -200,7 +200,9 @@ def test_a_goal_that_is_not_in_the_log_is_corrupt(
 
 
 @pytest.mark.parametrize("kept", [0, 1, 3])
-def test_a_replay_that_ends_too_early_is_corrupt(directory: Directory, primary: Primary, kept: int) -> None:
+def test_a_replay_that_ends_too_early_is_corrupt(
+    directory: DatabaseDirectory, primary: Primary, kept: int
+) -> None:
     generation = Generation.begin(directory, DATABASE)
     with pytest.raises(Corrupt):
         replay(generation, primary.entries[:kept], primary.tail)
@@ -208,7 +210,7 @@ def test_a_replay_that_ends_too_early_is_corrupt(directory: Directory, primary: 
 
 
 def test_a_replay_takes_nothing_out_of_order_and_nothing_beyond_its_end(
-    directory: Directory, primary: Primary
+    directory: DatabaseDirectory, primary: Primary
 ) -> None:
     generation = Generation.begin(directory, DATABASE)
     with pytest.raises(Corrupt), FileReplay(generation, primary.tail) as running:
@@ -218,7 +220,7 @@ def test_a_replay_takes_nothing_out_of_order_and_nothing_beyond_its_end(
 
 
 def test_a_first_page_with_an_impossible_size_costs_the_file_and_not_the_start(
-    directory: Directory, primary: Primary
+    directory: DatabaseDirectory, primary: Primary
 ) -> None:
     generation = replayed(directory, primary)
     directory.write_record(msgspec.structs.replace(generation.record, goal=primary.tail))
@@ -231,7 +233,7 @@ def test_a_first_page_with_an_impossible_size_costs_the_file_and_not_the_start(
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, limit)
     assert "page 1 gives an invalid database size" in again.reset_reason
-    assert (again.certain, again.goal, again.database.read_bytes()) == (
+    assert (again.applied, again.goal, again.database.read_bytes()) == (
         origin(DATABASE),
         None,
         EMPTY_DATABASE,
@@ -240,17 +242,17 @@ def test_a_first_page_with_an_impossible_size_costs_the_file_and_not_the_start(
     assert again.database.read_bytes() == primary.path.read_bytes()
 
 
-def test_a_goal_is_never_lowered(directory: Directory, primary: Primary) -> None:
+def test_a_goal_is_never_lowered(directory: DatabaseDirectory, primary: Primary) -> None:
     generation = Generation.begin(directory, DATABASE)
     generation.set_goal(primary.entries[3].position)
     with pytest.raises(Corrupt):
         generation.set_goal(primary.entries[1].position)
     generation.set_goal(primary.entries[4].position)
-    generation.set_certain(primary.entries[4].position)
+    generation.set_applied(primary.entries[4].position)
     assert generation.goal is None
 
 
-def change(directory: Directory, record: FileRecord | None, what: str) -> None:
+def change(directory: DatabaseDirectory, record: FileRecord | None, what: str) -> None:
     """Makes the directory doubtful."""
     assert record is not None
     database = directory.folders()[-1] / "database"
@@ -285,34 +287,36 @@ def change(directory: Directory, record: FileRecord | None, what: str) -> None:
     ],
 )
 def test_whatever_is_doubtful_is_thrown_away_and_said(
-    directory: Directory, primary: Primary, what: str
+    directory: DatabaseDirectory, primary: Primary, what: str
 ) -> None:
     replayed(directory, primary)
     change(directory, directory.read_record(), what)
     generation = Generation.begin(directory, DATABASE)
     assert generation.reset_reason
     assert generation.database.read_bytes() == EMPTY_DATABASE
-    assert (generation.certain, generation.goal) == (origin(DATABASE), None)
+    assert (generation.applied, generation.goal) == (origin(DATABASE), None)
     assert directory.folders() == [generation.path]
 
 
-def test_the_file_of_another_database_is_thrown_away(directory: Directory, primary: Primary) -> None:
+def test_the_file_of_another_database_is_thrown_away(directory: DatabaseDirectory, primary: Primary) -> None:
     replayed(directory, primary)
     generation = Generation.begin(directory, "other")
     assert generation.reset_reason
-    assert generation.certain == origin("other")
+    assert generation.applied == origin("other")
 
 
-def test_a_forgotten_copy_begins_empty(directory: Directory, primary: Primary) -> None:
+def test_a_forgotten_copy_begins_empty(directory: DatabaseDirectory, primary: Primary) -> None:
     forgotten = replayed(directory, primary)
     forgotten.invalidate()
-    forgotten.set_certain(primary.entries[0].position)
+    forgotten.set_applied(primary.entries[0].position)
     generation = Generation.begin(directory, DATABASE)
-    assert generation.certain == origin(DATABASE)
+    assert generation.applied == origin(DATABASE)
     assert generation.database.read_bytes() == EMPTY_DATABASE
 
 
-def test_a_process_that_died_before_its_first_record_leaves_nothing_that_counts(directory: Directory) -> None:
+def test_a_process_that_died_before_its_first_record_leaves_nothing_that_counts(
+    directory: DatabaseDirectory,
+) -> None:
     (directory.next_folder() / "database").write_bytes(b"x" * PAGE_SIZE)
     generation = Generation.begin(directory, DATABASE)
     assert generation.database.read_bytes() == EMPTY_DATABASE
@@ -324,16 +328,16 @@ def test_a_process_that_died_before_its_first_record_leaves_nothing_that_counts(
     ids=["empty", "no text", "text that is no UTF-8", "deeper than can be read"],
 )
 def test_a_record_of_any_bytes_leads_to_an_empty_file(
-    directory: Directory, primary: Primary, record: bytes
+    directory: DatabaseDirectory, primary: Primary, record: bytes
 ) -> None:
     replayed(directory, primary)
     (directory.path / "record").write_bytes(record)
     generation = Generation.begin(directory, DATABASE)
     assert generation.reset_reason
-    assert generation.certain == origin(DATABASE)
+    assert generation.applied == origin(DATABASE)
 
 
-def test_no_flipped_bit_of_a_record_is_believed(directory: Directory, primary: Primary) -> None:
+def test_no_flipped_bit_of_a_record_is_believed(directory: DatabaseDirectory, primary: Primary) -> None:
     """One made an epoch of 2,097,154 of 2: that replica showed the same for ever, as what everybody waited for."""
     replayed(directory, primary)
     record = directory.read_record()
@@ -350,9 +354,11 @@ def test_no_flipped_bit_of_a_record_is_believed(directory: Directory, primary: P
 def test_acquire_waits_for_the_lock_without_holding_a_thread(tmp_path: Path) -> None:
     async def main() -> None:
         asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
-        owner = Directory.claim(tmp_path / "a", 0)
+        owner = DatabaseDirectory.claim(tmp_path / "a", 0)
         owner.spool.mkdir()
-        cancelled, waiting = (asyncio.create_task(Directory.acquire(owner.path, 30)) for _ in range(2))
+        cancelled, waiting = (
+            asyncio.create_task(DatabaseDirectory.acquire(owner.path, 30)) for _ in range(2)
+        )
         await asyncio.sleep(0)
         await asyncio.to_thread(int)
         cancelled.cancel()
@@ -368,12 +374,12 @@ def test_acquire_waits_for_the_lock_without_holding_a_thread(tmp_path: Path) -> 
 
 
 def test_shorter_record_and_keys_replace_longer_ones(tmp_path: Path) -> None:
-    directory = Directory.claim(tmp_path, 0)
+    directory = DatabaseDirectory.claim(tmp_path, 0)
     short = FileRecord(DATABASE, directory.boot, origin(DATABASE))
-    directory.write_record(msgspec.structs.replace(short, goal=short.certain))
+    directory.write_record(msgspec.structs.replace(short, goal=short.applied))
     (tmp_path / "keys").write_bytes(bytes(10_000))
     directory.write_record(short)
-    directory.write_keys(short.certain, IdempotencyKeys(0))
+    directory.write_keys(short.applied, IdempotencyKeys(0))
     assert directory.read_record() == short
-    assert (tmp_path / "keys").read_bytes() == encode_keys_file(short.certain, IdempotencyKeys(0))
+    assert (tmp_path / "keys").read_bytes() == encode_keys_file(short.applied, IdempotencyKeys(0))
     directory.release()

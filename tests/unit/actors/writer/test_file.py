@@ -17,7 +17,7 @@ from raylite.actors.platform.machine import boottime
 from raylite.actors.sqlite.apsw_types import Connection
 from raylite.actors.sqlite.connection import connect
 from raylite.actors.sqlite.engine import Engine
-from raylite.actors.storage.directory import Directory
+from raylite.actors.storage.directory import DatabaseDirectory
 from raylite.actors.storage.generation import Generation
 from raylite.actors.storage.wal_format import EMPTY_DATABASE
 from raylite.actors.writer.file import PrimaryFile
@@ -36,7 +36,7 @@ class Copy:
     """A primary's copy in a directory of its own. made: all that it has handed on."""
 
     def __init__(self, path: Path) -> None:
-        self.directory = Directory.claim(path, 0)
+        self.directory = DatabaseDirectory.claim(path, 0)
         self.generation = Generation.begin(self.directory, DATABASE)
         self.made: list[NewChunk] = []
         self.writer = EntryWriter(1, origin(DATABASE), 0, lambda: 1)
@@ -62,7 +62,7 @@ class Copy:
     def record(self) -> tuple[Bookmark, Bookmark | None]:
         found = self.directory.read_record()
         assert found is not None
-        return found.certain, found.goal
+        return found.applied, found.goal
 
     def reader(self) -> Connection:
         """Another connection that holds a snapshot."""
@@ -168,9 +168,9 @@ def test_what_a_successor_finds_after_a_checkpoint_is_the_committed_file(copy: C
     copy.write()
     copy.file.close()
     copy.directory.release()
-    again = Directory.claim(copy.directory.path, 0)
+    again = DatabaseDirectory.claim(copy.directory.path, 0)
     generation = Generation.begin(again, DATABASE)
-    assert (generation.certain, generation.goal, generation.reset_reason) == (last, None, "")
+    assert (generation.applied, generation.goal, generation.reset_reason) == (last, None, "")
     assert not generation.database.with_name("database-wal").exists()
     copy.directory = again
 

@@ -22,7 +22,7 @@ from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.actors.features.extensions import WRITER_EXTENSIONS
 from raylite.actors.features.files.load import open_immutable
 from raylite.actors.sqlite.connection import connect
-from raylite.actors.storage.directory import Directory, FileRecord
+from raylite.actors.storage.directory import DatabaseDirectory, FileRecord
 from raylite.actors.storage.generation import FileReplay, Generation
 from raylite.actors.storage.wal_format import EMPTY_DATABASE, PAGE_SIZE
 from raylite.actors.writer.file import PrimaryFile
@@ -64,7 +64,7 @@ def _nothing(_path: Path, _data: bytes, _offset: int) -> None:
     """A write that nobody cuts."""
 
 
-class _Directory(Directory):
+class _Directory(DatabaseDirectory):
     """One that tells of writes to the record and the keys."""
 
     cut: Cut = staticmethod(_nothing)
@@ -234,22 +234,22 @@ def restore(life: Life, path: Path) -> None:
 
 def recovered(left: Left, entries: Sequence[Entry]) -> Generation:
     """The next primary's file, at what was confirmed."""
-    directory = Directory.claim(left.path, 0)
+    directory = DatabaseDirectory.claim(left.path, 0)
     generation = Generation.begin(directory, DATABASE)
-    assert max(generation.certain, generation.goal or generation.certain) <= left.committed, left.before
+    assert max(generation.applied, generation.goal or generation.applied) <= left.committed, left.before
     if generation.reset_reason:
         assert left.before.startswith("half of database at"), left.before
         assert "not a positive multiple of the page size" in generation.reset_reason, (
             "a file that ends inside a page is made anew from the log"
         )
     elif generation.goal is None:
-        certain = next(one for one in entries if one.position == generation.certain)
+        certain = next(one for one in entries if one.position == generation.applied)
         assert generation.database.read_bytes() == certain.image, (
             f"{left.before}: nobody says it is half done"
         )
     with FileReplay(generation, left.committed) as replay:
         for entry in entries:
-            if generation.certain.sequence < entry.position.sequence <= left.committed.sequence:
+            if generation.applied.sequence < entry.position.sequence <= left.committed.sequence:
                 for one in entry.encoded:
                     replay.write(one)
     directory.release()

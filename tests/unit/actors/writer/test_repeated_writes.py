@@ -14,7 +14,7 @@ from raylite.actors.core.entry_writer import EntryWriter, NewChunk, WalChunk
 from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.actors.features.extensions import WRITER_EXTENSIONS
 from raylite.actors.sqlite.execution import Execution
-from raylite.actors.storage.directory import Directory
+from raylite.actors.storage.directory import DatabaseDirectory
 from raylite.actors.storage.generation import FileReplay, Generation
 from raylite.actors.writer.file import JobResult, PrimaryFile
 from raylite.actors.writer.idempotency import decode_outcome, encode_outcome
@@ -39,12 +39,12 @@ class Primary:
 
     def start(self) -> None:
         """A process of the next epoch, at the end of the log."""
-        self.directory = Directory.claim(self.path, 0)
+        self.directory = DatabaseDirectory.claim(self.path, 0)
         generation = Generation.begin(self.directory, DATABASE)
-        if generation.certain != self.tail:
+        if generation.applied != self.tail:
             with FileReplay(generation, self.tail) as replay:
                 for one in self.encoded:
-                    if decode_header(one)[0].sequence > generation.certain.sequence:
+                    if decode_header(one)[0].sequence > generation.applied.sequence:
                         replay.write(one)
         self.writer = EntryWriter(self.tail.epoch + 1, self.tail, 0, lambda: 1)
         self.file = PrimaryFile(generation, self.writer, self._take, extensions=WRITER_EXTENSIONS)
@@ -280,7 +280,7 @@ def test_a_restored_file_begins_with_the_keys_that_it_was_given(primary: Primary
     primary.run(INSERT)
     primary.file.checkpoint(primary.tail)
     shutil.copytree(primary.path, tmp_path / "other")
-    other = Directory.claim(tmp_path / "other", 0)
+    other = DatabaseDirectory.claim(tmp_path / "other", 0)
     assert other.read_keys(primary.tail).outcome(KEY) is not None
     assert other.read_keys(origin(DATABASE)).outcome(KEY) is None
     other.release()
