@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 
 from raylite.actors.platform.machine import boottime, token_hex, wall_us
-from raylite.actors.ports.cluster import Cluster
+from raylite.actors.ports.cluster import Cluster, Surroundings
 from raylite.actors.registry.catalogue.awake import primary_config
 from raylite.actors.registry.catalogue.catalogue import Catalogue
 from raylite.actors.registry.catalogue.databases import Databases
@@ -46,7 +46,6 @@ from raylite.actors.registry.supervision.liveness import FailureDetector
 from raylite.actors.registry.supervision.supervisor import ActorSupervisor
 from raylite.actors.registry.upkeep import PeriodicChecks
 from raylite.actors.service.metrics import Metric
-from raylite.actors.service.service import Surroundings
 from raylite.actors.stream.handshake import Endpoint
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, DatabasePage, DatabaseState, Fork

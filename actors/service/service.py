@@ -13,7 +13,7 @@ from raylite.actors.platform import log
 from raylite.actors.platform.cancellation import cancel
 from raylite.actors.platform.machine import boottime
 from raylite.actors.platform.paths import node_directory
-from raylite.actors.ports.cluster import Surroundings as Surroundings  # noqa: PLC0414
+from raylite.actors.ports.cluster import Surroundings
 from raylite.actors.service.metrics import Metric, actor_metrics
 from raylite.actors.service.responses import Responder
 from raylite.actors.stream.codec import Payload, decode_payload, encode_payload
