@@ -244,7 +244,9 @@ class Restarter:
         except RayError:
             raise
         except Exception as error:  # noqa: BLE001 - each new restarter would crash on this recipe too
-            log.note(log.Event("problem", f"{name} cannot be restarted: {type(error).__name__}: {error}"))
+            log.write_event(
+                log.Event("problem", f"{name} cannot be restarted: {type(error).__name__}: {error}")
+            )
             return None
 
 

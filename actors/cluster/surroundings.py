@@ -70,7 +70,7 @@ class RaySurroundings:
 
     def crash(self, error: BaseException) -> None:
         """End this process at once, with the error in its log. The actor is then restarted."""
-        log.note(log.Event("end", f"{type(error).__name__}: {error}"))
+        log.write_event(log.Event("end", f"{type(error).__name__}: {error}"))
         log.close(limits.LAST_WORDS_SECONDS)
         traceback.print_exception(error, file=sys.stderr)
         sys.stderr.flush()

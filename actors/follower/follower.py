@@ -194,7 +194,7 @@ class Follower(Service):
             if kind := network_file_system(
                 self._directory
             ):  # this node may have joined after the startup check
-                log.note(log.Event("problem", network_warning(str(self.path("")), kind)))
+                log.write_event(log.Event("problem", network_warning(str(self.path("")), kind)))
             return journal
 
         return await threads.run(work, discard=Journal.close)

@@ -41,7 +41,7 @@ def preserve(files: Files, directory: Path) -> None:
         evicted = _evict(files, folder)
     files.sync_directory(folder)
     omitted = f" The oldest {evicted} were not kept, because the quarantine is full." if evicted else ""
-    log.note(log.Event("problem", f"The journal is corrupt. Its files are kept in {folder}.{omitted}"))
+    log.write_event(log.Event("problem", f"The journal is corrupt. Its files are kept in {folder}.{omitted}"))
 
 
 def _evict(files: Files, folder: Path) -> int:

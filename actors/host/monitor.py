@@ -109,7 +109,7 @@ class GuestMonitor:
                 self._lag_ms = max(self._lag_ms, status.lag_ms or 0.0)
             if one not in self._new:
                 for event in log.changes(_UNKNOWN if one in new else before, status):
-                    log.note(event)
+                    log.write_event(event)
 
 
 async def _status_of(guest: GuestService) -> ActorStatus:

@@ -76,7 +76,7 @@ def audit(record: AuditRecord) -> None:
     _AUDIT.info(msgspec.json.encode(record).decode())
 
 
-def note(event: Event) -> None:
+def write_event(event: Event) -> None:
     """Log an event. A change of state or a solved problem is information, and any other event is a warning."""
     level = logging.INFO if event.event in ("state", "solved") else logging.WARNING
     _EVENTS.log(level, msgspec.json.encode(event).decode())

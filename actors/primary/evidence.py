@@ -33,7 +33,7 @@ async def supply_evidence(takeover: Takeover, service: Service, name: str) -> No
             f"The primary took over without {absent} after other followers restarted. If a follower's disk was "
             f"restored from a snapshot, acknowledged writes after {takeover.adopted.tail} may be missing."
         )
-        log.note(log.Event("problem", text, "primary", service.region, name, takeover.epoch))
+        log.write_event(log.Event("problem", text, "primary", service.region, name, takeover.epoch))
 
 
 async def newest_committed(service: Service, database_id: str) -> Bookmark | None:

@@ -211,7 +211,7 @@ class Service:
             await asyncio.sleep(limits.METRICS_SECONDS)
             now = await self.status()
             for event in log.changes(before, now):
-                log.note(event)
+                log.write_event(event)
             for name, value, tags in actor_metrics(now, self.served):
                 self.around.gauge(name, value, **tags)
             before = now
@@ -259,7 +259,7 @@ class Service:
         await self._party.connections.stop()
         if not self._has_stopped:
             self._has_stopped = True
-            log.note(self._stop_event())
+            log.write_event(self._stop_event())
 
     def _stop_event(self) -> log.Event:
         if not self.is_guest:

@@ -91,9 +91,13 @@ class Gateway:
             others = {gateways.gateway_name(one, self.listen.port) for one in staying}
             if not _is_loopback(self.listen.host) and others.isdisjoint(await gateways.all_names()):
                 await gateways.start(Gateway, node, self.listen, self.settings)
-                log.note(log.Event("state", f"replaced by {gateways.gateway_name(node, self.listen.port)}"))
+                log.write_event(
+                    log.Event("state", f"replaced by {gateways.gateway_name(node, self.listen.port)}")
+                )
         except Error as error:
-            log.note(log.Event("problem", f"could not start a gateway on node {node[:8]}: {error.summary}"))
+            log.write_event(
+                log.Event("problem", f"could not start a gateway on node {node[:8]}: {error.summary}")
+            )
         await draining
 
     async def status(self) -> ActorStatus:

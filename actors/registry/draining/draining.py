@@ -203,4 +203,4 @@ class Drains:
         for node, status in statuses.items():
             before = self._statuses.get(node)
             if before is None or before.done != status.done:
-                log.note(log.Event("state", f"node {node[:8]} is {status.summary}"))
+                log.write_event(log.Event("state", f"node {node[:8]} is {status.summary}"))

@@ -148,7 +148,7 @@ class Evacuation:
         until = boottime() + DRAIN_SECONDS
         while self._databases.is_changing and boottime() < until:  # noqa: ASYNC110 - a short, rare wait
             await asyncio.sleep(DRAIN_SECONDS / 100)
-        log.note(log.Event("state", f"moving the registry off node {node[:8]}"))
+        log.write_event(log.Event("state", f"moving the registry off node {node[:8]}"))
         await self._cluster.actor(Routing, ROUTING).replace_registry(node)
 
     async def _move_dedicated(self, actor: str, node: str) -> None:

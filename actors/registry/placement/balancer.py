@@ -84,7 +84,9 @@ class Balancer:
                     await self._due.wait()
 
     async def _retire(self, host: HostSupervisor, stuck: tuple[str, ...]) -> None:
-        log.note(log.Event("state", f"replacing {host.name}, because {', '.join(stuck)} cannot be stopped"))
+        log.write_event(
+            log.Event("state", f"replacing {host.name}, because {', '.join(stuck)} cannot be stopped")
+        )
         with contextlib.suppress(Error):  # the next report starts another attempt
             await self._moves.retire(host, stuck)
         host.is_stuck = False

@@ -250,7 +250,7 @@ class HostSupervisor:
             async with self._replacing:
                 await self._cluster.start_host(self.name, self.region, self.node)
         else:
-            log.note(log.Event("state", f"replacing {self.name}, which does not respond"))
+            log.write_event(log.Event("state", f"replacing {self.name}, which does not respond"))
             await self._replace_failed(failure.cause)
 
     async def _check_followers(self, report: HostReport) -> None:
@@ -269,5 +269,5 @@ class HostSupervisor:
             self._cut_off_at = now
         elif now - self._cut_off_at >= _CUT_OFF_SECONDS:
             self._relocate_after = now + _RELOCATION_SECONDS * self._context.detector.backoff(self.name)
-            log.note(log.Event("state", f"moving {self.name}, which cannot reach its followers"))
+            log.write_event(log.Event("state", f"moving {self.name}, which cannot reach its followers"))
             await self._replace_failed(Cause.NODE_LOST)

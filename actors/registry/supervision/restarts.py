@@ -22,6 +22,6 @@ def report(actor: str, cause: Cause, detail: str = "") -> None:
     """Report that an actor's process has ended, and that another takes its place. Never blocks."""
     text = f"{actor}: {cause}" + (f": {detail[:_DETAIL_CHARACTERS]}" if detail else "")
     database = database_of(actor) if is_copy(actor) else ""
-    log.note(log.Event("restart", text, actor.partition(":")[0], database=database))
+    log.write_event(log.Event("restart", text, actor.partition(":")[0], database=database))
     for listener in listeners:
         listener(Restart(actor, cause, wall()))

@@ -16,8 +16,8 @@ from raylite.policies import limits
 
 limits.LOG_BYTES = int(sys.argv[3])
 log.start(Path(sys.argv[1]), sys.argv[2])
-log.note(log.Event("state", "serving", "primary", "weur", "shop", 3, "a bookmark"))
-log.note(log.Event("problem", "the disk is full"))
+log.write_event(log.Event("state", "serving", "primary", "weur", "shop", 3, "a bookmark"))
+log.write_event(log.Event("problem", "the disk is full"))
 log.audit(log.AuditRecord("app", "delete", "shop", log.DONE))
 try:
     1 / 0
