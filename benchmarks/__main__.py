@@ -28,7 +28,7 @@ from rich.table import Table
 import raylite
 from benchmarks.peers import ACCOUNTS, TEXT, Once, Peer, running, two_accounts
 from benchmarks.record import Recorder
-from raylite.actors.cluster import handles
+from raylite.actors.cluster import ray_calls
 from raylite.router.client import api
 from raylite.router.client.admin import open_handle
 from raylite.router.client.runtime import Runtime, own_region
@@ -185,7 +185,7 @@ async def measure(
     await stream.exec("CREATE TABLE IF NOT EXISTS t (a INTEGER, b TEXT)")
     await stream.exec("CREATE TABLE accounts (id INTEGER PRIMARY KEY, balance INTEGER)")
     await stream.prepare("INSERT INTO accounts VALUES (?, 0)").run_many([(one,) for one in range(ACCOUNTS)])
-    entry = await handles.call("registry", "lookup", "bench")
+    entry = await ray_calls.call("registry", "lookup", "bench")
     settings = await asyncio.to_thread(api.settings)
     plain, streaming = Runtime(settings, streams=False), Runtime(settings)
     called = open_handle(plain, entry, own_region(settings))

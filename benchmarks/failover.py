@@ -16,7 +16,7 @@ from rich.console import Console
 
 import raylite
 from benchmarks.record import Recorder
-from raylite.actors.cluster import handles
+from raylite.actors.cluster import ray_calls
 from raylite.policies.status import ActorStatus
 from raylite.router.execution.background import background
 
@@ -30,7 +30,7 @@ def pause(write: raylite.Statement) -> float:
     while time.monotonic() < until:
         write.run()
         time.sleep(WRITE_SECONDS)
-    status: ActorStatus = background.run(handles.call("primary:bench", "status"))
+    status: ActorStatus = background.run(ray_calls.call("primary:bench", "status"))
     os.kill(status.pid, signal.SIGKILL)
     began = time.monotonic()
     write.run()

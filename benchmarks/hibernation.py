@@ -20,7 +20,7 @@ from rich.console import Console
 
 import raylite
 from benchmarks.record import Recorder
-from raylite.actors.cluster import handles
+from raylite.actors.cluster import ray_calls
 from raylite.policies.config import PLACEMENTS
 from raylite.policies.status import Overview
 from raylite.router.cli.cluster import descendants
@@ -73,7 +73,7 @@ async def until_asleep(awake: int, count: int) -> None:
     """Waits until all but so many of them are."""
     async with asyncio.timeout(LIMIT_SECONDS):
         while True:
-            overview: Overview = await handles.call("registry", "overview", seconds=LIMIT_SECONDS)
+            overview: Overview = await ray_calls.call("registry", "overview", seconds=LIMIT_SECONDS)
             if overview.asleep >= count - awake:
                 return
             await asyncio.sleep(1)

@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from raylite.actors.cluster import drain_requests, handles, nodes, ray_actors, ray_private, system
+from raylite.actors.cluster import drain_requests, nodes, ray_actors, ray_calls, ray_private, system
 from raylite.actors.cluster.head import via_head
 from raylite.actors.ports.client import StartOptions
 from raylite.actors.startup import cold_location, data_format
@@ -30,7 +30,7 @@ class RayConnection:
         _locked: The data directory that this process has locked for an embedded node.
     """
 
-    peers = handles.peers
+    peers = ray_calls.peers
     send = staticmethod(ray_actors.send)
 
     def __init__(self) -> None:

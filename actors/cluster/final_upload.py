@@ -17,8 +17,8 @@ from typing import Final
 
 import msgspec
 
-from raylite.actors.cluster import handles, nodes, ray_actors, system
-from raylite.actors.cluster.listing import for_each_primary
+from raylite.actors.cluster import nodes, ray_actors, ray_calls, system
+from raylite.actors.cluster.primaries import for_each_primary
 from raylite.actors.cluster.system import ClusterFile
 from raylite.actors.host.host import Host
 from raylite.actors.ports.listing import list_databases
@@ -124,7 +124,7 @@ def _join_and_upload(cluster: ClusterFile, *, closing: bool) -> Report:
         return Report(Outcome.COLD_OFF)
     primaries, hosts = ray_actors.named("primary:"), ray_actors.named(HOST_PREFIX)
     signal.alarm(0)
-    return asyncio.run(upload(handles.call, plan.record.registry_id, primaries, hosts, closing=closing))
+    return asyncio.run(upload(ray_calls.call, plan.record.registry_id, primaries, hosts, closing=closing))
 
 
 async def upload(

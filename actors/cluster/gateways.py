@@ -7,9 +7,9 @@ from typing import Final
 
 import msgspec
 
-from raylite.actors.cluster.handles import call
 from raylite.actors.cluster.head import via_head
 from raylite.actors.cluster.ray_actors import NamedActor, kill_named, named, on_node
+from raylite.actors.cluster.ray_calls import call
 from raylite.policies import limits
 from raylite.policies.errors import Unreachable
 from raylite.policies.system import Settings

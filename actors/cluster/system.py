@@ -15,13 +15,13 @@ from typing import Any
 import msgspec
 
 from raylite.actors.cluster import (
-    handles,
     job_environment,
     launch,
     nodes,
     preflight,
     processes,
     ray_actors,
+    ray_calls,
     ray_node,
     ray_private,
     recovery,
@@ -301,8 +301,8 @@ def start_system(
     _store_metadata(others, directory, record, members, survey.next_follower_number(held, sites), required)
     job_environment.choose()
     preflight.check_nodes([one for one in live if one.id in {site.node for site in sites}], settings)
-    started = {site.follower: launch.start_follower(site, settings, handles.call_process) for site in sites}
-    routing = launch.start_routing(handles.call_process, sites=sites)
+    started = {site.follower: launch.start_follower(site, settings, ray_calls.call_process) for site in sites}
+    routing = launch.start_routing(ray_calls.call_process, sites=sites)
     ray_actors.successful_results([actor.endpoint.remote() for actor in started.values()])
     if members is None:
         if record.rebuilt is not None:
@@ -322,7 +322,7 @@ def _wait_until_open(plan: RegistryPlan, retry_seconds: float) -> None:
     """Start the registry, and wait until it is open."""
     end = time.monotonic() + retry_seconds
     while True:
-        registry = launch.start_registry(plan, handles.call_process)  # a restarted actor has a new handle
+        registry = launch.start_registry(plan, ray_calls.call_process)  # a restarted actor has a new handle
         try:
             ray_actors.wait_for([registry.ready.remote(protocol=PROTOCOL)], "the registry")
         except Unreachable:

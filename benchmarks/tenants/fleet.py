@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TypeVar
 
 import raylite
-from raylite.actors.cluster import handles
+from raylite.actors.cluster import ray_calls
 from raylite.actors.ports.rpc import remote
 from raylite.actors.registry.registry import Registry
 from raylite.policies.system import REGISTRY
@@ -21,7 +21,7 @@ T = TypeVar("T")
 
 PATTERN = "tenant-*"
 TIMEOUT_SECONDS = 120.0
-registry = remote(Registry, handles.call, REGISTRY, TIMEOUT_SECONDS)
+registry = remote(Registry, ray_calls.call, REGISTRY, TIMEOUT_SECONDS)
 
 
 def name_of(number: int) -> str:

@@ -18,7 +18,7 @@ async def resolve(call: Call, name: str, *, take_cold_storage: bool) -> list[str
     """Resolve the conflicts of one database, and return what was done. After an error it is safe to call again.
 
     Args:
-        call: Calls a method of a named actor, like `handles.call`.
+        call: Calls a method of a named actor, like `ray_calls.call`.
         name: The database, or `_registry` for the catalogue.
         take_cold_storage: Also continue an archive that ends in another history.
     """

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import msgspec
 
-from raylite.actors.cluster import handles
-from raylite.actors.cluster.listing import for_each_primary
+from raylite.actors.cluster import ray_calls
+from raylite.actors.cluster.primaries import for_each_primary
 from raylite.actors.cold import marker, names
 from raylite.actors.cold.backup import VerifiedBackup, copy_store, verify_backup
 from raylite.actors.cold.folder import open_store
@@ -63,9 +63,9 @@ def back_up(place: str, data_dir: Path | None) -> list[BackedUp]:
     marker.check(source, settings.system_id)
     with moving("Backing up") as tell:
         tell(Step("uploading the latest writes", 0, 0))
-        entries = background.run(list_databases(handles.call))
+        entries = background.run(list_databases(ray_calls.call))
         registry_id = marker.read(source).registry_id
-        late = background.run(upload(handles.call, entries, registry_id))
+        late = background.run(upload(ray_calls.call, entries, registry_id))
         copy_store(source, target, lambda done, size: tell(Step("copying objects", done, size)))
         found: list[BackedUp] = []
         with tempfile.TemporaryDirectory(prefix="backup-", dir=data_directory(data_dir)) as folder:

@@ -23,7 +23,7 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from raylite.actors.cluster import handles
+from raylite.actors.cluster import ray_calls
 from raylite.actors.ports.rpc import remote
 from raylite.actors.primary.primary import Primary
 from raylite.policies import limits
@@ -197,7 +197,7 @@ async def _check_copies(actors: Sequence[str]) -> list[CopyCheck]:
     async with asyncio.timeout(CHECK_SECONDS):
         while True:
             # A replica has the same method as a primary.
-            checks = [remote(Primary, handles.call, actor, CHECK_SECONDS).check() for actor in actors]
+            checks = [remote(Primary, ray_calls.call, actor, CHECK_SECONDS).check() for actor in actors]
             found = await asyncio.gather(*checks, return_exceptions=True)
             copies = [one for one in found if isinstance(one, CopyCheck)]
             if len({one.bookmark for one in copies}) == 1:

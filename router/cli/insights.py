@@ -11,7 +11,7 @@ from typing import Final
 
 import msgspec
 
-from raylite.actors.cluster.handles import call
+from raylite.actors.cluster.ray_calls import call
 from raylite.actors.ports.rpc import remote
 from raylite.actors.service.service import Service
 from raylite.policies.errors import Error

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import msgspec
 
-from raylite.actors.cluster import gateways, handles, head_status, nodes, restart_history, system
+from raylite.actors.cluster import gateways, head_status, nodes, ray_calls, restart_history, system
 from raylite.actors.cluster.head import via_head
 from raylite.actors.cluster.nodes import ActorLocation
 from raylite.actors.host.host import Host
@@ -121,11 +121,11 @@ class CliSession:
 
     def databases(self) -> list[DatabaseEntry]:
         """All databases."""
-        return background.run(list_databases(handles.call))
+        return background.run(list_databases(ray_calls.call))
 
     def page(self, pattern: str, limit: int | None, after: str = "", *, awake: bool = False) -> DatabasePage:
         """Return the databases that match, up to `limit` if there is one. See `Registry.page`."""
-        work = fetch_page(handles.call, pattern, after=after, limit=limit, awake=awake)
+        work = fetch_page(ray_calls.call, pattern, after=after, limit=limit, awake=awake)
         return background.run(work)
 
     def set_placement(self, name: str, placement: str) -> None:
@@ -247,9 +247,9 @@ class CliSession:
         return await migrations.apply(await api.connect_async(name), migration, progress)
 
     async def _queries(self) -> list[UnderWay]:
-        overview = await remote(Registry, handles.call, REGISTRY, limits.START_SECONDS).overview()
+        overview = await remote(Registry, ray_calls.call, REGISTRY, limits.START_SECONDS).overview()
         copies = [one for one in overview.actors if is_copy(one) or one.startswith(HOST_PREFIX)]
-        asked = [remote(Service, handles.call, one, limits.STATUS_SECONDS).queries() for one in copies]
+        asked = [remote(Service, ray_calls.call, one, limits.STATUS_SECONDS).queries() for one in copies]
         answers = await asyncio.gather(*asked, return_exceptions=True)
         found = [one for answer in answers if not isinstance(answer, BaseException) for one in answer]
         # Who forwards a query has had it for longer than who runs it.
@@ -259,14 +259,14 @@ class CliSession:
     async def _cancel(self, number: int) -> UnderWay:
         for one in await self._queries():
             if one.number == number:
-                await remote(Service, handles.call, one.actor).cancel(number)
+                await remote(Service, ray_calls.call, one.actor).cancel(number)
                 return one
         raise QueryNotFound(f"{number:x}")
 
     async def _system(self) -> SystemStatus:
-        overview = await remote(Registry, handles.call, REGISTRY, limits.START_SECONDS).overview()
+        overview = await remote(Registry, ray_calls.call, REGISTRY, limits.START_SECONDS).overview()
         actors = (*overview.actors, *await gateways.all_names())
-        statuses = await statuses_of(actors, handles.call)
+        statuses = await statuses_of(actors, ray_calls.call)
         answered = {one.actor for one in statuses}
         missing = tuple(one for one in actors if one not in answered)
         homes = await via_head(nodes.actor_locations)
@@ -293,7 +293,7 @@ class CliSession:
         found = await self._system()
         hosts = [one.actor for one in found.actors if one.role == "host"]
         asked = [
-            remote(Host, handles.call, one, limits.STATUS_SECONDS).busiest(pattern, names) for one in hosts
+            remote(Host, ray_calls.call, one, limits.STATUS_SECONDS).busiest(pattern, names) for one in hosts
         ]
         answers = zip(hosts, await asyncio.gather(*asked, return_exceptions=True), strict=True)
         guests = {host: answer for host, answer in answers if not isinstance(answer, BaseException)}

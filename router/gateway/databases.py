@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 
-from raylite.actors.cluster import handles
+from raylite.actors.cluster import ray_calls
 from raylite.actors.ports.listing import fetch_page
 from raylite.actors.ports.rpc import changing
 from raylite.policies import limits
@@ -63,17 +63,17 @@ class GatewayDatabases:
     async def create(self, name: str, location_hint: str, replication: str) -> DatabaseEntry:
         """Create a database. See `Management.create`."""
         with changing(name):
-            return await handles.peers.registry(limits.START_SECONDS).create(
+            return await ray_calls.peers.registry(limits.START_SECONDS).create(
                 name, location_hint, self._region, replication
             )
 
     async def page(self, pattern: str, offset: int, limit: int) -> DatabasePage:
         """Return one page of the list of databases. See `Management.page`."""
-        return await fetch_page(handles.call, pattern, offset=offset, limit=limit)
+        return await fetch_page(ray_calls.call, pattern, offset=offset, limit=limit)
 
     async def lookup(self, name: str) -> DatabaseEntry:
         """Return a database's catalogue entry. See `Management.lookup`."""
-        return await handles.peers.registry().lookup(name)
+        return await ray_calls.peers.registry().lookup(name)
 
     async def open(self, name: str) -> AsyncDatabase:
         """Return a handle for a database. See `Management.open`."""
@@ -83,7 +83,7 @@ class GatewayDatabases:
         """Change a database's read replication. See `Management.replicate`."""
         known = await self.lookup(name)
         with changing(known.name):
-            return await handles.peers.registry(limits.START_SECONDS).replicate(
+            return await ray_calls.peers.registry(limits.START_SECONDS).replicate(
                 known.name, replication, known.database_id
             )
 
@@ -91,10 +91,10 @@ class GatewayDatabases:
         """Delete a database. See `Management.delete`."""
         known = await self.lookup(name)
         with changing(known.name):
-            await handles.peers.registry(limits.START_SECONDS).delete(known.name, known.database_id)
+            await ray_calls.peers.registry(limits.START_SECONDS).delete(known.name, known.database_id)
 
     async def undelete(self, name: str, new_name: str) -> DatabaseEntry:
         """Recover a deleted database. See `Management.undelete`."""
         seconds = limits.COLD_FLUSH_SECONDS + 2 * limits.START_SECONDS
         with changing(new_name or name):
-            return await handles.peers.registry(seconds).undelete(name, new_name)
+            return await ray_calls.peers.registry(seconds).undelete(name, new_name)

@@ -15,7 +15,7 @@ from starlette.responses import JSONResponse, PlainTextResponse, Response
 from starlette.routing import Mount
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from raylite.actors.cluster import handles
+from raylite.actors.cluster import ray_calls
 from raylite.actors.ports.rpc import remote
 from raylite.actors.service.metrics import Metric
 from raylite.actors.service.service import Service
@@ -124,14 +124,14 @@ def own_application(
 
 
 async def _fetch_tokens() -> list[Token]:
-    return await handles.peers.registry().tokens()
+    return await ray_calls.peers.registry().tokens()
 
 
 async def _collect_metrics() -> list[Metric]:
     """Collect the metrics of all actors that respond."""
-    overview = await handles.peers.registry(limits.START_SECONDS).overview()
+    overview = await ray_calls.peers.registry(limits.START_SECONDS).overview()
     requests = [
-        remote(Service, handles.call, one, limits.STATUS_SECONDS).metrics() for one in overview.actors
+        remote(Service, ray_calls.call, one, limits.STATUS_SECONDS).metrics() for one in overview.actors
     ]
     answers = await asyncio.gather(*requests, return_exceptions=True)
     return [metric for one in answers if not isinstance(one, BaseException) for metric in one]

@@ -7,7 +7,7 @@ import time
 from collections.abc import Iterable
 from contextlib import suppress
 
-from raylite.actors.cluster import handles
+from raylite.actors.cluster import ray_calls
 from raylite.actors.ports.listing import list_databases
 from raylite.actors.ports.rpc import changing
 from raylite.policies.errors import DatabaseNotFound, ParameterError
@@ -48,7 +48,7 @@ async def create(name: str, scope: Scope, database: str = "", days: float = 0.0)
         )
     database_id = ""
     if database:
-        entry = await handles.peers.registry().lookup(database)
+        entry = await ray_calls.peers.registry().lookup(database)
         database_id = entry.database_id
     secret, now_us = secrets.token_hex(SECRET_BYTES), time.time_ns() // 1000
     expires_us = now_us + round(days * _DAY_US) if days else 0
@@ -62,13 +62,13 @@ async def create(name: str, scope: Scope, database: str = "", days: float = 0.0)
         expires_us,
     )
     with changing(f"token {name!r}"):
-        await handles.peers.registry().add_token(token)
+        await ray_calls.peers.registry().add_token(token)
     return token, text_of(token.token_id, secret)
 
 
 async def all_tokens() -> list[Token]:
     """Return all tokens, sorted by name."""
-    return await handles.peers.registry().tokens()
+    return await ray_calls.peers.registry().tokens()
 
 
 async def revoke(name: str) -> None:
@@ -77,17 +77,17 @@ async def revoke(name: str) -> None:
     Every gateway rejects it after its next refresh. Raises `NotAllowed` for an unknown name.
     """
     with changing(f"token {name!r}"):
-        await handles.peers.registry().revoke_token(name)
+        await ray_calls.peers.registry().revoke_token(name)
 
 
 async def database_names(tokens: Iterable[Token]) -> dict[str, str]:
     """Return the names of the tokens' databases, by id. A deleted database is left out."""
     ids = sorted({one.database_id for one in tokens if one.database_id})
     if len(ids) > _MAX_SINGLE_LOOKUPS:
-        return {one.database_id: one.name for one in await list_databases(handles.call)}
+        return {one.database_id: one.name for one in await list_databases(ray_calls.call)}
     names: dict[str, str] = {}
     for database_id in ids:
         with suppress(DatabaseNotFound):
-            entry = await handles.peers.registry().lookup(database_id)
+            entry = await ray_calls.peers.registry().lookup(database_id)
             names[entry.database_id] = entry.name
     return names

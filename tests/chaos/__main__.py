@@ -18,7 +18,7 @@ from tests.chaos.campaign import Grounds, Report, run
 from tests.cluster.several_nodes import NODES, SeveralNodes
 
 import raylite
-from raylite.actors.cluster import handles
+from raylite.actors.cluster import ray_calls
 from raylite.actors.cluster.system import read_cluster_file
 from raylite.router.execution.background import background
 
@@ -89,7 +89,7 @@ def campaign(seed: int, seconds: float, grounds: Grounds, console: Console) -> R
     if report.violations:
         console.print(f"logs of its actors: {_keep_logs(grounds, name)}")
     else:
-        background.run(handles.call("registry", "delete", name, seconds=DELETE_SECONDS), None)
+        background.run(ray_calls.call("registry", "delete", name, seconds=DELETE_SECONDS), None)
     return report
 
 

@@ -18,7 +18,7 @@ from tests.chaos.neighbours import Neighbours
 from tests.chaos.records import Asked, End, Fault, Record
 
 import raylite
-from raylite.actors.cluster import handles
+from raylite.actors.cluster import ray_calls
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Unreachable
 from raylite.policies.status import ActorStatus, CopyCheck, Verified
@@ -72,7 +72,7 @@ async def _run(name: str, seed: int, seconds: float, grounds: Grounds, record: R
 
     chance = random.Random(seed)
     databases = {one: await raylite.connect_async(name, region=one) for one in REGIONS}
-    entry: DatabaseEntry = await handles.call(REGISTRY, "lookup", name)
+    entry: DatabaseEntry = await ray_calls.call(REGISTRY, "lookup", name)
     setting = Setting(
         name, entry.database_id, REGIONS, grounds.data, grounds.rules, moves=bool(grounds.neighbours)
     )
@@ -119,7 +119,7 @@ async def _back(follower: str) -> list[str]:
     until = time.monotonic() + HEAL_SECONDS
     while True:
         try:
-            status: ActorStatus = await handles.call(follower, "status", seconds=5)
+            status: ActorStatus = await ray_calls.call(follower, "status", seconds=5)
             problems = list(status.problems)
         except raylite.Error as error:
             problems = [str(error)]
@@ -159,13 +159,15 @@ async def _keep_awake(databases: Sequence[raylite.AsyncDatabase]) -> None:
 async def _compared(name: str) -> list[str]:
     """What is wrong with the copies; raises an `Error` if some do not answer, or are not at one bookmark yet."""
     actors = [f"primary:{name}", *(f"replica:{name}:{one}" for one in REGIONS)]
-    found: list[CopyCheck] = await asyncio.gather(*(handles.call(one, "check", seconds=10) for one in actors))
+    found: list[CopyCheck] = await asyncio.gather(
+        *(ray_calls.call(one, "check", seconds=10) for one in actors)
+    )
     bookmarks = sorted({one.bookmark for one in found})
     if len(bookmarks) > 1:
         raise Unreachable(name, f"its copies are at {bookmarks}")
     wrong = [f"{one.actor}: {problem}" for one in found for problem in one.problems]
     if len({one.digest for one in found}) > 1:
         wrong.append(f"copies differ at {bookmarks}")
-    entry: DatabaseEntry = await handles.call("registry", "lookup", name)
-    verified: Verified = await handles.call(actors[0], "verify", entry.database_id, seconds=HEAL_SECONDS)
+    entry: DatabaseEntry = await ray_calls.call("registry", "lookup", name)
+    verified: Verified = await ray_calls.call(actors[0], "verify", entry.database_id, seconds=HEAL_SECONDS)
     return wrong + [f"cold storage: {one}" for one in verified.problems]

@@ -22,7 +22,7 @@ from tests.chaos.history import Operation, Outcome
 from tests.chaos.rules import Clock, Cut, Disk, DiskFault
 
 import raylite
-from raylite.actors.cluster import handles
+from raylite.actors.cluster import ray_calls
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.hosting import is_copy
@@ -197,7 +197,7 @@ class Faults:
         until = time.monotonic() + REST_SECONDS
         with self._quiet(), contextlib.suppress(raylite.Error):
             while time.monotonic() < until:
-                entry: DatabaseEntry = await handles.call("registry", "lookup", self._setting.database)
+                entry: DatabaseEntry = await ray_calls.call("registry", "lookup", self._setting.database)
                 if entry.asleep:
                     self._did("rest", self._setting.database)
                     return
@@ -207,9 +207,9 @@ class Faults:
     async def _move(self, chance: random.Random) -> None:
         """Start a move to a dedicated actor or back. The next faults meet it halfway."""
         with contextlib.suppress(raylite.Error):
-            is_hosted = await handles.call("registry", "locate", self._setting.primary)
+            is_hosted = await ray_calls.call("registry", "locate", self._setting.primary)
             placement = "dedicated" if is_hosted else "shared"
-            await handles.call("registry", "set_placement", self._setting.database, placement)
+            await ray_calls.call("registry", "set_placement", self._setting.database, placement)
             self._did(f"move to {placement}", self._setting.database)
 
     async def _fork(self, chance: random.Random) -> None:
@@ -226,7 +226,7 @@ class Faults:
             self.forks.append(read)
             self._did("fork", name)
         with contextlib.suppress(raylite.Error):
-            await handles.call("registry", "delete", name)
+            await ray_calls.call("registry", "delete", name)
 
     # Files
 
@@ -289,7 +289,7 @@ class Faults:
     async def _flip_back(self, path: Path, offset: int, bit: int, seconds: float) -> None:
         """`verify` may call the object damaged meanwhile; what it says is whole must be what the database is."""
         with contextlib.suppress(raylite.Error):
-            verified: Verified = await handles.call(
+            verified: Verified = await ray_calls.call(
                 self._setting.primary, "verify", self._setting.database_id, seconds=seconds
             )
             wrong = [one for one in verified.problems if not one.startswith("corrupt data in")]
@@ -314,7 +314,7 @@ async def _processes(actors: Sequence[str]) -> tuple[str, ...]:
     async def process(actor: str) -> str:
         with contextlib.suppress(raylite.Error):
             if is_copy(actor):
-                return await handles.call("registry", "locate", actor, seconds=1) or actor
+                return await ray_calls.call("registry", "locate", actor, seconds=1) or actor
         return actor
 
     return tuple(await asyncio.gather(*map(process, actors)))
@@ -328,7 +328,7 @@ async def _pid_of(actor: str) -> int | None:
 
 async def _status_of(actor: str) -> ActorStatus | None:
     try:
-        found: ActorStatus = await handles.call(actor, "status", seconds=2)
+        found: ActorStatus = await ray_calls.call(actor, "status", seconds=2)
     except raylite.Error:
         return None
     return found

@@ -9,7 +9,7 @@ import time
 from itertools import count
 
 import raylite
-from raylite.actors.cluster import handles
+from raylite.actors.cluster import ray_calls
 
 
 class Neighbours:
@@ -43,7 +43,7 @@ class Neighbours:
                     return [*self._wrong, f"{name} does not respond {seconds} s after the last fault"]
                 await asyncio.sleep(0.3)
             if not self._wrong:
-                await handles.call("registry", "delete", name, seconds=seconds)
+                await ray_calls.call("registry", "delete", name, seconds=seconds)
         return self._wrong
 
     async def _use(self, name: str) -> None:

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import raylite
-from raylite.actors.cluster import handles
+from raylite.actors.cluster import ray_calls
 from raylite.policies.errors import DatabaseNotFound, OutcomeUnknown, Unavailable
 from raylite.router.execution.background import background
 
@@ -60,7 +60,7 @@ def make_database() -> Iterator[raylite.Database]:
     database.exec("CREATE TABLE IF NOT EXISTS t (client INTEGER, n INTEGER)")
     yield database
     with contextlib.suppress(DatabaseNotFound):  # an earlier attempt did it after all
-        background.run(_repeated(lambda: handles.call("registry", "delete", name, seconds=30)))
+        background.run(_repeated(lambda: ray_calls.call("registry", "delete", name, seconds=30)))
 
 
 async def _repeated(attempt: Callable[[], Awaitable[object]]) -> None:

@@ -12,7 +12,7 @@ import pytest
 from tests.cluster.writers import pid_of, send
 
 import raylite
-from raylite.actors.cluster import handles
+from raylite.actors.cluster import ray_calls
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import DatabaseNotFound
 from raylite.policies.status import ActorStatus
@@ -28,7 +28,7 @@ async def until(condition: Callable[[], Awaitable[bool]], seconds: float = 40) -
 async def databases_of(follower: str) -> int:
     """How many databases this follower holds; -1 while it does not say."""
     try:
-        found: ActorStatus = await handles.call(follower, "status", seconds=5)
+        found: ActorStatus = await ray_calls.call(follower, "status", seconds=5)
     except raylite.Error:
         return -1
     return found.databases
@@ -37,7 +37,7 @@ async def databases_of(follower: str) -> int:
 async def made(name: str, text: str) -> DatabaseEntry:
     database = await raylite.connect_async(name, create=True)
     await database.exec(f"CREATE TABLE t (a); INSERT INTO t VALUES ('{text}')")
-    entry: DatabaseEntry = await handles.call("registry", "lookup", name)
+    entry: DatabaseEntry = await ray_calls.call("registry", "lookup", name)
     return entry
 
 
@@ -47,7 +47,7 @@ def test_a_deleted_database_leaves_nothing_and_its_name_is_free(system: Path) ->
         folder = system / "databases" / entry.database_id
         pids = [await pid_of(actor) for actor in ("primary:shop", "replica:shop:weur")]
         assert {one.name for one in folder.iterdir()} >= {"primary", "replica-weur"}
-        await handles.call("registry", "delete", "shop", seconds=30)
+        await ray_calls.call("registry", "delete", "shop", seconds=30)
         again = await made("shop", "new")
         assert again.database_id != entry.database_id
         await until(lambda: is_gone(folder, *(Path(f"/proc/{pid}") for pid in pids)))
@@ -71,7 +71,7 @@ async def holds(follower: str, count: int) -> None:
 
 async def all_hold_what_there_is() -> int:
     """Waits until each follower holds every database of the catalogue, the catalogue's own too; returns how many."""
-    count = 1 + len(await handles.call("registry", "databases", seconds=30))
+    count = 1 + len(await ray_calls.call("registry", "databases", seconds=30))
     for index in range(5):
         await holds(f"follower:{index}", count)
     return count
@@ -83,7 +83,7 @@ def test_a_follower_that_was_away_is_told_when_it_is_back_also_by_another_regist
         count = await all_hold_what_there_is()
         stopped = await send("follower:4", signal.SIGSTOP)
         try:
-            await handles.call("registry", "delete", "away", seconds=30)
+            await ray_calls.call("registry", "delete", "away", seconds=30)
             await send("registry", signal.SIGKILL)
             await holds("follower:3", count - 1)
         finally:

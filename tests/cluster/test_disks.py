@@ -18,7 +18,7 @@ from tests.cluster.writers import Writers, pid_of, send
 from tests.small_mount import SmallMount, small_mount
 
 import raylite
-from raylite.actors.cluster import handles
+from raylite.actors.cluster import ray_calls
 from raylite.actors.follower.ownership import SEGMENT_SUFFIX
 from raylite.actors.storage.files import RealFiles
 from raylite.policies.errors import StorageFull
@@ -50,7 +50,7 @@ def database(disks: list[SmallMount]) -> Iterator[raylite.Database]:
 async def problems_of(actor: str) -> tuple[str, ...]:
     """What this actor says is wrong; while it starts again, that."""
     try:
-        found: ActorStatus = await handles.call(actor, "status", seconds=5)
+        found: ActorStatus = await ray_calls.call(actor, "status", seconds=5)
     except raylite.Error as error:
         return (str(error),)
     return found.problems
@@ -173,7 +173,7 @@ def test_flipped_bits_in_a_journal(database: raylite.Database, disks: list[Small
     write_marked(database, "a text that stands nowhere else", folder)
     with dead(3, folder):
         assert flip(folder, b"a text that stands nowhere else")
-    entry = background.run(handles.call("registry", "lookup", database.name))
+    entry = background.run(ray_calls.call("registry", "lookup", database.name))
 
     async def case() -> None:
         here = await raylite.connect_async(database.name)

@@ -14,7 +14,7 @@ import pytest
 from tests.cluster.several_nodes import NODES, SeveralNodes
 
 import raylite
-from raylite.actors.cluster import gateways, handles, nodes, ray_actors, ray_node
+from raylite.actors.cluster import gateways, nodes, ray_actors, ray_calls, ray_node
 from raylite.actors.cluster.gateways import Listen
 from raylite.actors.registry.repair.audit import followers_of
 from raylite.router.client import api
@@ -72,7 +72,7 @@ def until(condition: Callable[[], object], seconds: float = 90.0) -> None:
 
 
 def registry(method: str, *arguments: object):
-    return background.run(handles.call("registry", method, *arguments, seconds=30))
+    return background.run(ray_calls.call("registry", method, *arguments, seconds=30))
 
 
 def actors_on(node: str) -> list[str]:
@@ -123,7 +123,7 @@ def test_nodes_are_drained_under_load_and_the_system_restarts_without_them(tmp_p
         print(f"drained by the command in {time.monotonic() - began:.1f} s")
         assert actors_on(node) == []
         (successor,) = background.run(gateways.all_names())
-        assert background.run(handles.call(successor, "status")).state == "serving"
+        assert background.run(ray_calls.call(successor, "status")).state == "serving"
         background.run(gateways.stop(successor))
         status = cluster.command("status")
         assert (status["missing"], [one["node"] for one in status["drains"]]) == ([], [node])

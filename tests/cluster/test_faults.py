@@ -14,7 +14,7 @@ import pytest
 from tests.cluster.writers import Writers, pid_of, send
 
 import raylite
-from raylite.actors.cluster import handles
+from raylite.actors.cluster import ray_calls
 from raylite.policies.status import CopyCheck
 from raylite.router.execution.background import background
 
@@ -47,7 +47,7 @@ async def copies_agree(database: raylite.AsyncDatabase) -> None:
     async with asyncio.timeout(30):
         while True:
             actors = [one.actor for one in (await database.info()).actors]
-            asked = [handles.call(actor, "check", seconds=10) for actor in actors]
+            asked = [ray_calls.call(actor, "check", seconds=10) for actor in actors]
             found = await asyncio.gather(*asked, return_exceptions=True)
             copies = [one for one in found if isinstance(one, CopyCheck) and not one.problems]
             if len(copies) == 4 and len({(one.bookmark, one.digest) for one in copies}) == 1:

@@ -18,7 +18,7 @@ import msgspec
 import pytest
 
 import raylite
-from raylite.actors.cluster import handles
+from raylite.actors.cluster import ray_calls
 from raylite.actors.cluster.gateways import Listen, all_names
 from raylite.policies.errors import NotAllowed, Unreachable
 from raylite.policies.tokens import Scope
@@ -171,7 +171,7 @@ def test_a_gateway_that_is_killed_listens_again(served: Served, database: raylit
     async def case() -> None:
         names = await all_names()
         assert len(names) == 1
-        status = await handles.call(names[0], "status")
+        status = await ray_calls.call(names[0], "status")
         assert (status.state, status.region) == ("serving", "weur")
         os.kill(status.pid, signal.SIGKILL)
         async with aiohttp.ClientSession() as client, asyncio.timeout(90):
@@ -180,7 +180,7 @@ def test_a_gateway_that_is_killed_listens_again(served: Served, database: raylit
                     answered, _, _ = await served.query(client, database.name, "SELECT 1")
                 except aiohttp.ClientError:
                     answered = 0
-                if answered == 200 and (await handles.call(names[0], "status")).pid != status.pid:
+                if answered == 200 and (await ray_calls.call(names[0], "status")).pid != status.pid:
                     return
                 await asyncio.sleep(0.2)
 

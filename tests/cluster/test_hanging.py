@@ -12,7 +12,7 @@ from tests.cluster.test_faults import under_load
 from tests.cluster.writers import Writers, pid_of, send
 
 import raylite
-from raylite.actors.cluster import handles, ray_actors
+from raylite.actors.cluster import ray_actors, ray_calls
 from raylite.router.execution.background import background
 
 REGISTRY_BACK_SECONDS = 30
@@ -25,7 +25,7 @@ def wake(pid: int) -> None:
 
 
 async def names() -> set[str]:
-    return {entry.name for entry in await handles.call("registry", "databases", seconds=30)}
+    return {entry.name for entry in await ray_calls.call("registry", "databases", seconds=30)}
 
 
 async def has_another_process(actor: str, old: int, seconds: float) -> None:
@@ -71,9 +71,9 @@ def test_a_registry_that_nobody_asks_is_missed_by_its_followers(database: raylit
 def test_a_routing_actor_that_hangs_is_replaced_and_gets_the_table(database: raylite.Database) -> None:
     async def case() -> None:
         async with asyncio.timeout(60):
-            before = await handles.call("routing", "published")
+            before = await ray_calls.call("routing", "published")
             stopped = ray_actors.find("routing")
-            pid = await handles.call("routing", "pid")
+            pid = await ray_calls.call("routing", "pid")
             os.kill(pid, signal.SIGSTOP)
             try:
                 while await published() <= before:
@@ -89,7 +89,7 @@ def test_a_routing_actor_that_hangs_is_replaced_and_gets_the_table(database: ray
 
 async def published() -> int:
     try:
-        version: int = await handles.call("routing", "published", seconds=2)
+        version: int = await ray_calls.call("routing", "published", seconds=2)
     except raylite.Error:
         return -1
     return version

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import raylite
-from raylite.actors.cluster import handles
+from raylite.actors.cluster import ray_calls
 from raylite.policies.status import ActorStatus, Overview
 from raylite.router.client import api
 from raylite.router.execution.background import background
@@ -29,7 +29,7 @@ def hibernating(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
 
 async def asleep() -> bool:
     """Whether the one database is."""
-    overview: Overview = await handles.call("registry", "overview", seconds=20)
+    overview: Overview = await ray_calls.call("registry", "overview", seconds=20)
     return overview.asleep == 1
 
 
@@ -38,7 +38,7 @@ async def pids_of(actors: Sequence[str]) -> list[int]:
     found = list[int]()
     for actor in actors:
         with contextlib.suppress(raylite.Error):
-            status: ActorStatus = await handles.call(actor, "status", seconds=5)
+            status: ActorStatus = await ray_calls.call(actor, "status", seconds=5)
             found.append(status.pid)
     return found
 

@@ -7,7 +7,7 @@ import time
 import pytest
 
 import raylite
-from raylite.actors.cluster import handles, ray_actors
+from raylite.actors.cluster import ray_actors, ray_calls
 from raylite.router.client.api import delete_database
 from raylite.router.execution.background import background
 
@@ -30,7 +30,7 @@ def test_hosted_databases_survive_their_host_and_move_to_dedicated_actors(system
         session = first.with_session()
         until(lambda: session.prepare("SELECT n FROM t").all().meta.served_by == "replica:hosted-0:enam")
 
-        os.kill(background.run(handles.call(first.info().host, "status")).pid, signal.SIGKILL)
+        os.kill(background.run(ray_calls.call(first.info().host, "status")).pid, signal.SIGKILL)
         for number, database in enumerate(databases):
             assert database.prepare("UPDATE t SET n = n + 1 RETURNING n").raw(timeout=90) == [[number + 1]]
 

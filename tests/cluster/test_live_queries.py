@@ -14,7 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 import aiohttp
 from tests.cluster.test_gateway import free_port
 
-from raylite.actors.cluster import handles
+from raylite.actors.cluster import ray_calls
 from raylite.actors.cluster.gateways import Listen
 from raylite.policies import limits
 from raylite.policies.tokens import Scope
@@ -44,7 +44,7 @@ def test_live_queries_follow_writes_while_their_copies_are_killed(database):
         victims = {30: f"primary:{database.name}", 60: replica.served_by, 90: f"primary:{database.name}"}
         for number in range(writes):
             if number in victims:
-                os.kill(background.run(handles.call(victims[number], "status")).pid, signal.SIGKILL)
+                os.kill(background.run(ray_calls.call(victims[number], "status")).pid, signal.SIGKILL)
             database.execute("INSERT INTO t VALUES (0, ?)", [number])
         for watcher in watchers:
             counts, bookmarks = map(list, zip(*watcher.result(), strict=True))

@@ -15,7 +15,7 @@ from tests.cluster.several_nodes import NODES, SeveralNodes
 from tests.cluster.writers import Writers
 
 import raylite
-from raylite.actors.cluster import handles
+from raylite.actors.cluster import ray_calls
 from raylite.policies.status import CopyCheck, Overview
 from raylite.router.execution.background import background
 
@@ -32,14 +32,14 @@ async def until(condition: Callable[[], Awaitable[bool]], seconds: float) -> Non
 
 async def tolerates(losses: int) -> bool:
     try:
-        overview: Overview = await handles.call("registry", "overview", seconds=20)
+        overview: Overview = await ray_calls.call("registry", "overview", seconds=20)
     except raylite.Error:
         return False
     return overview.tolerated_nodes == losses
 
 
 async def copies_agree() -> bool:
-    asked = [handles.call(actor, "check", seconds=10) for actor in COPIES]
+    asked = [ray_calls.call(actor, "check", seconds=10) for actor in COPIES]
     found = await asyncio.gather(*asked, return_exceptions=True)
     whole = [one for one in found if isinstance(one, CopyCheck) and not one.problems]
     return len(whole) == len(COPIES) and len({(one.bookmark, one.digest) for one in whole}) == 1
@@ -113,7 +113,7 @@ def test_a_lost_node_costs_nothing_acknowledged_brings_its_journal_back_or_is_re
         background.run(until(partial(status_says, cluster, 1, [journals[lost]]), 45))
         assert {NODES[cluster.where("primary:shop")], NODES[lost]} == {"weur"}
         with pytest.raises(raylite.Error, match=r"needs 5 followers .* found only 4"):
-            background.run(handles.call("registry", "create", "more", "", "enam", "auto", seconds=30))
+            background.run(ray_calls.call("registry", "create", "more", "", "enam", "auto", seconds=30))
         cluster.add(lost)
         background.run(until(lambda: tolerates(2), 45))
         print(f"all five followers {time.monotonic() - moment:.1f} s after that")

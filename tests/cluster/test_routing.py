@@ -14,7 +14,7 @@ import pytest
 from tests.cluster.reading import reads_its_own_writes
 
 import raylite
-from raylite.actors.cluster import handles
+from raylite.actors.cluster import ray_calls
 from raylite.policies.errors import (
     ConstraintError,
     DatabaseExists,
@@ -50,7 +50,7 @@ def test_without_connections_queries_travel_as_calls_of_ray(database: raylite.Da
     calls = background.run(runtime())
 
     async def connect(region: str) -> raylite.AsyncDatabase:
-        return open_handle(calls, await handles.call("registry", "lookup", database.name), region)
+        return open_handle(calls, await ray_calls.call("registry", "lookup", database.name), region)
 
     async def refused() -> None:
         here = await connect("weur")
@@ -93,11 +93,11 @@ def test_a_drivers_own_routing_policy_reaches_routers(database: raylite.Database
 
     async def kept() -> bytes:
         """The policy in the table of the routing actor's next process."""
-        os.kill(await handles.call(ROUTING, "pid"), signal.SIGKILL)
+        os.kill(await ray_calls.call(ROUTING, "pid"), signal.SIGKILL)
         async with asyncio.timeout(30):
             while True:
                 with contextlib.suppress(raylite.Error):
-                    changes: RouteChanges = await handles.call(ROUTING, "watch")
+                    changes: RouteChanges = await ray_calls.call(ROUTING, "watch")
                     return changes.policy or b""
                 await asyncio.sleep(0.1)
 

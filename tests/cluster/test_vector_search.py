@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import numpy as np
 from tests.vector_data import nearest, vectors
 
-from raylite.actors.cluster import handles
+from raylite.actors.cluster import ray_calls
 from raylite.policies import limits
 from raylite.router.execution.background import background
 
@@ -20,7 +20,7 @@ def test_build_survives_its_primary_and_every_copy_searches(database, monkeypatc
     stored = dict(enumerate(vectors(ROWS), 1))
     database.exec("CREATE TABLE docs (id INTEGER PRIMARY KEY, e BLOB)")
     database.executemany("INSERT INTO docs VALUES (?, ?)", stored.items())
-    primary = background.run(handles.call(f"primary:{database.name}", "status")).pid
+    primary = background.run(ray_calls.call(f"primary:{database.name}", "status")).pid
     with ThreadPoolExecutor() as pool:
         creating = pool.submit(database.create_vector_index, "docs", "e", metric="l2")
         while not (seen := database.vector_indexes()) and not creating.done():

@@ -9,7 +9,7 @@ import time
 from collections import Counter
 
 import raylite
-from raylite.actors.cluster import handles
+from raylite.actors.cluster import ray_calls
 from raylite.policies.status import ActorStatus
 
 CLIENTS = 8
@@ -69,7 +69,7 @@ async def pid_of(actor: str) -> int:
     async with asyncio.timeout(30):
         while True:
             try:
-                status: ActorStatus = await handles.call(actor, "status", seconds=5)
+                status: ActorStatus = await ray_calls.call(actor, "status", seconds=5)
             except raylite.Error:
                 await asyncio.sleep(0.05)
                 continue

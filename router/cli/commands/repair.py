@@ -126,7 +126,7 @@ def resolve(names: tuple[str, ...], take_cold_storage: bool, data_dir: Path | No
     of the database as a SQLite file. The file is in the folder `lost` of the data directory on the primary's node. The
     follower then rejoins the database. See docs/operations/recovery.md.
     """
-    from raylite.actors.cluster import handles
+    from raylite.actors.cluster import ray_calls
     from raylite.router.admin import resolution
     from raylite.router.execution.background import background
 
@@ -134,7 +134,7 @@ def resolve(names: tuple[str, ...], take_cold_storage: bool, data_dir: Path | No
     with joined(data_dir):
         try:
             for name in names:
-                work = resolution.resolve(handles.call, name, take_cold_storage=take_cold_storage)
+                work = resolution.resolve(ray_calls.call, name, take_cold_storage=take_cold_storage)
                 done = background.run(work, seconds=None) or ["no conflict found"]
                 rows += [{"database": name, "result": one} for one in done]
         finally:

@@ -6,7 +6,7 @@ from tests.cluster.cold_reading import cold_rows
 from tests.services.local_cli import cli
 
 import raylite
-from raylite.actors.cluster import handles
+from raylite.actors.cluster import ray_calls
 from raylite.policies import limits
 from raylite.router.client.process import process
 
@@ -15,7 +15,7 @@ def test_backup_holds_the_catalogue_and_writes_that_were_not_uploaded_yet(tmp_pa
     monkeypatch.setattr(limits, "COLD_SEGMENT_SECONDS", 3600.0)
     data, copy = tmp_path / "data", tmp_path / "copy"
     with raylite.local(data):
-        monkeypatch.setattr(handles, "call", process.peers.call)
+        monkeypatch.setattr(ray_calls, "call", process.peers.call)
         for name in ("dedicated", "shared"):
             database = raylite.connect(name, create=True, placement=name)
             database.exec("CREATE TABLE t (n)")

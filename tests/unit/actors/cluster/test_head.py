@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from raylite.actors.cluster import handle_cache, handles, head
+from raylite.actors.cluster import handle_cache, head, ray_calls
 from raylite.actors.cluster.surroundings import ray_peers
 from raylite.policies import limits
 from raylite.policies.errors import Unreachable
@@ -67,8 +67,8 @@ def test_late_reply_of_the_registry_does_not_wait_for_the_head(monkeypatch):
             reply.set_result("the reply")
             await asyncio.Event().wait()
 
-        monkeypatch.setattr(handles, "_check_registry", check_that_needs_the_head)
-        assert await asyncio.wait_for(handles._unless_it_hangs(None, reply), 30) == "the reply"
+        monkeypatch.setattr(ray_calls, "_check_registry", check_that_needs_the_head)
+        assert await asyncio.wait_for(ray_calls._unless_it_hangs(None, reply), 30) == "the reply"
 
     monkeypatch.setattr(limits, "REGISTRY_WAIT_SECONDS", 0.0)
     asyncio.run(main())

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 import raylite
-from raylite.actors.cluster import handles, nodes
+from raylite.actors.cluster import nodes, ray_calls
 from raylite.policies.catalogue import DatabaseEntry, DatabasePage
 from raylite.policies.errors import Unreachable
 from raylite.policies.quorum import Member, Members
@@ -46,7 +46,7 @@ def calls(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> li
             raise Unreachable(actor, "it is ill")
         return "" if "elsewhere" in actor else "follower:3"
 
-    monkeypatch.setattr(handles.peers, "call", call)
+    monkeypatch.setattr(ray_calls.peers, "call", call)
     monkeypatch.setattr(
         nodes, "load_plan", lambda: SimpleNamespace(sites=[Site("follower:7", "gone", "enam")])
     )
@@ -98,7 +98,7 @@ def test_rebalance_takes_nodes_and_waits_for_their_followers(monkeypatch):
         answers = {"take_nodes": ["follower:5"], "crowded": {"_registry": ("follower:0",)}}
         return answers.get(method, "follower:5")
 
-    monkeypatch.setattr(handles.peers, "call", call)
+    monkeypatch.setattr(ray_calls.peers, "call", call)
     assert rebalance() == {"_registry": "follower:5"}
     assert made[:3] == [("registry", "take_nodes"), ("follower:5", "endpoint"), ("registry", "crowded")]
 

@@ -8,7 +8,7 @@ import pytest
 from tests.services.local_cli import cli
 from tests.unit.virtual_loop import VirtualLoop
 
-from raylite.actors.cluster import final_upload, gateways, handles, nodes, system
+from raylite.actors.cluster import final_upload, gateways, nodes, ray_calls, system
 from raylite.actors.cluster.final_upload import Outcome
 from raylite.actors.host.uploads import FLUSHES_AT_ONCE
 from raylite.actors.ports.listing import PAGE_ENTRIES, fetch_page
@@ -89,8 +89,8 @@ class Cluster:
 @pytest.fixture
 def cluster(monkeypatch):
     made = Cluster()
-    monkeypatch.setattr(handles, "call", made.call)
-    monkeypatch.setattr(handles, "call_process", made.call)
+    monkeypatch.setattr(ray_calls, "call", made.call)
+    monkeypatch.setattr(ray_calls, "call_process", made.call)
     monkeypatch.setattr(gateways, "all_names", lambda: asyncio.sleep(0, []))
     monkeypatch.setattr(nodes, "actor_locations", dict)
     monkeypatch.setattr(system, "running_settings", lambda: None)

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from raylite.actors.cluster import handles
+from raylite.actors.cluster import ray_calls
 from raylite.policies.errors import InvalidName, Unreachable
 from raylite.policies.regions import Regions
 from raylite.policies.system import Settings
@@ -16,7 +16,7 @@ from raylite.router.client import api, connecting, lifecycle
 def test_a_process_that_has_left_its_cluster_starts_no_other() -> None:
     """Ray does that when it is asked for an actor; the fixture `no_ray` fails then."""
     with pytest.raises(Unreachable, match="has disconnected from the Ray cluster"):
-        asyncio.run(handles.call("registry", "ready"))
+        asyncio.run(ray_calls.call("registry", "ready"))
 
 
 def test_a_system_that_cannot_be_joined_leaves_nothing_behind(monkeypatch: pytest.MonkeyPatch) -> None:
