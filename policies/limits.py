@@ -32,7 +32,7 @@ RESULT_BYTES = 256 << 20
 """The largest value of the `result_bytes` setting. A frame must hold a result of this size."""
 STUCK_SECONDS = 5.0
 """Time that a timed-out statement has to stop. If it keeps running, raylite restarts the actor."""
-LAST_WORDS_SECONDS = 0.1
+EXIT_GRACE_SECONDS = 0.1
 """Time to send errors to the callers of a stuck statement before the process exits."""
 DATABASE_BYTES = 256 << 30
 """Maximum size of a database."""
@@ -92,7 +92,7 @@ REMEMBERED_EPOCHS = 1000
 """Number of epochs whose first position a log records, to validate bookmarks whose digests are no longer kept."""
 
 # Queries
-ANSWER_GRACE_SECONDS = 0.5
+RESPONSE_GRACE_SECONDS = 0.5
 """Time that a caller waits beyond a request's deadline, so that the server's own timeout error arrives first."""
 THREAD_GRACE_SECONDS = 5.0
 """Time beyond a query's timeout for which a blocked thread waits for the event loop that runs the query."""
@@ -111,7 +111,7 @@ OUTCOME_BYTES = 16 << 10
 """Maximum size of a write's returned rows that a retry can resend. Larger rows raise `OutcomeNotKept`."""
 READ_ATTEMPTS = 2
 """Maximum number of concurrent attempts of one read. A read that hangs its server must not reach every replica."""
-GATHERING_SECONDS = 0.008
+GROUP_COMMIT_WAIT_SECONDS = 0.008
 """Longest time that a write waits for others to join its group commit, while earlier entries wait for a quorum."""
 GROUP_COMMIT_QUERIES = 64
 """Maximum number of queries in a group commit."""
@@ -127,7 +127,7 @@ ISOLATED_READERS = 2
 """Number of child processes in which a primary or replica runs the queries of read-only tokens."""
 CLOSE_DATABASE_SECONDS = 30.0
 """Time that the threads of a closing database have to stop."""
-NEAR_SECONDS = 2.0
+IN_PROCESS_STALE_SECONDS = 2.0
 """Time without a heartbeat from a replica after which the clients on its node stop reading its file in-process."""
 IN_PROCESS_CONNECTIONS = 32
 """Maximum number of idle SQLite connections that a client keeps to one replica's file for in-process reads."""
@@ -143,9 +143,9 @@ READ_ATTEMPT_SECONDS = 5.0
 """Time without a response after which the client also sends a read to another replica or the primary."""
 ROUTING_SECONDS = 1.0
 """Time that the routing actor has to return a database's route. A client that needs it then asks the registry."""
-MISSED_SECONDS = 2 * LEASE_SECONDS
+PRIMARY_MISSING_SECONDS = 2 * LEASE_SECONDS
 """Time without a response after which a primary is reported to the registry as missing."""
-REMEMBERED_TEXTS = 4096
+SQL_CACHE_ENTRIES = 4096
 """Number of entries in a cache that is keyed by SQL."""
 CACHED_SQL_CHARACTERS = 10_000
 """Maximum length of the SQL that a cache uses as a key."""
@@ -177,7 +177,7 @@ WATCHERS = 4096
 HOST_WATCHERS = 32_768
 """Maximum number of live queries and change feed consumers that wait at all databases of one host."""
 WATCH_POLL_SECONDS = 3.0
-"""Longest wait of one long poll. It is below `MISSED_SECONDS`, so a waiting actor is not reported as missing."""
+"""Longest wait of one long poll. It is below `PRIMARY_MISSING_SECONDS`, so a waiting actor is not reported."""
 WATCH_CPU_SHARE = 0.25
 """Share of one core that a primary, replica or host spends on rerunning live queries. Above it, updates come later."""
 WATCH_CONNECTIONS = 2
@@ -346,7 +346,7 @@ FOLLOWER_GONE_SECONDS = 600.0
 """Time after which an unresponsive follower is replaced, if another follower is available."""
 UNUSED_COPY_SECONDS = 3 * 24 * 3600.0
 """Time after which a node deletes a cached database file that has not been used."""
-FORMER_SECONDS = 600.0
+MEMBERSHIP_CHECK_SECONDS = 600.0
 """Time without a primary's write to a log after which a follower asks the registry whether it is still a member."""
 MEMBERSHIP_CHECK_DATABASES = 16
 """Maximum number of databases about which a follower asks in one request whether it is still a member."""
@@ -392,7 +392,7 @@ COLD_SEGMENT_SECONDS = 10.0
 """Time after which a committed write is uploaded to cold storage."""
 COLD_LOG_GAP_ATTEMPTS = 3
 """Number of consecutive uploads that find part of the log missing before a live snapshot restarts the archive."""
-COLD_COUNT_SECONDS = 1.0
+COLD_BACKLOG_COUNT_SECONDS = 1.0
 """Interval at which a primary recounts the log data that awaits upload."""
 COLD_BLOCK_BYTES = 256 << 10
 """Size of the log chunks that are compressed together in a segment. A block can always hold one chunk."""
@@ -426,7 +426,7 @@ COLD_CHECK_SECONDS = 5.0
 """A starting replica waits this long for its primary to recognize the entries that it loaded from cold storage."""
 DRILL_SECONDS = 86_400.0
 """Approximate interval between automatic test restores of an awake database."""
-COLD_TRIM_SECONDS = 60.0
+COMPACTION_DELAY_SECONDS = 60.0
 """Time for which followers keep entries after their upload, and at most twice that. Starting replicas need them."""
 COLD_RUN_SECONDS = 6 * 3600.0
 """Time after which an unfinished snapshot or fork is abandoned."""
@@ -434,7 +434,7 @@ COLD_GRACE_SECONDS = 24 * 3600.0
 """Time for which an unreferenced object stays in cold storage, because its manifest may be about to be written."""
 COLD_RETENTION_SECONDS = 30 * 24 * 3600.0
 """Default retention of history for time travel. `raylite up --retention` changes it."""
-CLOCK_SECONDS = 1.0
+FOLLOWER_CLOCK_SKEW_SECONDS = 1.0
 """Difference from the clocks of most followers above which a primary timestamps its entries by their time."""
 RECOVERY_EPOCHS = 1 << 16
 """Number of epochs that a database skips when it is rebuilt from cold storage alone.
@@ -445,15 +445,15 @@ SEED_SECONDS = 600.0
 """Time after which a database file that was cloned for a fork's primary is deleted if no primary has taken it."""
 RECOVERY_SECONDS = 3600.0
 """Time that a recovery waits for the catalogue, and for the recovery point of each database in it."""
-COLD_CLOCK_SECONDS = 3600.0
+COLD_CLOCK_SKEW_SECONDS = 3600.0
 """Maximum difference between the object store's clock and the local one. Beyond it, nothing is deleted."""
 COLD_LEFTOVER_SECONDS = 3600.0
 """Age at which an unfinished temporary file counts as abandoned."""
 COLD_FLUSH_SECONDS = 60.0
 """Time that a caller waits for a database to upload all its committed entries to cold storage."""
-COLD_KEEP_SECONDS = 60.0
+COLD_SNAPSHOT_CHECK_SECONDS = 60.0
 """Minimum interval at which a primary checks whether a snapshot is due."""
-COLD_SWEEP_SECONDS = 3600.0
+COLD_RETENTION_CHECK_SECONDS = 3600.0
 """Interval at which a primary deletes expired history from cold storage."""
 COLD_CACHE_BYTES = 10 << 30
 """Maximum size of a node's cache of past database states."""
@@ -489,7 +489,7 @@ OUTGOING_BYTES = FRAME_BYTES
 """Size of a connection's unsent data above which it accepts no new request."""
 CLOSE_SECONDS = 1.0
 """Time that a closed connection has to send the data in its buffer."""
-ASK_ANOTHER_SECONDS = 0.1
+LOOKUP_RETRY_SECONDS = 0.1
 """Interval at which a lookup of an actor is repeated. Earlier attempts stay in flight."""
 SPARE_PROCESS_SECONDS = 1.0
 """Minimum interval at which the actors of a node ask Ray for a spare worker process."""
@@ -521,13 +521,13 @@ AUDIT_INTERVAL_SECONDS = 60.0
 """Pause between two passes of the registry's audit, which checks that followers hold the hibernating databases."""
 CHECKED_DATABASES = 10_000
 """Maximum number of databases that one audit request asks a follower about."""
-WOKEN_SECONDS = 5.0
+MIN_AWAKE_SECONDS = 5.0
 """Minimum time for which a database stays awake after a wake."""
-HEALING_SECONDS = 60.0
+REPAIR_AWAKE_SECONDS = 60.0
 """Time for which the registry tries to hibernate a database again after it has woken the database for a repair."""
-WOKEN_AT_ONCE = 4
+REPAIR_WAKES_PER_NODE = 4
 """Number of hibernating databases per node that are woken for a repair at a time."""
-SETTLE_SECONDS = 30.0
+QUIESCE_SECONDS = 30.0
 """Time that a quiescing primary has to commit and upload its last writes. Otherwise it resumes serving."""
 LAST_UPLOAD_SECONDS = 30.0
 """Time that a deleted database has to upload its last writes, which `raylite undelete` restores."""
@@ -559,9 +559,9 @@ REGISTRY_WAIT_SECONDS = 1.0
 """Time that a call waits for the registry before the caller checks whether the registry is alive."""
 REGISTRY_SECONDS = 2.0
 """Time that an actor has to respond to a short check. A registry that misses it and has no lease may be hung."""
-SPARE_SECONDS = 60.0
+SPARE_FOLLOWER_SECONDS = 60.0
 """Time with fewer than five followers on live nodes after which more are started for new databases."""
-FINISHED_AT_ONCE = 16
+RECONCILED_AT_ONCE = 16
 """Maximum number of databases that the registry reconciles in the background, or recovers, at a time."""
 PERIODIC_CHECK_SECONDS = 3.0
 """Interval at which the registry checks for new nodes, and that the routing actor has the routing table."""

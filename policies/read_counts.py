@@ -10,9 +10,9 @@ from raylite.policies.status import Tally
 
 REPORT_SECONDS: Final = 0.25
 """Minimum time between two reports of one client. It is short compared with the interval of `raylite top`."""
-COUNTED_TEXTS: Final = 256
+REPORTED_STATEMENTS: Final = 256
 """Distinct statements in one report. Further statements count only in the totals."""
-OTHER_TEXTS: Final = ""
+OTHER_STATEMENTS: Final = ""
 """The key under which those further statements are counted."""
 FASTEST_EXPONENT: Final = -12
 """The first bucket of the latency histogram ends at 2 to this power, in seconds."""

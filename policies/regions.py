@@ -18,7 +18,7 @@ from raylite.policies.names import region_name
 
 Coordinates = tuple[float, float]
 """Latitude and longitude in degrees, north and east positive."""
-Given = str | Iterable[str] | Mapping[str, Coordinates]
+RegionSpec = str | Iterable[str] | Mapping[str, Coordinates]
 """Regions as a user specifies them: a comma-separated string, an iterable of names, or names with coordinates."""
 
 BUILT_IN: Mapping[str, Coordinates] = {
@@ -104,7 +104,7 @@ class Regions(msgspec.Struct, frozen=True):
         return min(known)[1] if known else None
 
 
-def parse(regions: Given) -> tuple[tuple[str, ...], Regions]:
+def parse(regions: RegionSpec) -> tuple[tuple[str, ...], Regions]:
     """Parse a user's regions. Return their names in order and without duplicates, and the given coordinates.
 
     Raises `InvalidName` for an invalid name, an empty list, or coordinates that are out of range.
@@ -124,5 +124,5 @@ def parse(regions: Given) -> tuple[tuple[str, ...], Regions]:
     return names, Regions(own)
 
 
-def _has_coordinates(regions: Given) -> TypeGuard[Mapping[str, Coordinates]]:
+def _has_coordinates(regions: RegionSpec) -> TypeGuard[Mapping[str, Coordinates]]:
     return isinstance(regions, Mapping)

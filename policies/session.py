@@ -29,14 +29,14 @@ class SessionState(msgspec.Struct, frozen=True):
     bookmark: Bookmark | None = None
     text: str = ""
     needs_primary: bool = False
-    stays: bool = False
+    always_primary: bool = False
 
     def advance(self, text: str) -> SessionState:
         """Return the state after a response or error with this bookmark. An empty bookmark changes nothing.
 
         Raises `BookmarkError` if the bookmark is malformed or belongs to another database.
         """
-        if not text or (text == self.text and self.needs_primary == self.stays):
+        if not text or (text == self.text and self.needs_primary == self.always_primary):
             return self
         seen, known = Bookmark.parse(text), self.bookmark
         if known is not None and seen.history != known.history:
@@ -45,7 +45,7 @@ class SessionState(msgspec.Struct, frozen=True):
             )
         if known is not None and seen <= known:
             seen, text = known, self.text
-        return SessionState(seen, text, self.stays, self.stays)
+        return SessionState(seen, text, self.always_primary, self.always_primary)
 
     def see(self, text: str) -> SessionState:
         """Return a state whose next query must also see this bookmark. `needs_primary` stays. Raises as `advance`.
@@ -58,7 +58,7 @@ class SessionState(msgspec.Struct, frozen=True):
         return msgspec.structs.replace(self.advance(text), needs_primary=self.needs_primary)
 
 
-PRIMARY_ONLY = SessionState(needs_primary=True, stays=True)
+PRIMARY_ONLY = SessionState(needs_primary=True, always_primary=True)
 """The state for queries without a session, which all go to the primary."""
 
 

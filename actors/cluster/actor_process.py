@@ -53,7 +53,7 @@ def _restart_actors(own_id: str) -> None:
         Restarter(_report).run()
     finally:  # no actor would be restarted any more, so have Ray restart this one
         traceback.print_exc()
-        time.sleep(limits.LAST_WORDS_SECONDS)
+        time.sleep(limits.EXIT_GRACE_SECONDS)
         os._exit(1)
 
 

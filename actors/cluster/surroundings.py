@@ -71,7 +71,7 @@ class RaySurroundings:
     def crash(self, error: BaseException) -> None:
         """End this process at once, with the error in its log. The actor is then restarted."""
         log.write_event(log.Event("end", f"{type(error).__name__}: {error}"))
-        log.close(limits.LAST_WORDS_SECONDS)
+        log.close(limits.EXIT_GRACE_SECONDS)
         traceback.print_exception(error, file=sys.stderr)
         sys.stderr.flush()
         os._exit(1)

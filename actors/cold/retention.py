@@ -25,7 +25,7 @@ from raylite.actors.cold.names import PositionKey, SegmentName, SnapshotName
 from raylite.actors.cold.snapshot import read_snapshot_chunk
 from raylite.actors.cold.store import ObjectInfo, Store
 from raylite.policies.errors import Corrupt, ParameterError
-from raylite.policies.limits import COLD_CLOCK_SECONDS, COLD_GRACE_SECONDS, COLD_RETENTION_SECONDS
+from raylite.policies.limits import COLD_CLOCK_SKEW_SECONDS, COLD_GRACE_SECONDS, COLD_RETENTION_SECONDS
 
 Clock = Callable[[], float]
 
@@ -79,7 +79,7 @@ class Retention:
         """
         now = self._store.now()
         skew = now - self._clock()
-        if abs(skew) > COLD_CLOCK_SECONDS:
+        if abs(skew) > COLD_CLOCK_SKEW_SECONDS:
             return RetentionResult(
                 problem=f"the clock of cold storage {self._store.address} differs from this node's clock by "
                 f"{skew:+.0f} s. Expired history is not deleted until the clocks agree"

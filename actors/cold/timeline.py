@@ -11,7 +11,7 @@ from raylite.actors.cold.chain import ChainFinder, SegmentChain
 from raylite.actors.cold.names import SnapshotName
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Corrupt, ParameterError
-from raylite.policies.limits import CLOCK_SECONDS
+from raylite.policies.limits import FOLLOWER_CLOCK_SKEW_SECONDS
 
 
 class RestorableRange(msgspec.Struct, frozen=True):
@@ -33,7 +33,9 @@ def entry_at_time(archive: Archive, time_us: int, now_us: int) -> RestorePoint:
     """
     archive_state = _inspect(archive)
     newest = archive_state.newest
-    is_now = time_us >= now_us - CLOCK_SECONDS * 1e6  # the caller meant the present, a moment ago
+    is_now = (
+        time_us >= now_us - FOLLOWER_CLOCK_SKEW_SECONDS * 1e6
+    )  # the caller meant the present, a moment ago
     if time_us >= newest.time_us or (newest.time_us > now_us and is_now):
         archive_state.check_no_gap()
         return newest

@@ -16,7 +16,7 @@ from raylite.actors.core.chunk import (
     encode_members,
 )
 from raylite.policies.bookmark import Bookmark, extend
-from raylite.policies.limits import CHUNK_BYTES, CLOCK_SECONDS
+from raylite.policies.limits import CHUNK_BYTES, FOLLOWER_CLOCK_SKEW_SECONDS
 from raylite.policies.quorum import Members
 
 
@@ -127,7 +127,7 @@ class EntryWriter:
 
     def _timestamp_us(self) -> int:
         reading_us = self._clock_us()
-        was_set_back = reading_us < self._last_reading_us - CLOCK_SECONDS * 1e6 / 2
+        was_set_back = reading_us < self._last_reading_us - FOLLOWER_CLOCK_SKEW_SECONDS * 1e6 / 2
         self._last_reading_us = reading_us
         self._last_us = reading_us if was_set_back else max(self._last_us, reading_us)
         return self._last_us

@@ -24,7 +24,7 @@ from raylite.actors.core.sending import DEFAULT_BOUNDS, AppendSender, FlowBounds
 from raylite.actors.core.takeover import AdoptedLog
 from raylite.actors.core.window import Window
 from raylite.policies.bookmark import Bookmark
-from raylite.policies.limits import CLOCK_SECONDS
+from raylite.policies.limits import FOLLOWER_CLOCK_SKEW_SECONDS
 from raylite.policies.quorum import Member, Members, is_quorum
 
 
@@ -340,7 +340,7 @@ class Leader:
         middle = self.voters.clock_us(now)
         if middle is None or self.clock_us is None:
             return
-        if not self._clock_is_exact or abs(middle - self.clock_us) > CLOCK_SECONDS * 1e6:
+        if not self._clock_is_exact or abs(middle - self.clock_us) > FOLLOWER_CLOCK_SKEW_SECONDS * 1e6:
             self.clock_us, self._clock_is_exact = middle, True
 
     # Replies

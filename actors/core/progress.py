@@ -6,7 +6,12 @@ import enum
 from collections import deque
 
 from raylite.policies.bookmark import Bookmark
-from raylite.policies.limits import CLOCK_SECONDS, HEARTBEAT_SECONDS, PEER_SILENCE_SECONDS, RETRY_SECONDS
+from raylite.policies.limits import (
+    FOLLOWER_CLOCK_SKEW_SECONDS,
+    HEARTBEAT_SECONDS,
+    PEER_SILENCE_SECONDS,
+    RETRY_SECONDS,
+)
 from raylite.policies.quorum import Member
 
 
@@ -168,7 +173,7 @@ class PeerProgress:
             self._inflight_bytes -= size
             if answered == number and leased:
                 self.lease_start = max(self.lease_start, sent_at)
-            if answered == number and wall_us and now - sent_at < CLOCK_SECONDS / 2:
+            if answered == number and wall_us and now - sent_at < FOLLOWER_CLOCK_SKEW_SECONDS / 2:
                 self.clock_us = wall_us - int(sent_at * 1e6)
 
     def record_disk_full(self, now: float) -> None:

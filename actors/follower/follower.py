@@ -138,7 +138,7 @@ class Follower(Service):
         except Error as error:
             self._cold_storage_problem = error.summary
             raise
-        self._cold_storage_problem, self._next_check_at = "", boottime() + limits.COLD_TRIM_SECONDS
+        self._cold_storage_problem, self._next_check_at = "", boottime() + limits.COMPACTION_DELAY_SECONDS
 
     async def _reply_after_removing_files(
         self, database: str, reply: Payload | DeferredReply[Payload]
@@ -236,7 +236,7 @@ class Follower(Service):
 
         No primary compacts these logs, so they would pin all later segments until the disk is full.
         """
-        seconds = limits.FORMER_SECONDS
+        seconds = limits.MEMBERSHIP_CHECK_SECONDS
         while True:
             await asyncio.sleep(seconds / 4)
             leaderless = logs.leaderless(boottime(), seconds)

@@ -146,7 +146,7 @@ class Peers:
 
 
 async def first_answer(attempt: Callable[[], Coroutine[object, object, T]], actor: str) -> T:
-    """Start another attempt every `ASK_ANOTHER_SECONDS`, and return the result of the first one that succeeds.
+    """Start another attempt every `LOOKUP_RETRY_SECONDS`, and return the result of the first one that succeeds.
 
     If all attempts that were started have failed, raise the last one's error. Raise `Unreachable` at the deadline.
     """
@@ -156,7 +156,7 @@ async def first_answer(attempt: Callable[[], Coroutine[object, object, T]], acto
             while True:
                 running.add(asyncio.create_task(attempt()))
                 done, running = await asyncio.wait(
-                    running, timeout=limits.ASK_ANOTHER_SECONDS, return_when=asyncio.FIRST_COMPLETED
+                    running, timeout=limits.LOOKUP_RETRY_SECONDS, return_when=asyncio.FIRST_COMPLETED
                 )
                 succeeded = [one for one in done if one.exception() is None]
                 if succeeded or (done and not running):

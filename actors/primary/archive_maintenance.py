@@ -49,7 +49,9 @@ class ArchiveMaintenance:
         self._retention_seconds = retention_seconds
         self._worker = ArchiveWorker(access, pools.maintenance())
         self._changed = asyncio.Event()
-        self._retention_at = boottime() + limits.COLD_SWEEP_SECONDS * (0.5 + 0.5 * machine.here.random())
+        self._retention_at = boottime() + limits.COLD_RETENTION_CHECK_SECONDS * (
+            0.5 + 0.5 * machine.here.random()
+        )
         self._check_at, self._checked_at = math.inf, -math.inf
         self._last_retention = _read_time(directory / _RETENTION_FILE)
         self._is_retention_saved = True
@@ -63,7 +65,7 @@ class ArchiveMaintenance:
     def inspected(self, held: ArchiveState | None) -> None:
         """Schedule work from the uploader's inspection of the archive, which saves a check at each start."""
         if held is not None and (held.problems or held.needs_snapshot()):
-            self._schedule_check(max(boottime(), self._checked_at + limits.COLD_KEEP_SECONDS))
+            self._schedule_check(max(boottime(), self._checked_at + limits.COLD_SNAPSHOT_CHECK_SECONDS))
         if (
             self._last_retention is None
         ):  # a new directory: assume no retention pass since the newest snapshot
@@ -75,7 +77,7 @@ class ArchiveMaintenance:
 
     def segment_added(self) -> None:
         """Schedule a check of the archive, because it has grown since it was last inspected."""
-        self._schedule_check(boottime() + limits.COLD_KEEP_SECONDS)
+        self._schedule_check(boottime() + limits.COLD_SNAPSHOT_CHECK_SECONDS)
 
     def repaired(self) -> None:
         """Record that a snapshot of the live database has replaced an unreadable history."""
@@ -102,7 +104,7 @@ class ArchiveMaintenance:
                 continue
             failures = 0
             if runs_retention:
-                self._retention_at = boottime() + limits.COLD_SWEEP_SECONDS * (
+                self._retention_at = boottime() + limits.COLD_RETENTION_CHECK_SECONDS * (
                     0.9 + 0.2 * machine.here.random()
                 )
                 on_retention()
@@ -119,7 +121,7 @@ class ArchiveMaintenance:
             self._changed.set()
 
     def _schedule_overdue_retention(self) -> None:
-        period = _OVERDUE_PASSES * limits.COLD_SWEEP_SECONDS
+        period = _OVERDUE_PASSES * limits.COLD_RETENTION_CHECK_SECONDS
         overdue = -1.0 if self._last_retention is None else abs(wall() - self._last_retention) - period
         if overdue >= 0:
             self._retention_at = min(self._retention_at, boottime() + start_delay(overdue, period))
@@ -186,7 +188,7 @@ class ArchiveMaintenance:
                 )
             self._corrupt_objects, self._unreadable = (), None
         except (Corrupt, StorageFull) as error:  # the attempt was expensive, so do not repeat it soon
-            self._unreadable, self._restore_at = error, boottime() + limits.COLD_SWEEP_SECONDS
+            self._unreadable, self._restore_at = error, boottime() + limits.COLD_RETENTION_CHECK_SECONDS
             raise
         finally:
             shutil.rmtree(folder, ignore_errors=True)

@@ -103,7 +103,7 @@ class Archiving:
         """Schedule a count of newly committed bytes. This is called on the write path, so it must be cheap."""
         if self._count_timer is None and not self._access.is_fenced:
             self._count_timer = asyncio.get_running_loop().call_later(
-                limits.COLD_COUNT_SECONDS, self._count_committed
+                limits.COLD_BACKLOG_COUNT_SECONDS, self._count_committed
             )
 
     @property
@@ -159,7 +159,7 @@ class Archiving:
         held = self._uploader.schedule.archived
         if held is not None and not self._is_compaction_due:
             self._is_compaction_due = True
-            self._schedule_compaction(held, limits.COLD_TRIM_SECONDS)
+            self._schedule_compaction(held, limits.COMPACTION_DELAY_SECONDS)
 
     def _schedule_compaction(self, held: Bookmark, seconds: float) -> None:
         if self._compaction_timer is not None:
@@ -176,7 +176,7 @@ class Archiving:
             self._source.compact(held)
         if self._uploader.schedule.archived != held:
             self._compact_later()
-        elif waited_seconds * _COMPACTION_BACKOFF < limits.COLD_SWEEP_SECONDS:
+        elif waited_seconds * _COMPACTION_BACKOFF < limits.COLD_RETENTION_CHECK_SECONDS:
             self._schedule_compaction(held, waited_seconds * _COMPACTION_BACKOFF)
 
     # Repairs
@@ -200,7 +200,10 @@ class Archiving:
 
     async def _bridge_gaps(self, take_snapshot: Callable[[], Awaitable[BookmarkedSnapshot]]) -> None:
         """Restart the archive whenever it has lost entries that the followers have already compacted."""
-        backoff, failures = Backoff(limits.COLD_KEEP_SECONDS, limits.COLD_SWEEP_SECONDS), 0
+        backoff, failures = (
+            Backoff(limits.COLD_SNAPSHOT_CHECK_SECONDS, limits.COLD_RETENTION_CHECK_SECONDS),
+            0,
+        )
         while True:
             await self._uploader.gap.wait()
             try:

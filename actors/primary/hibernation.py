@@ -25,7 +25,7 @@ async def request_hibernation(
 
     The first check is delayed, so that the client that woke the database has time to connect.
     """
-    await asyncio.sleep(limits.WOKEN_SECONDS)
+    await asyncio.sleep(limits.MIN_AWAKE_SECONDS)
     while True:
         await asyncio.sleep(max(seconds - idleness.seconds, min(seconds, limits.SETTLED_SECONDS) / 4))
         if idleness.seconds >= seconds:
@@ -40,7 +40,7 @@ async def upload_and_check_idle(leader: Leader, archiving: Archiving | None) -> 
     position = leader.committed
     if archiving is not None:
         try:
-            async with asyncio.timeout(limits.SETTLE_SECONDS):
+            async with asyncio.timeout(limits.QUIESCE_SECONDS):
                 await archiving.flush(position)
         except (TimeoutError, Unreachable):
             return False
@@ -51,7 +51,7 @@ async def checkpoint(writer: Writer, file: PrimaryFile, committed: Bookmark) -> 
     """Move the WAL into the database file, so that the next primary here needs nothing from cold storage."""
     if file.wal_bytes:
         with contextlib.suppress(Error, TimeoutError):  # the next primary then replays the entries
-            async with asyncio.timeout(limits.SETTLE_SECONDS):
+            async with asyncio.timeout(limits.QUIESCE_SECONDS):
                 await writer.maintain(partial(file.checkpoint, committed))
 
 

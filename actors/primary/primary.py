@@ -486,7 +486,7 @@ class Primary(Service):
         """Start the hibernation timer, once queries can run. Subclasses can add their own work."""
         seconds = self.settings.hibernate_seconds
         if seconds and not self.is_guest:  # the registry learns of idle guests from their host
-            registrar = self.around.peers.registrar(2 * limits.SETTLE_SECONDS)
+            registrar = self.around.peers.registrar(2 * limits.QUIESCE_SECONDS)
             self.hold(request_hibernation(self.idleness, registrar, self.config.database_id, seconds))
 
     async def quiesce(self, database_id: str, idle_seconds: float, compacts: bool) -> Members | None:

@@ -284,7 +284,7 @@ class Registry:
         await self._membership.repair(entry, gone)
 
     async def _max_repairs(self) -> int:
-        return limits.WOKEN_AT_ONCE * max(1, len(await self._surveyor.serving_nodes(cached=True)))
+        return limits.REPAIR_WAKES_PER_NODE * max(1, len(await self._surveyor.serving_nodes(cached=True)))
 
     async def _present_followers(self) -> set[str]:
         return {site.follower for site in await self._surveyor.present_sites()}

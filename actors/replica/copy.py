@@ -263,7 +263,7 @@ class ReplicaDatabase:
             self._checkpoint_at = boottime() + limits.FULL_RETRY_SECONDS
 
     def heartbeat(self) -> None:
-        """Tell in-process readers that the replica is alive. They stop unless this recurs within `NEAR_SECONDS`."""
+        """Tell in-process readers that the replica is alive. They stop after `IN_PROCESS_STALE_SECONDS` of silence."""
         if self._file is not None and not self.closing:
             self._file.heartbeat()
 

@@ -79,7 +79,7 @@ class MarksWriter:
         self._write_position(_VISIBLE_OFFSET, position)
 
     def heartbeat(self) -> None:
-        """Record that the replica is alive. This must recur within `limits.NEAR_SECONDS`."""
+        """Record that the replica is alive. This must recur within `limits.IN_PROCESS_STALE_SECONDS`."""
         _TIME.pack_into(self._memory, _HEARTBEAT_OFFSET, boottime())
 
     def close(self) -> None:
@@ -165,7 +165,11 @@ class InProcessReplica:
     def is_alive(self) -> bool:
         """Whether this process has the file open, and the replica's heartbeat is recent."""
         (alive,) = _TIME.unpack_from(self._map, _HEARTBEAT_OFFSET)
-        return not self._closed and boottime() - alive < limits.NEAR_SECONDS and os.getpid() == self._pid
+        return (
+            not self._closed
+            and boottime() - alive < limits.IN_PROCESS_STALE_SECONDS
+            and os.getpid() == self._pid
+        )
 
     def read(
         self, query: Query, seen: Bookmark | None, seconds: float = limits.IN_PROCESS_QUERY_SECONDS

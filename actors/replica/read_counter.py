@@ -8,7 +8,7 @@ from math import frexp
 from typing import Final
 
 from raylite.policies.query import Rows, Statement
-from raylite.policies.read_counts import COUNTED_TEXTS, FASTEST_EXPONENT, OTHER_TEXTS, ReadCounts
+from raylite.policies.read_counts import FASTEST_EXPONENT, OTHER_STATEMENTS, REPORTED_STATEMENTS, ReadCounts
 from raylite.policies.status import Tally
 
 _FAST_MS: Final = 1000 * 2.0**FASTEST_EXPONENT
@@ -50,5 +50,5 @@ class ReadCounter:
 
 
 def _new_tally(counts: ReadCounts, sql: str) -> Tally:
-    key = sql if len(counts.statements) < COUNTED_TEXTS else OTHER_TEXTS
+    key = sql if len(counts.statements) < REPORTED_STATEMENTS else OTHER_STATEMENTS
     return counts.statements.setdefault(key, Tally())

@@ -118,7 +118,7 @@ class Replica(Service):
                     with suppress(Error):
                         reply = await self.ask_once(primary_name(self.config.database), request)
                         return reply.base if isinstance(reply, m.PositionNotFound) else None
-                    await asyncio.sleep(limits.ASK_ANOTHER_SECONDS)
+                    await asyncio.sleep(limits.LOOKUP_RETRY_SECONDS)
         return None
 
     # Requests
@@ -274,7 +274,7 @@ class Replica(Service):
         try:
             # The grace lets the primary's own timeout error arrive first.
             forwarded = msgspec.structs.replace(query, seconds=remaining)
-            return await connection.request(forwarded, remaining + limits.ANSWER_GRACE_SECONDS / 2)
+            return await connection.request(forwarded, remaining + limits.RESPONSE_GRACE_SECONDS / 2)
         except NoReply as error:
             if query.expect_read or query.only_reads:
                 raise Unreachable(self.name, f"a forwarded read got no response: {error.summary}") from error

@@ -17,7 +17,7 @@ from raylite.actors.ports.rpc import remote
 from raylite.policies import limits
 from raylite.policies.catalogue import Placement, RouteEntry
 from raylite.policies.errors import Error
-from raylite.policies.freshness import Health, Trail
+from raylite.policies.freshness import CommitHistory, Health
 from raylite.policies.hosting import GuestBookmarks
 from raylite.policies.routes import assumed_health, copies_of
 
@@ -28,7 +28,7 @@ NEW_REPLICA_SECONDS: Final = 0.1
 @dataclass(slots=True)
 class _Database:
     route: RouteEntry
-    trail: Trail
+    trail: CommitHistory
 
 
 @dataclass(slots=True)
@@ -82,7 +82,7 @@ class HealthWatch:
             before = None
         kept = copies_of(before.route) if before else ()
         self.forget(route.name, keep=[copy for copy in copies_of(route) if copy in kept])
-        database = self._databases[route.name] = _Database(route, before.trail if before else Trail())
+        database = self._databases[route.name] = _Database(route, before.trail if before else CommitHistory())
         for copy in copies_of(route):
             if not copy.host:
                 self._dedicated[route.name] = database

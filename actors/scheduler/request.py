@@ -78,7 +78,7 @@ class Request:
     @property
     def start_by(self) -> float:
         """When a queued request is rejected. This is before the deadline, so that the error reaches the client."""
-        return self.deadline - min(limits.ANSWER_GRACE_SECONDS, (self.deadline - self.arrived) / 10)
+        return self.deadline - min(limits.RESPONSE_GRACE_SECONDS, (self.deadline - self.arrived) / 10)
 
 
 R = TypeVar("R", bound=Request)

@@ -17,7 +17,7 @@ from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Error, Invalid, PartlyApplied
 from raylite.policies.lru import SqlCache
 from raylite.policies.query import Answer, Failure, Query, to_failure
-from raylite.policies.read_counts import FASTEST_EXPONENT, OTHER_TEXTS, ReadCounts
+from raylite.policies.read_counts import FASTEST_EXPONENT, OTHER_STATEMENTS, ReadCounts
 from raylite.policies.sql.fingerprints import without_literals
 from raylite.policies.status import Tally, Work
 
@@ -40,7 +40,7 @@ class Responder:
         self.work = Work()
         self._durations: Counter[int] = Counter()
         self.tallies: dict[str, Tally] = {}
-        self._tally_by_sql: SqlCache[Tally] = SqlCache(limits.REMEMBERED_TEXTS)
+        self._tally_by_sql: SqlCache[Tally] = SqlCache(limits.SQL_CACHE_ENTRIES)
         self._tallied_texts = limits.STATS_STATEMENTS
         self._host: Responder | None = None
 
@@ -101,7 +101,7 @@ class Responder:
         for sql, reads in counts.statements.items():
             self.work.rows_read += reads.rows_read
             self.work.seconds += reads.ms / 1000
-            if sql != OTHER_TEXTS:
+            if sql != OTHER_STATEMENTS:
                 tally = self._tally_by_sql.get(sql) or self._tally(sql)
                 tally.runs += reads.runs
                 tally.ms += reads.ms

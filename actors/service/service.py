@@ -227,7 +227,7 @@ class Service:
 
     def crash_soon(self, error: Error) -> None:
         """Crash after a short delay, so that pending responses are sent first."""
-        asyncio.get_running_loop().call_later(limits.LAST_WORDS_SECONDS, self.around.crash, error)
+        asyncio.get_running_loop().call_later(limits.EXIT_GRACE_SECONDS, self.around.crash, error)
 
     def fence(self) -> None:
         """Stop serving at once, as the end of the process would. Safe to repeat, and to call from any callback.

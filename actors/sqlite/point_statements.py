@@ -40,7 +40,7 @@ class PointStatements:
 
     def __init__(self, internal: InternalSql) -> None:
         self._internal = internal
-        self._plans: SqlCache[_Plan] = SqlCache(limits.REMEMBERED_TEXTS)
+        self._plans: SqlCache[_Plan] = SqlCache(limits.SQL_CACHE_ENTRIES)
         self._schema_version = -1
         self.is_schema_checked = False
 
@@ -78,5 +78,5 @@ class PointStatements:
         self.is_schema_checked = True
         if version == self._schema_version:
             return False
-        self._plans, self._schema_version = SqlCache(limits.REMEMBERED_TEXTS), version
+        self._plans, self._schema_version = SqlCache(limits.SQL_CACHE_ENTRIES), version
         return True

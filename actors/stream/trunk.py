@@ -289,8 +289,10 @@ class Trunk(asyncio.Protocol):
     def _ping(self, paused_seconds: float) -> None:
         # Add up the planned pauses instead of reading the clock, because this process may itself have stalled.
         silent = 0.0 if self._silent_seconds is None else self._silent_seconds + paused_seconds
-        if silent >= limits.MISSED_SECONDS:
-            self.abort(f"{self.peer.actor} did not respond to a ping within {limits.MISSED_SECONDS:g} s")
+        if silent >= limits.PRIMARY_MISSING_SECONDS:
+            self.abort(
+                f"{self.peer.actor} did not respond to a ping within {limits.PRIMARY_MISSING_SECONDS:g} s"
+            )
             return
         self._silent_seconds = silent
         pause = min(2 * paused_seconds, limits.PEER_SILENCE_SECONDS)

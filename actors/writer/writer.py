@@ -152,7 +152,7 @@ class Writer:
             what = f"the write queue of database {self._name!r} is full ({limit:,} writes)"
             self._owner.fail(job, Overloaded(what, limit, SEE_QUERIES))
         elif job.may_group:
-            job.gather_until = boottime() + limits.GATHERING_SECONDS
+            job.gather_until = boottime() + limits.GROUP_COMMIT_WAIT_SECONDS
             self._queue.push(job)
             if len(self._queue) == 1:  # jobs that arrived together join the group first
                 self.schedule_soon()

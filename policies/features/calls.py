@@ -48,12 +48,12 @@ class Call(Query, frozen=True):
         return self.statements[0].sql.removeprefix(_LABEL)
 
 
-def label(function: str) -> str:
+def call_label(function: str) -> str:
     """Return the pseudo-SQL that names a call's function in statistics and traces."""
     return _LABEL + function
 
 
-class Returned(msgspec.Struct, frozen=True, array_like=True):
+class CallOutput(msgspec.Struct, frozen=True, array_like=True):
     """What a function produced. An `Answer` carries it as its only row, so that a retry can resend it.
 
     Attributes:
@@ -71,7 +71,7 @@ class Returned(msgspec.Struct, frozen=True, array_like=True):
         return Rows(self.__struct_fields__, [(self.pickled, self.stdout, self.stderr)], meta)
 
     @classmethod
-    def from_rows(cls, rows: Rows) -> Returned:
+    def from_rows(cls, rows: Rows) -> CallOutput:
         """Undo `as_rows`."""
         return msgspec.convert(rows.rows[0], cls)
 
@@ -79,4 +79,4 @@ class Returned(msgspec.Struct, frozen=True, array_like=True):
 class CallFailure(Failure, frozen=True):
     """The error of a call whose function has run."""
 
-    returned: Returned = Returned()
+    returned: CallOutput = CallOutput()

@@ -30,7 +30,7 @@ WHOLE_RECORD: Final = 0xFFFFFFFF
 _CURSOR: Final = re.compile(r"([0-9a-f]{8})-([0-7][0-9a-f]{15})-([0-9a-f]{8})-([0-9a-f]{16})")
 
 
-class Table(msgspec.Struct, frozen=True):
+class FeedTable(msgspec.Struct, frozen=True):
     """The definition of a table. `types` are the declared types of `columns`, and `sql` is its CREATE statement."""
 
     name: str
@@ -40,7 +40,7 @@ class Table(msgspec.Struct, frozen=True):
     sql: str
 
 
-class Settings(msgspec.Struct, frozen=True):
+class FeedSettings(msgspec.Struct, frozen=True):
     """The content of the settings table, as JSON.
 
     Attributes:
@@ -49,7 +49,7 @@ class Settings(msgspec.Struct, frozen=True):
         disabled: The tables that were recorded earlier, so that enabling one again leaves a gap.
     """
 
-    tables: tuple[Table, ...] = ()
+    tables: tuple[FeedTable, ...] = ()
     absent: tuple[str, ...] = ()
     disabled: tuple[str, ...] = ()
     keep_seconds: float = limits.FEED_KEEP_SECONDS
@@ -82,8 +82,8 @@ class RowEntry(msgspec.Struct, array_like=True, tag=1, gc=False):
 class SchemaEntry(msgspec.Struct, array_like=True, tag=2):
     """A table before and after the statement `sql`."""
 
-    old: Table | None
-    new: Table | None
+    old: FeedTable | None
+    new: FeedTable | None
     sql: str
 
 
@@ -93,11 +93,11 @@ class GapEntry(msgspec.Struct, array_like=True, tag=3):
     table: str
 
 
-Entry = ColumnsEntry | RowEntry | SchemaEntry | GapEntry
+FeedEntry = ColumnsEntry | RowEntry | SchemaEntry | GapEntry
 """One item of a change feed record, which is a MessagePack array of such items."""
 
 
-class Cursor(msgspec.Struct, frozen=True):
+class FeedCursor(msgspec.Struct, frozen=True):
     """A position in the change feed. Within one history, a later cursor's text sorts after an earlier one's.
 
     Attributes:
@@ -113,7 +113,7 @@ class Cursor(msgspec.Struct, frozen=True):
     transaction: bytes
 
     @classmethod
-    def parse(cls, text: object) -> Cursor:
+    def parse(cls, text: object) -> FeedCursor:
         """Return the cursor with this text. Raise `ChangeCursorError` if it is not a cursor."""
         match = _CURSOR.fullmatch(text) if isinstance(text, str) else None
         if match is None:

@@ -45,7 +45,7 @@ class Chunk(msgspec.Struct, frozen=True, array_like=True):
     absent: list[int] = []
 
 
-class Staged(msgspec.Struct, frozen=True, array_like=True):
+class StagedChunks(msgspec.Struct, frozen=True, array_like=True):
     """Chunks that are already in a staging table. `attempts` has the number of chunks of each attempt to load."""
 
     table: str
@@ -57,7 +57,7 @@ class TableLoad(msgspec.Struct, frozen=True, array_like=True):
 
     table: str
     columns: dict[str, ColumnType]
-    staged: Staged | None = None
+    staged: StagedChunks | None = None
 
 
 def fold(name: str) -> bytes:

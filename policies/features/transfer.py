@@ -33,7 +33,7 @@ class _Message(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class OpenExport(_Message, frozen=True):
-    """A request to copy a snapshot within `seconds`. The snapshot includes `bookmark`, if set. Response: `Opened`."""
+    """A request to copy a snapshot within `seconds`. It includes `bookmark`, if set. Response: `TransferOpened`."""
 
     database: str
     bookmark: str
@@ -43,7 +43,7 @@ class OpenExport(_Message, frozen=True):
 class ReadExport(_Message, frozen=True):
     """A request for an export's bytes from `offset` on.
 
-    Response: a `Part`, empty if no bytes are ready after a wait.
+    Response: a `ExportPart`, empty if no bytes are ready after a wait.
     """
 
     transfer: str
@@ -51,7 +51,7 @@ class ReadExport(_Message, frozen=True):
 
 
 class OpenImport(_Message, frozen=True):
-    """A request to reserve disk space for an uploaded file of `size` bytes. Response: `Opened`."""
+    """A request to reserve disk space for an uploaded file of `size` bytes. Response: `TransferOpened`."""
 
     database: str
     kind: Kind
@@ -69,8 +69,8 @@ class WriteImport(_Message, frozen=True):
 class RunImport(_Message, frozen=True):
     """A request to apply the uploaded file with this digest in one transaction, within `seconds`.
 
-    The response is `Imported`. With `keeps_results`, it has the results of the statements. Error messages call the file
-    `name`.
+    The response is `ImportCommitted`. With `keeps_results`, it has the results of the statements. Error messages call
+    the file `name`.
     """
 
     transfer: str
@@ -81,7 +81,7 @@ class RunImport(_Message, frozen=True):
 
 
 class WatchImport(_Message, frozen=True):
-    """A request for the progress of an import. Response: `Watched`."""
+    """A request for the progress of an import. Response: `ImportProgress`."""
 
     transfer: str
 
@@ -92,7 +92,7 @@ class CloseTransfer(_Message, frozen=True):
     transfer: str
 
 
-class Opened(_Message, frozen=True):
+class TransferOpened(_Message, frozen=True):
     """The id of a new transfer, with the file's size in bytes and the exact bookmark of an export's snapshot."""
 
     transfer: str
@@ -100,7 +100,7 @@ class Opened(_Message, frozen=True):
     bookmark: str = ""
 
 
-class Part(_Message, frozen=True):
+class ExportPart(_Message, frozen=True):
     """A part of an exported file.
 
     `copied` counts the bytes of the snapshot that the actor has copied so far. `digest` is the digest of the whole
@@ -112,13 +112,13 @@ class Part(_Message, frozen=True):
     digest: str
 
 
-class Watched(_Message, frozen=True):
+class ImportProgress(_Message, frozen=True):
     """The progress of an import. `done` counts the bytes of the file that are applied but not yet committed."""
 
     done: int
 
 
-class Imported(_Message, frozen=True):
+class ImportCommitted(_Message, frozen=True):
     """The result of an import that a quorum has committed.
 
     Attributes:
@@ -151,4 +151,4 @@ TransferRequest = (
     | CloseTransfer
     | CursorRequest
 )
-TransferReply = Opened | Part | Watched | Imported | CursorBatch
+TransferReply = TransferOpened | ExportPart | ImportProgress | ImportCommitted | CursorBatch

@@ -13,7 +13,7 @@ from raylite.policies.query import Rows
 DIGEST_BYTES: Final = 16
 
 
-def digest_of(results: Sequence[Rows]) -> bytes:
+def results_digest(results: Sequence[Rows]) -> bytes:
     """Return a digest of the column names and rows. It tells 1 from 1.0, and ignores the metadata."""
     encoded = msgspec.msgpack.encode([(one.columns, one.rows) for one in results])
     return blake2b(encoded, digest_size=DIGEST_BYTES).digest()

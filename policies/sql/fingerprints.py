@@ -29,6 +29,6 @@ def fingerprint(sql: str) -> str:
     return sql if len(sql) > limits.STATS_SQL_CHARACTERS else _cached_fingerprint(sql)
 
 
-@lru_cache(limits.REMEMBERED_TEXTS // 4)
+@lru_cache(limits.SQL_CACHE_ENTRIES // 4)
 def _cached_fingerprint(sql: str) -> str:
     return without_literals(sql) if first_word(sql) in _DATA_STATEMENTS else sql

@@ -18,7 +18,7 @@ _READ_KEYWORDS: Final = frozenset({"SELECT", "VALUES", "EXPLAIN", "PRAGMA"})
 _COUNT: Final = re.compile(r"""\bcount["`\]]?\s*(?:\(|--|/\*)""", re.IGNORECASE)
 """Matches every call of count(), even with a quoted name or a comment after the name. A false match is harmless."""
 
-_cached_main_keyword: Final = lru_cache(limits.REMEMBERED_TEXTS // 4)(main_keyword)
+_cached_main_keyword: Final = lru_cache(limits.SQL_CACHE_ENTRIES // 4)(main_keyword)
 
 
 def looks_like_read(query: Query) -> bool:
@@ -44,7 +44,7 @@ class SpeedHints:
             step that cannot be interrupted.
     """
 
-    def __init__(self, capacity: int = limits.REMEMBERED_TEXTS, *, exclude_counts: bool = False) -> None:
+    def __init__(self, capacity: int = limits.SQL_CACHE_ENTRIES, *, exclude_counts: bool = False) -> None:
         self._fast: SqlCache[bool] = SqlCache(capacity)
         self._exclude_counts = exclude_counts
 

@@ -16,7 +16,7 @@ from raylite.actors.platform.stop import Stop
 from raylite.policies.catalogue import DatabaseEntry, Fork
 from raylite.policies.errors import ParameterError
 from raylite.policies.features.feed import Alteration
-from raylite.policies.features.transfer import Imported, Kind
+from raylite.policies.features.transfer import ImportCommitted, Kind
 from raylite.policies.features.vectors import VectorIndex
 from raylite.policies.hosting import PlacementMode
 from raylite.policies.query import Answer, Mode
@@ -317,7 +317,7 @@ async def run_file(
     *,
     progress: ProgressCallback | None = None,
     timeout: float | None = None,
-) -> tuple[TimedAnswer, Imported]:
+) -> tuple[TimedAnswer, ImportCommitted]:
     """Run a SQL file as `import_file` does. Return its results and its totals. Not part of the public API."""
     clock = asyncio.get_running_loop().time
     began = clock()

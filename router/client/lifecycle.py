@@ -20,7 +20,7 @@ from raylite.policies.config import Config, check_running_config, checked_overri
 from raylite.policies.errors import NotAllowed, Unreachable
 from raylite.policies.features.calls import CONNECTING_IN_FUNCTION, FUNCTION_PROCESS_VARIABLE
 from raylite.policies.hosting import PlacementMode
-from raylite.policies.regions import DEFAULT, Given, parse
+from raylite.policies.regions import DEFAULT, RegionSpec, parse
 from raylite.policies.system import Settings, checked_hibernation, checked_retention
 from raylite.router import backends
 from raylite.router.client.process import Options, process
@@ -33,7 +33,7 @@ def init(
     address: str | None = None,
     *,
     data_dir: str | os.PathLike[str] | None = None,
-    regions: Given | None = None,
+    regions: RegionSpec | None = None,
     wan: bool = False,
     cold: str = "",
     hibernate: float = limits.HIBERNATE_SECONDS,

@@ -14,7 +14,7 @@ from typing import Any
 from raylite.actors.ports.client import Backend, LocalBackend
 from raylite.actors.ports.peers import Peers
 from raylite.policies import limits
-from raylite.policies.regions import Given
+from raylite.policies.regions import RegionSpec
 from raylite.policies.system import Settings
 from raylite.router import backends
 from raylite.router.client.runtime import Runtime
@@ -26,7 +26,7 @@ class Options:
 
     address: str | None = None
     data_dir: Path | None = None
-    regions: Given | None = None
+    regions: RegionSpec | None = None
     wan: bool = False
     cold: str = ""
     hibernate: float = limits.HIBERNATE_SECONDS

@@ -61,7 +61,7 @@ def read_directly(
         # The server gets the short timeout too, so that it stops the read when this thread gives up.
         seconds = min(query.seconds, limits.BLOCKING_SECONDS)
         brief = msgspec.structs.replace(query, seconds=seconds)
-        answer = destination.transport.ask_blocking(actor, brief, seconds + limits.ANSWER_GRACE_SECONDS)
+        answer = destination.transport.ask_blocking(actor, brief, seconds + limits.RESPONSE_GRACE_SECONDS)
     if answer is None:
         return None  # the span is dropped, because the request that follows has its own
     if span is not None:

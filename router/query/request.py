@@ -194,7 +194,7 @@ class Request(abc.ABC):
 
     async def _run(self) -> None:
         try:
-            async with asyncio.timeout_at(self._deadline + limits.ANSWER_GRACE_SECONDS):
+            async with asyncio.timeout_at(self._deadline + limits.RESPONSE_GRACE_SECONDS):
                 outcome: Answer | Failure | Error = await self._retry()
         except TimeoutError:
             outcome = self._overdue_error()
@@ -294,9 +294,11 @@ class Request(abc.ABC):
     def _watch_primary(self, since: float) -> None:
         """Report the primary to the registry at intervals, for as long as this request has no response."""
         if self._report_timer is None:
-            self._report_timer = self._loop.call_at(since + limits.MISSED_SECONDS, self._report_primary)
+            self._report_timer = self._loop.call_at(
+                since + limits.PRIMARY_MISSING_SECONDS, self._report_primary
+            )
 
     def _report_primary(self) -> None:
-        self._report_timer = self._loop.call_later(limits.MISSED_SECONDS, self._report_primary)
+        self._report_timer = self._loop.call_later(limits.PRIMARY_MISSING_SECONDS, self._report_primary)
         if self._report is None or self._report.done():
             self._report = self._loop.create_task(self._destination.directory.missed(self._destination.name))

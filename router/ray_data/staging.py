@@ -20,7 +20,7 @@ from raylite.actors.platform import machine
 from raylite.policies import limits
 from raylite.policies.backoff import Backoff
 from raylite.policies.errors import Error, Interrupted, OutcomeUnknown, StatementError, Unavailable
-from raylite.policies.features.table_load import STAGING_COLUMNS, STAGING_PREFIX, Staged, TableLoad
+from raylite.policies.features.table_load import STAGING_COLUMNS, STAGING_PREFIX, StagedChunks, TableLoad
 from raylite.policies.query import OwnSql
 from raylite.router.client.sync import Database
 from raylite.router.execution.background import background
@@ -84,7 +84,7 @@ class Staging:
         ] or chosen:  # the types of an empty block are arbitrary
             encoder.declare(receipt.kinds)
         columns = encoder.column_types()
-        staged = Staged(self.name, {one.attempt: one.chunks for one in chosen})
+        staged = StagedChunks(self.name, {one.attempt: one.chunks for one in chosen})
         load = TableLoad(self.target.table, columns, staged)
         imported = _retried(
             lambda: background.run(

@@ -78,9 +78,11 @@ async def watch(connection: Pingable, measured: Callable[[float], None]) -> None
     pauses = (PING_PAUSES.delay(taken, machine.here.random()) for taken in count())
     while connection.is_open:
         await asyncio.sleep(next(pauses))
-        late = loop.time() + limits.MISSED_SECONDS + _LATE_SECONDS
+        late = loop.time() + limits.PRIMARY_MISSING_SECONDS + _LATE_SECONDS
         try:
-            measured(1000 * await connection.ping(limits.MISSED_SECONDS))
+            measured(1000 * await connection.ping(limits.PRIMARY_MISSING_SECONDS))
         except Error:  # includes `Overloaded`: requests pile up on a silent peer
             if connection.waiting and loop.time() < late:
-                connection.abort(f"the actor did not respond to a ping within {limits.MISSED_SECONDS:g} s")
+                connection.abort(
+                    f"the actor did not respond to a ping within {limits.PRIMARY_MISSING_SECONDS:g} s"
+                )

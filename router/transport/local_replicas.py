@@ -49,7 +49,7 @@ class LocalReplicas:
         self._reporter = ReadReporter(call)
 
     def get(self, route: Route) -> ReplicaReader | None:
-        """Return the route's nearest replica if it is on this node. A miss is cached for `NEAR_SECONDS`.
+        """Return the route's nearest replica if it is on this node. A miss is cached for `IN_PROCESS_STALE_SECONDS`.
 
         In-process reads do not reset the database's idle timer. To prevent hibernation, this periodically returns
         None, which sends one read to the actor.
@@ -68,7 +68,9 @@ class LocalReplicas:
             if now < cached.until:
                 return None
         reader, called_at = self._find(route.database_id, actor), cached.called_at if cached else now
-        self._lookups.put(route.database_id, _Lookup(actor, reader, now + limits.NEAR_SECONDS, called_at))
+        self._lookups.put(
+            route.database_id, _Lookup(actor, reader, now + limits.IN_PROCESS_STALE_SECONDS, called_at)
+        )
         if reader is not None:
             self._reporter.watch(reader, actor, route.database_id)
         return reader

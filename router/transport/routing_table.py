@@ -310,7 +310,7 @@ class RoutingTableWatcher:
                 record.is_agreed = True
                 self._disputes.pop(name, None)
                 self._install(name, record, route)
-        if now - self._closed_replicas_at >= limits.NEAR_SECONDS:
+        if now - self._closed_replicas_at >= limits.IN_PROCESS_STALE_SECONDS:
             self._closed_replicas_at = now
             backends.close_dead_replicas()
 

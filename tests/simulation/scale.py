@@ -143,7 +143,7 @@ class LostRegion:
 
     async def width(self) -> int:
         """As `Registry._max_repairs`."""
-        return limits.WOKEN_AT_ONCE * self._nodes
+        return limits.REPAIR_WAKES_PER_NODE * self._nodes
 
     async def until_healed(self) -> tuple[int, float]:
         """How many followers were replaced, and the seconds from the loss until the last one."""

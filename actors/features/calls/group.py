@@ -20,7 +20,7 @@ from raylite.actors.writer.idempotency import is_final_outcome
 from raylite.actors.writer.jobs import JobGroup, WriteJob
 from raylite.policies import limits
 from raylite.policies.errors import Cancelled, Error, Overloaded
-from raylite.policies.features.calls import Call, Returned
+from raylite.policies.features.calls import Call, CallOutput
 from raylite.policies.query import Mode, Query, Statement
 
 
@@ -215,7 +215,7 @@ class CallGroup(JobGroup):
 def _for_retries(execution: Execution) -> Execution:
     """Return the outcome to store with the idempotency key: without output, and without a large exception."""
     rows = execution.results[0]
-    pickled = Returned.from_rows(rows).pickled
+    pickled = CallOutput.from_rows(rows).pickled
     if execution.error is not None and len(pickled) > limits.OUTCOME_BYTES // 2:
         pickled = b""  # an outcome that is too large would become `OutcomeNotKept`, which reports a commit
-    return Execution([Returned(pickled).as_rows(rows.meta)], execution.wrote, execution.error)
+    return Execution([CallOutput(pickled).as_rows(rows.meta)], execution.wrote, execution.error)

@@ -13,7 +13,7 @@ from raylite.actors.writer.jobs import JobGroup, Wake, WriteJob
 from raylite.actors.writer.queries import QueryJob
 from raylite.policies.config import Config
 from raylite.policies.errors import Error, NotAllowed, UnsupportedVersion
-from raylite.policies.features.calls import PYTHON, Call, CallFailure, Returned
+from raylite.policies.features.calls import PYTHON, Call, CallFailure, CallOutput
 from raylite.policies.query import Dialect, Failure, Mode, Query, Statement
 
 
@@ -79,7 +79,7 @@ class CallJob(WriteJob):
         """Add the function's exception and output to the failure."""
         if not execution.results:
             return failure
-        returned = Returned.from_rows(execution.results[0])
+        returned = CallOutput.from_rows(execution.results[0])
         return CallFailure(failure.error, failure.fields, failure.bookmark, returned)
 
 

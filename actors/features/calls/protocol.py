@@ -57,7 +57,7 @@ class Finished(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """The process's message that the function has returned or raised.
 
     Attributes:
-        pickled: See `Returned`.
+        pickled: See `CallOutput`.
         commits: Whether its writes are to be kept.
         recalls: See `Query`.
         failure: The reason, traceback and advice of a `FunctionError`, or None if the function returned.

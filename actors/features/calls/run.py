@@ -30,7 +30,7 @@ from raylite.policies.errors import (
     PartlyApplied,
     TransactionLost,
 )
-from raylite.policies.features.calls import Call, Returned
+from raylite.policies.features.calls import Call, CallOutput
 from raylite.policies.query import Answer, Failure, Mode, Query, Rows, StatementMeta, to_failure
 
 TRANSACTION: Final = b"calls"
@@ -120,7 +120,7 @@ class CallRun:
             self._sql_ms, self._changes, self._recalls[0], wrote, engine.known_bytes, self._rows_read,
             self._rows_written, self._recalls[1],
         )  # fmt: skip
-        return Execution([Returned(pickled, *map(bytes, self._output)).as_rows(meta)], wrote, error)
+        return Execution([CallOutput(pickled, *map(bytes, self._output)).as_rows(meta)], wrote, error)
 
     def _serve_function(self, following: Call | None) -> Finished:
         """Start the function and serve its queries until it ends."""

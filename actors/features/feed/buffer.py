@@ -14,7 +14,7 @@ import msgspec
 from raylite.actors.platform.machine import describe_cause
 from raylite.policies import limits
 from raylite.policies.errors import StorageFull
-from raylite.policies.features.feed import ColumnsEntry, Entry, Table
+from raylite.policies.features.feed import ColumnsEntry, FeedEntry, FeedTable
 
 _ARRAY: Final = struct.Struct(">BI")
 _ARRAY_32: Final = 0xDD
@@ -34,13 +34,13 @@ class ChangeBuffer:
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._record, self._entries = bytearray(), 0
-        self._table: Table | None = None
+        self._table: FeedTable | None = None
         self._spool: IO[bytes] | None = None
 
     def __bool__(self) -> bool:
         return self._entries > 0
 
-    def add(self, entry: Entry, table: Table | None = None) -> None:
+    def add(self, entry: FeedEntry, table: FeedTable | None = None) -> None:
         """Append an entry. A `RowEntry` needs its table. Raises `StorageFull`."""
         encoded, entries = msgspec.msgpack.encode(entry), 1
         if table is not None and table is not self._table:

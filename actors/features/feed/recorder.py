@@ -27,14 +27,14 @@ from raylite.policies.features.feed import (
     ALTER_FEED,
     TRANSACTION_BYTES,
     Alteration,
+    FeedSettings,
+    FeedTable,
     RowEntry,
-    Settings,
-    Table,
 )
 from raylite.policies.query import Statement
 from raylite.policies.sql.tokens import first_word, quoted
 
-_NO_FEED: Final = Settings()
+_NO_FEED: Final = FeedSettings()
 
 
 class Recorder(Extension):
@@ -152,7 +152,7 @@ class Recorder(Extension):
                 self._deadline.check(machine.boottime())
             yield part
 
-    def _add_rows(self, table: Table) -> None:
+    def _add_rows(self, table: FeedTable) -> None:
         """Record the rows with which a table joins the feed, after CREATE TABLE AS or a rename."""
         try:
             for row in self._connection.execute(f"SELECT * FROM {quoted(table.name)}", can_cache=False):
@@ -160,7 +160,7 @@ class Recorder(Extension):
         except UnicodeDecodeError:
             raise _invalid_text(table) from None
 
-    def _apply_settings(self, settings: Settings, schema_version: int) -> None:
+    def _apply_settings(self, settings: FeedSettings, schema_version: int) -> None:
         is_on, connection = bool(settings.tables or settings.absent), self._connection
         if is_on != self._has_hooks:
             connection.preupdate_hook(self._on_row if is_on else None)
@@ -204,7 +204,7 @@ class Recorder(Extension):
         return bool(self._buffer) or self._failure is not None or self._unread_insert is not None
 
 
-def _invalid_text(table: Table) -> NotAllowed:
+def _invalid_text(table: FeedTable) -> NotAllowed:
     return NotAllowed(
         f"text that is not valid UTF-8 in the change feed of table {table.name!r}",
         "Store such values as BLOB. To repair existing rows, call `disable_changes()` first.",

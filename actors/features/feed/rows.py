@@ -8,7 +8,7 @@ import apsw
 
 from raylite.actors.sqlite.apsw_types import Row
 from raylite.actors.sqlite.internal_sql import InternalSql, cacheable
-from raylite.policies.features.feed import Table
+from raylite.policies.features.feed import FeedTable
 from raylite.policies.sql.tokens import quoted
 
 _ROWID_NAMES: Final = ("_rowid_", "rowid", "oid")
@@ -25,7 +25,7 @@ class RecordedTable:
       copies b's records.
     """
 
-    def __init__(self, table: Table, internal: InternalSql) -> None:
+    def __init__(self, table: FeedTable, internal: InternalSql) -> None:
         self.table, self._internal = table, internal
         self._reals: list[int] = []
         self._last_default = 0

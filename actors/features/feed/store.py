@@ -20,7 +20,7 @@ from raylite.policies.features.feed import (
     ROW_OVERHEAD_BYTES,
     SETTINGS_TABLE,
     TRANSACTION_BYTES,
-    Settings,
+    FeedSettings,
 )
 
 _CREATE: Final = f"""
@@ -79,18 +79,18 @@ class FeedStore:
         """Return SQLite's `total_changes()` without the feed's rows."""
         return self._connection.total_changes() - self._own_changes
 
-    def read_settings(self) -> Settings | None:
+    def read_settings(self) -> FeedSettings | None:
         """Return the settings, or None if the database has no feed."""
         if not self._internal.execute(_EXISTS):
             return None
-        return msgspec.json.decode(str(self._internal.execute(_READ_SETTINGS)[0][0]), type=Settings)
+        return msgspec.json.decode(str(self._internal.execute(_READ_SETTINGS)[0][0]), type=FeedSettings)
 
     def create(self) -> None:
         """Create the tables."""
         with self._uncounted(), _writable_schema(self._connection):
             self._internal.execute(_CREATE)
 
-    def write_settings(self, settings: Settings) -> None:
+    def write_settings(self, settings: FeedSettings) -> None:
         """Replace the settings."""
         with self._uncounted():
             self._internal.execute_with(_WRITE_SETTINGS, msgspec.json.encode(settings).decode())
@@ -99,7 +99,7 @@ class FeedStore:
         self,
         transaction: bytes,
         parts: Iterable[tuple[bytes, bool]],
-        settings: Settings,
+        settings: FeedSettings,
         trim_bytes: int = limits.FEED_TRIM_BYTES,
     ) -> None:
         """Append rows, and trim what has expired. The rows of `transaction` are never trimmed.

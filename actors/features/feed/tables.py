@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from raylite.actors.sqlite.internal_sql import InternalSql
 from raylite.policies import limits
 from raylite.policies.errors import LimitExceeded, NotAllowed, ParameterError, StatementError
-from raylite.policies.features.feed import Alteration, GapEntry, SchemaEntry, Settings, Table, folded
+from raylite.policies.features.feed import Alteration, FeedSettings, FeedTable, GapEntry, SchemaEntry, folded
 from raylite.policies.features.vectors import is_internal
 
 _VIRTUAL_COLUMN: Final = 2
@@ -41,7 +41,9 @@ class FeedTables:
         """Return the names of all tables."""
         return {str(name) for (name,) in self._internal.execute(_NAMES)}
 
-    def after_alteration(self, settings: Settings, alteration: Alteration) -> tuple[Settings, list[GapEntry]]:
+    def after_alteration(
+        self, settings: FeedSettings, alteration: Alteration
+    ) -> tuple[FeedSettings, list[GapEntry]]:
         """Return the settings after an alteration, and the entries that announce it. Raises `Invalid`."""
         tables = {folded(one.name): one for one in settings.tables}
         absent = {folded(name): name for name in settings.absent}
@@ -65,11 +67,13 @@ class FeedTables:
         if not (0 <= seconds < math.inf and size >= 0):
             raise ParameterError("the retention limits of the change feed must not be negative")
         size = min(size, limits.DATABASE_BYTES)
-        return Settings((*tables.values(),), (*absent.values(),), (*disabled.values(),), seconds, size), gaps
+        return FeedSettings(
+            (*tables.values(),), (*absent.values(),), (*disabled.values(),), seconds, size
+        ), gaps
 
     def after_schema_change(
-        self, settings: Settings, sql: str, rename: Rename | None
-    ) -> tuple[Settings, list[SchemaEntry]]:
+        self, settings: FeedSettings, sql: str, rename: Rename | None
+    ) -> tuple[FeedSettings, list[SchemaEntry]]:
         """Return the settings after the schema statement `sql`, and the entries that announce it.
 
         The feed follows a renamed table, and also keeps the old name. A migration that rebuilds a table therefore does
@@ -78,7 +82,7 @@ class FeedTables:
         Raises:
             NotAllowed: The feed can no longer record one of its tables.
         """
-        tables: dict[bytes, Table] = {}
+        tables: dict[bytes, FeedTable] = {}
         entries, absent = [], [*settings.absent]
         for old in settings.tables:
             is_renamed = rename is not None and rename.old == old.name
@@ -101,7 +105,7 @@ class FeedTables:
         )
         return followed, entries
 
-    def _require_table(self, name: str) -> Table:
+    def _require_table(self, name: str) -> FeedTable:
         if folded(name).startswith(_RESERVED) or is_internal(name):
             raise NotAllowed(
                 f"a change feed of the internal table {name!r}", "Choose one of your own tables."
@@ -115,7 +119,7 @@ class FeedTables:
             "Choose the ordinary table that holds the data.",
         )
 
-    def _describe_table(self, name: str, known: Table | None = None) -> Table | None:
+    def _describe_table(self, name: str, known: FeedTable | None = None) -> FeedTable | None:
         """Describe the ordinary table with this name, if there is one. `known` saves the work if it is current."""
         found = self._internal.execute_with(_DEFINITION, name)
         if not found or found[0][1] != "table":
@@ -134,7 +138,7 @@ class FeedTables:
                 )
         key = sorted((int(str(one[5])), str(one[1])) for one in columns if one[5])
         names, types = [str(one[1]) for one in columns], [str(one[2]) for one in columns]
-        return Table(name, names, types, [column for _, column in key], sql)
+        return FeedTable(name, names, types, [column for _, column in key], sql)
 
     def _kind(self, name: str) -> str | None:
         found = self._internal.execute(f"PRAGMA main.table_list({apsw.format_sql_value(name)})")

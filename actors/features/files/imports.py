@@ -23,16 +23,16 @@ from raylite.policies import limits
 from raylite.policies.errors import Error, LimitExceeded, OutcomeUnknown, ParameterError, Unreachable
 from raylite.policies.features.transfer import (
     CloseTransfer,
-    Imported,
+    ImportCommitted,
+    ImportProgress,
     Kind,
-    Opened,
     OpenExport,
     OpenImport,
     ReadExport,
     RunImport,
+    TransferOpened,
     TransferReply,
     TransferRequest,
-    Watched,
     WatchImport,
     WriteImport,
 )
@@ -144,7 +144,7 @@ class Imports:
         """End all imports, and cancel those that are running. Await this before closing the database file."""
         await self._transfers.stop()
 
-    async def _open(self, request: OpenImport) -> Opened:
+    async def _open(self, request: OpenImport) -> TransferOpened:
         if not 0 <= request.size <= limits.TRANSFER_BYTES:
             raise LimitExceeded(
                 "the size of the import file",
@@ -161,9 +161,11 @@ class Imports:
             self._transfers.release()
             raise
         upload = Import(request.database, request.kind, request.size, file)
-        return Opened(self._transfers.add(upload), request.size)
+        return TransferOpened(self._transfers.add(upload), request.size)
 
-    async def _run(self, upload: Import, request: RunImport, connection: Connection | None) -> Imported:
+    async def _run(
+        self, upload: Import, request: RunImport, connection: Connection | None
+    ) -> ImportCommitted:
         upload.begin(request)
         disconnected: asyncio.Future[str] = connection.closed if connection else asyncio.Future()
         disconnected.add_done_callback(lambda _: upload.stop.cancel())  # it would only delay other writes
@@ -176,7 +178,7 @@ class Imports:
             upload.finished.set()
             disconnected.cancel()
         load = upload.load
-        return Imported(
+        return ImportCommitted(
             bookmark, load.statements, self._owner, self._region,
             load.changes, load.rows_read, load.last_row_id, load.size_after, load.results,
         )  # fmt: skip
@@ -192,14 +194,14 @@ class Imports:
         await asyncio.shield(self._transfers.drop(transfer))
 
 
-async def _await_progress(upload: Import) -> Watched:
+async def _await_progress(upload: Import) -> ImportProgress:
     """Return an import's progress when the import ends, or after a short wait. The client polls with this request."""
     try:
         async with asyncio.timeout(limits.TRANSFER_HOLD_SECONDS):
             await upload.finished.wait()
     except TimeoutError:
-        return Watched(upload.load.done)
-    return Watched(upload.load.done)
+        return ImportProgress(upload.load.done)
+    return ImportProgress(upload.load.done)
 
 
 class PrimaryTransfers:

@@ -18,7 +18,7 @@ from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.errors import result_code
 from raylite.policies import limits
 from raylite.policies.errors import ConstraintError, ParameterError, StatementError
-from raylite.policies.features.table_load import COMMITTED, LENGTH_BYTES, Chunk, Staged, TableLoad
+from raylite.policies.features.table_load import COMMITTED, LENGTH_BYTES, Chunk, StagedChunks, TableLoad
 from raylite.policies.features.vector_guard import check_table
 from raylite.policies.query import Value
 from raylite.policies.sql.tokens import quoted
@@ -138,12 +138,12 @@ class TableLoader:
             message = f"FOREIGN KEY constraint failed: {row} of {table!r} has no parent in {parent!r}"
             raise ConstraintError(message, apsw.SQLITE_CONSTRAINT_FOREIGNKEY, -1)
 
-    def _is_committed(self, staged: Staged) -> bool:
+    def _is_committed(self, staged: StagedChunks) -> bool:
         if not self._select(_TABLE, staged.table):
             raise _staged_rows_lost(staged)
         return bool(self._select(f"SELECT 1 FROM {quoted(staged.table)} WHERE attempt = ?", COMMITTED))
 
-    def _staged_chunks(self, staged: Staged) -> Iterator[bytes]:
+    def _staged_chunks(self, staged: StagedChunks) -> Iterator[bytes]:
         """Yield the chunks of the chosen attempts, and then leave only the mark of the commit in the staging table."""
         table = quoted(staged.table)
         # Each chunk is deleted as it is read, so that the target table reuses its pages.
@@ -195,7 +195,7 @@ def _at_rows(rows: str, error: apsw.Error) -> StatementError:
     return kind(f"{rows}: {error}", result_code(error), -1)
 
 
-def _staged_rows_lost(staged: Staged) -> ParameterError:
+def _staged_rows_lost(staged: StagedChunks) -> ParameterError:
     return ParameterError(
         f"rows are missing from the staging table {staged.table}, which was changed or dropped during the write",
         "Write the dataset again.",

@@ -20,7 +20,13 @@ from raylite.actors.storage.spool import Spool, SpoolFile
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Error, Overloaded, Unreachable
-from raylite.policies.features.transfer import CloseTransfer, Opened, OpenExport, Part, ReadExport
+from raylite.policies.features.transfer import (
+    CloseTransfer,
+    ExportPart,
+    OpenExport,
+    ReadExport,
+    TransferOpened,
+)
 
 
 class Transfer(Protocol):
@@ -149,7 +155,7 @@ class Export:
         """Always False, because an export is useless once its client has stopped sending requests."""
         return False
 
-    async def part(self, offset: int) -> Part:
+    async def part(self, offset: int) -> ExportPart:
         """Return the part at `offset`, or only the progress until the file is complete. Raise if the copy failed."""
         if not self._work.done():
             await asyncio.wait((self._work,), timeout=limits.TRANSFER_HOLD_SECONDS)
@@ -158,7 +164,7 @@ class Export:
         data = b""
         if self._digest:
             data = await threads.run(self.file.read, offset, limits.TRANSFER_PART_BYTES)
-        return Part(data, self._copied, self._digest)
+        return ExportPart(data, self._copied, self._digest)
 
     async def end(self) -> None:
         """Cancel the copy, and wait until it has stopped."""
@@ -190,7 +196,7 @@ class Exports:
 
     def answer(
         self, request: OpenExport | ReadExport | CloseTransfer
-    ) -> Coroutine[object, object, Opened | Part | None]:
+    ) -> Coroutine[object, object, TransferOpened | ExportPart | None]:
         """Serve one request of an export."""
         match request:
             case OpenExport():
@@ -204,7 +210,7 @@ class Exports:
         """End all exports. Await this before closing the database file."""
         await self._transfers.stop()
 
-    async def _open(self, request: OpenExport) -> Opened:
+    async def _open(self, request: OpenExport) -> TransferOpened:
         stop = Stop(min(request.seconds, limits.TRANSFER_SECONDS))
         self._transfers.reserve()
         try:
@@ -218,7 +224,7 @@ class Exports:
             self._transfers.release()
             raise
         export = Export(taken.snapshot, file, stop)
-        return Opened(self._transfers.add(export), export.size, str(taken.bookmark))
+        return TransferOpened(self._transfers.add(export), export.size, str(taken.bookmark))
 
     async def _close(self, transfer: str) -> None:
         if transfer in self._transfers:

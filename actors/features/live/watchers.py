@@ -25,7 +25,7 @@ from raylite.actors.stream.connection import DeferredReply
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Error, Invalid, LimitExceeded, NotAllowed, Overloaded, Unreachable
-from raylite.policies.features.watch import digest_of
+from raylite.policies.features.watch import results_digest
 from raylite.policies.query import (
     NEEDS_WRITER,
     Answer,
@@ -194,7 +194,7 @@ class Watchers:
         answer = await self._read(replace(query, watch=None, seconds=min(query.seconds, watch.run_seconds)))
         if isinstance(answer, Failure):
             return answer
-        is_known = bool(watch.digest) and digest_of(answer.results) == watch.digest
+        is_known = bool(watch.digest) and results_digest(answer.results) == watch.digest
         return replace(answer, results=[] if is_known else answer.results, seen=max(position, query.bookmark))
 
     async def _serve(self, group: _Group) -> None:
@@ -283,7 +283,7 @@ class Watchers:
         # The elapsed time would include waits for a quorum, so it counts only if the statement itself failed.
         cost_seconds = _ISOLATED_OVERHEAD_SECONDS if group.query.only_reads else _RUN_OVERHEAD_SECONDS
         if isinstance(answer, Answer):
-            answer, digest = replace(answer, seen=run.seen), digest_of(answer.results)
+            answer, digest = replace(answer, seen=run.seen), results_digest(answer.results)
             cost_seconds += sum(one.meta.duration_ms for one in answer.results) / 1000
         elif isinstance(from_failure(answer), Invalid):
             cost_seconds += run.seconds

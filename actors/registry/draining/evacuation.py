@@ -35,7 +35,7 @@ T = TypeVar("T")
 _MOVE_PAUSE_SECONDS: Final = 0.1
 """Pause after a move. It keeps a move that had no effect from being repeated in a tight loop."""
 _GUESTS_AT_ONCE: Final = 16
-_PROCESSES_AT_ONCE: Final = 2 * limits.WOKEN_AT_ONCE
+_PROCESSES_AT_ONCE: Final = 2 * limits.REPAIR_WAKES_PER_NODE
 """Dedicated actors that move at a time. Starting processes delay each other."""
 
 

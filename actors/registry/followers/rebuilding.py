@@ -84,7 +84,7 @@ class DatabaseRebuilder:
 
     async def _record_points(self, system_id: str) -> None:
         """Make one attempt. Results are kept for the next, because each database takes about a second."""
-        entries, slots = await self._catalogue.all(), asyncio.Semaphore(limits.FINISHED_AT_ONCE)
+        entries, slots = await self._catalogue.all(), asyncio.Semaphore(limits.RECONCILED_AT_ONCE)
 
         async def read_point(entry: DatabaseEntry) -> None:
             async with slots:

@@ -170,7 +170,9 @@ class NodeSurveyor:
                 return
             now, few = self._clock(), len(available) < limits.FOLLOWERS
             self._too_few_since = (self._too_few_since or now) if few else None
-            is_overdue = self._too_few_since is not None and now - self._too_few_since >= limits.SPARE_SECONDS
+            is_overdue = (
+                self._too_few_since is not None and now - self._too_few_since >= limits.SPARE_FOLLOWER_SECONDS
+            )
             if is_overdue or self._surveyed != self._draining_by_node() or self._unscanned_nodes(now):
                 await self._survey(NO_GROWTH, spare=is_overdue)
 
@@ -210,5 +212,5 @@ class NodeSurveyor:
             # Attempts on a node that raylite may not need become rare, so that the autoscaler can remove the node.
             is_needed = node in before or (node in live and live[node].storage)
             last = self._retries.get(node)
-            seconds = limits.SPARE_SECONDS if is_needed or last is None else 2 * last.seconds
+            seconds = limits.SPARE_FOLLOWER_SECONDS if is_needed or last is None else 2 * last.seconds
             self._retries[node] = _ScanRetry(self._clock() + seconds, seconds)

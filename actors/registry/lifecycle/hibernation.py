@@ -59,7 +59,9 @@ class Hibernation:
     async def hibernate_if_due(self, entry: DatabaseEntry) -> bool:
         """Hibernate a database if it has been idle for `seconds`. Return whether it hibernated."""
         # With a short idle time, no primary would run long enough to compact its followers' logs.
-        return await self.hibernate(entry, self.seconds, compacts=self.seconds < 2 * limits.COLD_TRIM_SECONDS)
+        return await self.hibernate(
+            entry, self.seconds, compacts=self.seconds < 2 * limits.COMPACTION_DELAY_SECONDS
+        )
 
     async def hibernate(
         self, entry: DatabaseEntry, idle_seconds: float, *, compacts: bool, is_evicted: bool = False
@@ -119,7 +121,7 @@ class Hibernation:
                 continue
             is_primary = actor == primary_name(entry.name)
             # A replica waits longer, because it usually closes with its database.
-            due_seconds = max(self.seconds, limits.WOKEN_SECONDS) * (1 if is_primary else 2)
+            due_seconds = max(self.seconds, limits.MIN_AWAKE_SECONDS) * (1 if is_primary else 2)
             is_due = bool(self.seconds) and idle_seconds >= due_seconds
             is_due = is_due and (is_primary or not has_static_replicas(entry))
             is_evicted = excess > 0 and idle_seconds >= EVICTION_IDLE_SECONDS
@@ -167,6 +169,6 @@ async def quiesce(
     cluster: Cluster, entry: DatabaseEntry, idle_seconds: float, *, compacts: bool
 ) -> Members | None:
     """Call `Primary.quiesce` on a database's primary."""
-    seconds = limits.SETTLE_SECONDS + limits.CALL_SECONDS
+    seconds = limits.QUIESCE_SECONDS + limits.CALL_SECONDS
     primary = cluster.actor(Primary, primary_name(entry.name), host=entry.host, seconds=seconds)
     return await primary.quiesce(entry.database_id, idle_seconds, compacts)

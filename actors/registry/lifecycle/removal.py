@@ -17,10 +17,10 @@ from raylite.actors.registry.catalogue.catalogue import Catalogue, DeletedDataba
 from raylite.policies.catalogue import Fork
 from raylite.policies.errors import Error, NotAllowed, Unavailable
 from raylite.policies.limits import (
-    COLD_CLOCK_SECONDS,
+    COLD_CLOCK_SKEW_SECONDS,
     COLD_GRACE_SECONDS,
     COLD_LONGEST_RETRY_SECONDS,
-    COLD_SWEEP_SECONDS,
+    COLD_RETENTION_CHECK_SECONDS,
     FINAL_DROP_SECONDS,
     FOLLOWER_GONE_SECONDS,
 )
@@ -124,7 +124,7 @@ class ColdRemoval:
         """Run a round each day until cancelled, and sooner after a failure. Do nothing without cold storage."""
         while self._settings.cold:
             await self.run_once()
-            pause = COLD_SWEEP_SECONDS if self.problem else COLD_GRACE_SECONDS
+            pause = COLD_RETENTION_CHECK_SECONDS if self.problem else COLD_GRACE_SECONDS
             await asyncio.sleep(COLD_LONGEST_RETRY_SECONDS if self._is_unavailable else pause)
 
     async def run_once(self) -> None:
@@ -135,7 +135,7 @@ class ColdRemoval:
             store = await asyncio.to_thread(self._open)
             now = await asyncio.to_thread(store.now)
             skew = now - self._clock_us() / 1e6
-            if abs(skew) > COLD_CLOCK_SECONDS:
+            if abs(skew) > COLD_CLOCK_SKEW_SECONDS:
                 problems.append(
                     f"the clock of cold storage differs from the registry's clock by {skew:+.0f} s. "
                     "Deleted databases stay in cold storage until the wrong clock is corrected"
@@ -190,7 +190,7 @@ class ColdRemoval:
         """Remove a database's expired objects. Return the reason for a failure or "", so that the round continues."""
         try:
             segments = await asyncio.to_thread(Archive(store, database_id).segments)
-            deleted_by = now - self._settings.retention_seconds + COLD_CLOCK_SECONDS
+            deleted_by = now - self._settings.retention_seconds + COLD_CLOCK_SKEW_SECONDS
             if any(one.modified > deleted_by for _, one in segments):
                 return ""  # a clone's original still uploads to it, or the store was copied since
             if await asyncio.to_thread(delete_archive, store, database_id, now):

@@ -72,7 +72,7 @@ class Reconciler:
         self._instances: dict[str, list[ActorInstance]] = {}
         self._scheduled: dict[str, bool] = {}
         self._failures: dict[str, str] = {}
-        self._slots = asyncio.Semaphore(limits.FINISHED_AT_ONCE)
+        self._slots = asyncio.Semaphore(limits.RECONCILED_AT_ONCE)
         self._starts = StartQueue(cluster, self.schedule, hold)
 
     @property

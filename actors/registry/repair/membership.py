@@ -21,7 +21,7 @@ from raylite.policies.errors import Error
 from raylite.policies.system import primary_name
 
 _BOOTSTRAPS_AT_ONCE: Final = 8
-"""Hosted databases whose followers are reminded of their logs within `limits.MISSED_SECONDS`."""
+"""Hosted databases whose followers are reminded of their logs within `limits.PRIMARY_MISSING_SECONDS`."""
 
 
 class MembershipRepair:
@@ -62,7 +62,7 @@ class MembershipRepair:
     async def _bootstrap(self, entry: DatabaseEntry) -> None:
         with contextlib.suppress(Error):
             await self._bootstrapper.bootstrap(entry)
-        await asyncio.sleep(limits.MISSED_SECONDS)
+        await asyncio.sleep(limits.PRIMARY_MISSING_SECONDS)
         self._bootstrapping.discard(entry.database_id)
 
     async def repair(self, entry: DatabaseEntry, gone: str) -> None:
@@ -71,7 +71,7 @@ class MembershipRepair:
         The database then hibernates again unless it is in use, because one lost disk can affect thousands.
         """
         await self._waking.wake(entry.name)
-        until, is_late = boottime() + limits.HEALING_SECONDS, False
+        until, is_late = boottime() + limits.REPAIR_AWAKE_SECONDS, False
         while not is_late:
             await asyncio.sleep(limits.REJOIN_SECONDS / 4)
             is_late, current = boottime() >= until, self._databases.awake.by_id(entry.database_id)
@@ -85,5 +85,5 @@ class MembershipRepair:
                     )
                     await primary.replace_follower(gone)
                     gone = ""
-                if await self._hibernation.hibernate(current, limits.WOKEN_SECONDS, compacts=True):
+                if await self._hibernation.hibernate(current, limits.MIN_AWAKE_SECONDS, compacts=True):
                     return

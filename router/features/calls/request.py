@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 
 from raylite.policies import limits
 from raylite.policies.errors import FunctionError, LimitExceeded, NotAllowed, ParameterError, PartlyApplied
-from raylite.policies.features.calls import PYTHON, Call, CallFailure, Returned, label
+from raylite.policies.features.calls import PYTHON, Call, CallFailure, CallOutput, call_label
 from raylite.policies.query import Answer, Mode, Statement, from_failure
 from raylite.router.execution.askers import Asker, PrimaryAsker
 from raylite.router.execution.conversion import type_name
@@ -76,7 +76,7 @@ class FunctionCall:
         assert isinstance(asker, PrimaryAsker | SessionAsker), "only databases and sessions have `call`"
         left, statements = (
             timeout_seconds(seconds, asker.seconds, asker.config),
-            (Statement(label(self._name)),),
+            (Statement(call_label(self._name)),),
         )
         code = self._code
         build = partial(Call, code=code.pickled, digest=code.digest, arguments=self._arguments, python=PYTHON)
@@ -96,7 +96,7 @@ class FunctionCall:
                         raise error from raised
                     raise raised from error
             raise error
-        returned = Returned.from_rows(answer.results[0])
+        returned = CallOutput.from_rows(answer.results[0])
         _print(returned)
         try:
             return pickle.loads(returned.pickled)
@@ -155,7 +155,7 @@ def _exception(pickled: bytes) -> Exception | None:
     return None
 
 
-def _print(returned: Returned) -> None:
+def _print(returned: CallOutput) -> None:
     for data, stream in ((returned.stdout, sys.stdout), (returned.stderr, sys.stderr)):
         if data and stream is not None:
             with contextlib.suppress(OSError, ValueError):  # a closed stream must not hide a commit

@@ -17,12 +17,12 @@ from raylite.policies.features.feed import (
     PREFIX,
     WHOLE_RECORD,
     ColumnsEntry,
-    Cursor,
-    Entry,
+    FeedCursor,
+    FeedEntry,
+    FeedTable,
     GapEntry,
     RowEntry,
     SchemaEntry,
-    Table,
 )
 from raylite.policies.query import Answer, Mode, Statement, Value
 from raylite.policies.session import FIRST_PRIMARY
@@ -56,7 +56,7 @@ _PAGE: Final = f"""
 
 Without a position, the page starts at the last row of the oldest transaction, because its first rows are trimmed.
 """
-_DECODER: Final = msgspec.msgpack.Decoder(list[Entry])
+_DECODER: Final = msgspec.msgpack.Decoder(list[FeedEntry])
 _TRIMMED: Final = "is too old: the changes after it were trimmed"
 _NOT_IN_HISTORY: Final = "is not in the database's history, which was replaced by a restore or an import"
 
@@ -114,7 +114,7 @@ class FeedReader:
     def __init__(self, asker: Asker, after: str | None, *, follow: bool, seconds: float | None) -> None:
         self._asker, self._follow, self._seconds = asker, follow, seconds
         self._history = origin(asker.database_id).history
-        self._cursor = None if after is None else Cursor.parse(after)
+        self._cursor = None if after is None else FeedCursor.parse(after)
         if self._cursor is not None and self._cursor.history != self._history:
             raise ChangeCursorError(str(after), f"belongs to another database than {asker.router.name!r}")
         self._parts: list[bytes] = []
@@ -167,7 +167,7 @@ class FeedReader:
         session = asker if isinstance(asker, SessionAsker) else None
         bookmark = await wait_for_commit(
             asker.router, asker.database_id, self._bookmark, max(0.0, until - boottime()),
-            primary=session is None or session.state.stays, retry_seconds=self._seconds,
+            primary=session is None or session.state.always_primary, retry_seconds=self._seconds,
         )  # fmt: skip
         if bookmark <= self._bookmark:
             return False
@@ -187,7 +187,7 @@ class FeedReader:
                 skipped = self._cursor.count if self._cursor and row is rows[0] else 0
                 changes += self._changes_of(b"".join(parts), row)[skipped:]
                 parts = []
-        self._cursor = Cursor(self._history, rows[-1].position, WHOLE_RECORD, rows[-1].transaction)
+        self._cursor = FeedCursor(self._history, rows[-1].position, WHOLE_RECORD, rows[-1].transaction)
         self._parts = parts
         return changes
 
@@ -200,7 +200,9 @@ class FeedReader:
         changes = []
         for count, (table, op, old, new, sql) in enumerate(found, 1):
             is_last = count == len(found)
-            cursor = Cursor(self._history, row.position, WHOLE_RECORD if is_last else count, row.transaction)
+            cursor = FeedCursor(
+                self._history, row.position, WHOLE_RECORD if is_last else count, row.transaction
+            )
             ends = is_last and bool(row.ends_transaction)
             changes.append(Change(table, op, old, new, str(cursor), ends, row.time_us, sql))
         return changes
@@ -223,12 +225,12 @@ def no_feed(asker: Asker) -> ParameterError:
     )
 
 
-def fields_of(table: Table | None) -> Fields | None:
+def fields_of(table: FeedTable | None) -> Fields | None:
     """Return a table's definition as a dict."""
     return None if table is None else msgspec.structs.asdict(table)
 
 
-def _cursor_problem(cursor: Cursor, rows: Sequence[_FeedRow], oldest: int) -> str:
+def _cursor_problem(cursor: FeedCursor, rows: Sequence[_FeedRow], oldest: int) -> str:
     """Return why a page does not continue from the cursor, or "" if it does."""
     if cursor.position < oldest:
         return _TRIMMED
@@ -238,7 +240,7 @@ def _cursor_problem(cursor: Cursor, rows: Sequence[_FeedRow], oldest: int) -> st
 
 
 def _changes_in_entries(
-    entries: Sequence[Entry],
+    entries: Sequence[FeedEntry],
 ) -> Iterator[tuple[str, Operation, Fields | None, Fields | None, str]]:
     table, columns = "", list[str]()
     for entry in entries:

@@ -9,7 +9,7 @@ import msgspec
 
 from raylite.policies import limits
 from raylite.policies.errors import ParameterError
-from raylite.policies.features.feed import ALTER_FEED, Alteration, Settings
+from raylite.policies.features.feed import ALTER_FEED, Alteration, FeedSettings
 from raylite.policies.query import Mode, Statement
 from raylite.router.execution.askers import Asker
 from raylite.router.execution.conversion import type_name
@@ -39,7 +39,7 @@ class FeedInfo(msgspec.Struct, frozen=True):
 
 async def feed_info(asker: Asker, seconds: float | None = None) -> FeedInfo:
     """Return the settings and state of the feed."""
-    settings, cursor, size = await read_state(asker, seconds) or (Settings(), None, 0)
+    settings, cursor, size = await read_state(asker, seconds) or (FeedSettings(), None, 0)
     tables = tuple(one.name for one in settings.tables)
     return FeedInfo(tables, settings.absent, settings.keep_seconds, settings.keep_bytes, size, cursor)
 

@@ -15,9 +15,9 @@ from raylite.policies.features.feed import (
     CHANGES_TABLE,
     SETTINGS_TABLE,
     WHOLE_RECORD,
-    Cursor,
-    Settings,
-    Table,
+    FeedCursor,
+    FeedSettings,
+    FeedTable,
     folded,
 )
 from raylite.policies.query import Statement, Value
@@ -41,7 +41,7 @@ _SNAPSHOT_ATTEMPTS: Final = 5
 class FeedState(NamedTuple):
     """The feed's settings, the cursor of its end, and its size."""
 
-    settings: Settings
+    settings: FeedSettings
     cursor: str
     size_bytes: int
 
@@ -54,8 +54,8 @@ async def read_state(asker: Asker, seconds: float | None) -> FeedState | None:
 
 def _state_of(asker: Asker, row: Sequence[Value]) -> FeedState:
     position, transaction, settings, size = cast("tuple[int, bytes, str, int]", row)
-    cursor = Cursor(origin(asker.database_id).history, position, WHOLE_RECORD, transaction)
-    return FeedState(msgspec.json.decode(settings, type=Settings), str(cursor), size)
+    cursor = FeedCursor(origin(asker.database_id).history, position, WHOLE_RECORD, transaction)
+    return FeedState(msgspec.json.decode(settings, type=FeedSettings), str(cursor), size)
 
 
 class AsyncSnapshot(AsyncioIterator):
@@ -66,7 +66,9 @@ class AsyncSnapshot(AsyncioIterator):
         tables: The definition of each table by name. See `Snapshot`.
     """
 
-    def __init__(self, stream: AsyncRowStream, tables: Sequence[Table], cursor: str, first: Batch) -> None:
+    def __init__(
+        self, stream: AsyncRowStream, tables: Sequence[FeedTable], cursor: str, first: Batch
+    ) -> None:
         self._stream, self._unread = stream, deque(first)
         self._tables, self._index = tables, -1
         self.cursor = cursor
@@ -166,7 +168,7 @@ async def take_snapshot(asker: Asker, names: Sequence[str], seconds: float | Non
     )
 
 
-def _selected_tables(settings: Settings, names: Sequence[str]) -> list[Table]:
+def _selected_tables(settings: FeedSettings, names: Sequence[str]) -> list[FeedTable]:
     tables = {folded(one.name): one for one in settings.tables}
     for name in names:
         if folded(name) not in tables:

@@ -12,7 +12,7 @@ from pathlib import Path
 from raylite.actors.platform.stop import Stop
 from raylite.policies.errors import ParameterError
 from raylite.policies.features.table_load import ColumnType, TableLoad
-from raylite.policies.features.transfer import Imported, Kind
+from raylite.policies.features.transfer import ImportCommitted, Kind
 from raylite.policies.query import Mode, OwnSql
 from raylite.policies.session import FIRST_PRIMARY, begin
 from raylite.policies.sql.tokens import quoted
@@ -52,7 +52,7 @@ async def load(
     return load_result(target, columns, encoder.rows, notes, imported)
 
 
-async def load_staged(asker: PrimaryAsker, staged: TableLoad, timeout: float | None) -> Imported:
+async def load_staged(asker: PrimaryAsker, staged: TableLoad, timeout: float | None) -> ImportCommitted:
     """Move the rows of a staging table to their table. Repeating the call changes nothing."""
     with temporary_folder() as folder:
         return await _apply(asker, folder / "rows", staged, _deadline(asker, timeout), None)
@@ -66,7 +66,11 @@ async def describe_table(asker: PrimaryAsker, table: str, seconds: float) -> Tar
 
 
 def load_result(
-    target: TargetTable, columns: dict[str, ColumnType], rows: int, notes: Sequence[str], imported: Imported
+    target: TargetTable,
+    columns: dict[str, ColumnType],
+    rows: int,
+    notes: Sequence[str],
+    imported: ImportCommitted,
 ) -> Loaded:
     """Return the result of a load. The columns of an existing table keep their names and types."""
     declared = {}
@@ -133,7 +137,7 @@ def _convert(
 
 async def _apply(
     asker: PrimaryAsker, upload: Path, trailer: TableLoad, stop: Stop, progress: ProgressCallback | None
-) -> Imported:
+) -> ImportCommitted:
     await on_thread(partial(write_trailer, upload, trailer), stop)
     importer = Importer(asker.router, asker.database_id, stop, progress or (lambda step: None))
     return await importer.send(upload, Kind.ROWS)

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from raylite.actors.platform.machine import boottime
 from raylite.policies import limits
 from raylite.policies.errors import NotAllowed, ParameterError
-from raylite.policies.features.watch import digest_of
+from raylite.policies.features.watch import results_digest
 from raylite.policies.query import Statement, Watch
 from raylite.policies.session import PRIMARY_ONLY
 from raylite.router.execution.askers import Asker, PrimaryAsker
@@ -93,7 +93,7 @@ class ResultPoller:
                 await session.resolve_in_doubt(self._seconds)
             state, began = session.state, boottime()
             # A session that needs the primary once needs a fresh run there, which a poll that waits does not promise.
-            after = "" if state.needs_primary and not state.stays else self._after
+            after = "" if state.needs_primary and not state.always_primary else self._after
             wait = max(0.0, min(until - began, limits.WATCH_POLL_SECONDS)) if after else 0.0
             query = replace(
                 self._query,
@@ -117,7 +117,7 @@ class ResultPoller:
         """Record that the consumer has a result, and return the result's bookmark. Any thread may call this."""
         answer = asked.answer
         self.session.advance(answer.bookmark)
-        self.digest, self._after = digest_of(answer.results), answer.seen
+        self.digest, self._after = results_digest(answer.results), answer.seen
         return answer.bookmark
 
 

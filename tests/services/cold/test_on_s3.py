@@ -33,7 +33,9 @@ def server() -> Iterator[Server]:
 @pytest.fixture(autouse=True)
 def bucket(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ColdSystem, "address", server.open(monkeypatch).address)
-    monkeypatch.setattr(limits, "COLD_TRIM_SECONDS", 0.5)  # every follower looks at cold storage as often
+    monkeypatch.setattr(
+        limits, "COMPACTION_DELAY_SECONDS", 0.5
+    )  # every follower looks at cold storage as often
 
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.__name__.removeprefix("test_"))

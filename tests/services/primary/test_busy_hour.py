@@ -123,8 +123,8 @@ async def check_times(database: AsyncDatabase, hour: Hour, times: list[datetime]
 @pytest.fixture(autouse=True)
 def many_snapshots(monkeypatch: pytest.MonkeyPatch) -> None:
     """The hour takes seconds: cold storage is kept in order as often, and followers forget what it has."""
-    monkeypatch.setattr(limits, "COLD_KEEP_SECONDS", 0.2)
-    monkeypatch.setattr(limits, "COLD_TRIM_SECONDS", 0.5)
+    monkeypatch.setattr(limits, "COLD_SNAPSHOT_CHECK_SECONDS", 0.2)
+    monkeypatch.setattr(limits, "COMPACTION_DELAY_SECONDS", 0.5)
     monkeypatch.setattr(ArchiveState.needs_snapshot, "__defaults__", (1 << 20, 20))
 
 

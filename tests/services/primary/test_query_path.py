@@ -118,7 +118,7 @@ def test_uninterruptible_read_only_query_harms_no_other_client(
         await shop.send(PRIMARY, "INSERT INTO t VALUES (2)", transaction=TRANSACTION, step=1)
         with pytest.raises(LimitExceeded, match="run time"):
             await read
-        await asyncio.sleep(limits.STUCK_SECONDS + limits.LAST_WORDS_SECONDS + 0.1)
+        await asyncio.sleep(limits.STUCK_SECONDS + limits.EXIT_GRACE_SECONDS + 0.1)
         await shop.send(PRIMARY, "", mode=Mode.COMMIT, transaction=TRANSACTION, step=2)
         await shop.send(PRIMARY, "INSERT INTO t VALUES (3)")
         assert await shop.rows("SELECT a FROM t") == [(1,), (2,), (3,)]

@@ -25,7 +25,7 @@ INSERT = "INSERT INTO t VALUES (77) RETURNING n + 1"
 
 @pytest.fixture(autouse=True)
 def soon(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "COLD_TRIM_SECONDS", 0.1)
+    monkeypatch.setattr(limits, "COMPACTION_DELAY_SECONDS", 0.1)
 
 
 async def send(system: LocalSystem, *, actor: str = "primary:shop", sql: str = INSERT) -> Answer:

@@ -151,7 +151,7 @@ class Session(Process):
         operation.ended = self.world.now
         if bookmark is not None:
             self.state = self.state.advance(str(bookmark))
-            if not self.state.stays:
+            if not self.state.always_primary:
                 self.floor = max(self.floor, bookmark.sequence)
         self._think(self.around.think_seconds())
 

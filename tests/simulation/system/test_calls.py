@@ -31,7 +31,7 @@ from raylite.policies.errors import (
     Unreachable,
     UnsupportedVersion,
 )
-from raylite.policies.features.calls import PYTHON, Call, label
+from raylite.policies.features.calls import PYTHON, Call, call_label
 from raylite.policies.query import Answer, Dialect, Failure, Mode, Statement, from_failure
 from raylite.policies.system import primary_name
 from raylite.router.features.calls.pickling import dump_request
@@ -60,7 +60,7 @@ async def counter(database):
 def raw_call(database, function, *arguments, **fields):
     code = dump_request(function, with_own_code=True)
     call = Call(
-        database.asker.database_id, Mode.RUN, (Statement(label("f")),), "", 5.0, True, code=code, digest=code,
+        database.asker.database_id, Mode.RUN, (Statement(call_label("f")),), "", 5.0, True, code=code, digest=code,
         arguments=pickle.dumps(arguments), python=PYTHON,
     )  # fmt: skip
     return msgspec.structs.replace(call, **fields)

@@ -287,12 +287,12 @@ def test_hung_cold_storage_blocks_one_thread_per_follower(monkeypatch: pytest.Mo
 
         async def use() -> None:
             databases = [await prepared(driver, name) for name in ("shop", "stock", "staff")]
-            await asyncio.sleep(2 * limits.COLD_TRIM_SECONDS)
+            await asyncio.sleep(2 * limits.COMPACTION_DELAY_SECONDS)
             monkeypatch.setattr("raylite.actors.follower.follower.open_archive", hangs)
             for number in range(10):
                 for database in databases:
                     await insert(database, number)
-                await asyncio.sleep(limits.COLD_TRIM_SECONDS)
+                await asyncio.sleep(limits.COMPACTION_DELAY_SECONDS)
             assert sorted(looks) == sorted(set(looks))
             assert len(looks) >= 5
 

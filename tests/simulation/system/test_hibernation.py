@@ -45,7 +45,7 @@ def test_repair_wakes_few_databases_at_a_time() -> None:
 
     async def scenario(system: System) -> None:
         driver = system.driver("client", "enam")
-        limits.WOKEN_AT_ONCE = 1
+        limits.REPAIR_WAKES_PER_NODE = 1
         names = [f"shop{number}" for number in range(3 * len(system.nodes))]
 
         def awake() -> int:
@@ -131,7 +131,7 @@ def test_database_wakes_promptly_while_routing_actor_is_down() -> None:
             system.kill(ROUTING)
             await asyncio.sleep(0.05)
         await writing
-        assert system.loop.time() - began < limits.MISSED_SECONDS
+        assert system.loop.time() - began < limits.PRIMARY_MISSING_SECONDS
         assert await rows(database) == [2]
 
     used(use, rest_seconds=3.0)

@@ -31,7 +31,7 @@ def record_requests(system):
 
 def test_idle_database_sends_no_request_and_a_restart_puts_one_object():
     async def use(system, driver):
-        limits.DRILL_SECONDS, limits.COLD_KEEP_SECONDS = 1e9, 1.0
+        limits.DRILL_SECONDS, limits.COLD_SNAPSHOT_CHECK_SECONDS = 1e9, 1.0
         database = await prepared(driver, "shop")
         await insert(database, 1)
         await database.span()

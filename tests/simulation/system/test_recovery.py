@@ -142,7 +142,7 @@ def test_gap_in_cold_storage_is_reported() -> None:
             await uploaded(database, range(5))
         call = partial(driver.around.call, REGISTRY, seconds=90.0)
         await call("delete", "deleted")
-        await asyncio.sleep(2 * limits.COLD_TRIM_SECONDS + 5)  # else followers have it, too
+        await asyncio.sleep(2 * limits.COMPACTION_DELAY_SECONDS + 5)  # else followers have it, too
         await uploaded(databases["lost"], [5])
         missing: dict[str, Any] = {}
         for one in ids.values():

@@ -208,7 +208,7 @@ def test_lost_writes_are_reported_and_kept_until_the_operator_saves_them(writes,
         shop.stop(late)
         await asyncio.sleep(8)  # time to replace silent followers
         shop.start(late)
-        await asyncio.sleep(limits.COLD_TRIM_SECONDS + 2)
+        await asyncio.sleep(limits.COMPACTION_DELAY_SECONDS + 2)
         assert (await shop.problems()).count("data loss") == 2
         assert await shop.driver.around.call(PRIMARY, "quiesce", shop.id, 1.0, True) is None
         assert [await shop.log_of(one) for one in late] == logs
@@ -240,10 +240,10 @@ def test_replaced_follower_keeps_and_reports_lost_writes():
         await shop.driver.around.call(PRIMARY, "replace_follower", former, seconds=60)
         await shop.db.span()
         shop.start([former])
-        await asyncio.sleep(2 * limits.FORMER_SECONDS)
+        await asyncio.sleep(2 * limits.MEMBERSHIP_CHECK_SECONDS)
         assert "data loss" in await shop.problems(former)
         # The simulated survey finds only running followers, so the registry learns of this one at its next survey.
-        await asyncio.sleep(limits.SPARE_SECONDS)
+        await asyncio.sleep(limits.SPARE_FOLLOWER_SECONDS)
         await shop.resolve()
         assert shop.saved_rows() == list(range(1, 12))
         assert not await shop.problems(former)
@@ -264,10 +264,10 @@ def test_follower_with_writes_that_a_recovery_gave_up_can_rejoin():
         await shop.driver.around.call(REGISTRY, "recover", "shop", [gone], seconds=60)
         assert await rows(shop.db) == [1]
         shop.start([gone])
-        await asyncio.sleep(3 * limits.COLD_TRIM_SECONDS)
+        await asyncio.sleep(3 * limits.COMPACTION_DELAY_SECONDS)
         assert await shop.driver.around.call(PRIMARY, "replace_follower", damaged[0], seconds=60) == gone
 
-    simulate(case, COLD_TRIM_SECONDS=3.0, FORMER_SECONDS=600.0)
+    simulate(case, COMPACTION_DELAY_SECONDS=3.0, MEMBERSHIP_CHECK_SECONDS=600.0)
 
 
 def test_clone_leaves_the_cold_storage_of_the_original_alone():
@@ -298,12 +298,12 @@ def test_clone_leaves_the_cold_storage_of_the_original_alone():
         assert not (await shop.db.verify()).problems
         assert not await shop.problems()
 
-    simulate(case, COLD_SWEEP_SECONDS=5.0, COLD_KEEP_SECONDS=2.0)
+    simulate(case, COLD_RETENTION_CHECK_SECONDS=5.0, COLD_SNAPSHOT_CHECK_SECONDS=2.0)
 
 
 def test_original_keeps_serving_and_takes_cold_storage_back_if_the_clone_uploaded_first():
     async def case(shop):
-        await asyncio.sleep(2 * limits.COLD_TRIM_SECONDS)  # copies now need cold storage
+        await asyncio.sleep(2 * limits.COMPACTION_DELAY_SECONDS)  # copies now need cold storage
         original = shop.snapshot(shop.nodes)
         for number in (100, 101, 102):
             shop.restart({})
@@ -326,7 +326,7 @@ def test_original_keeps_serving_and_takes_cold_storage_back_if_the_clone_uploade
         assert not await shop.problems()
         assert shop.objects() > objects
 
-    simulate(case, COLD_TRIM_SECONDS=3.0)
+    simulate(case, COMPACTION_DELAY_SECONDS=3.0)
 
 
 @pytest.mark.parametrize("after_a_gap", [False, True])

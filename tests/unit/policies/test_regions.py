@@ -17,8 +17,8 @@ from raylite.policies.regions import (
     HOP_MS,
     MS_PER_KM,
     Coordinates,
-    Given,
     Regions,
+    RegionSpec,
     great_circle_km,
     parse,
 )
@@ -113,7 +113,9 @@ def test_nearest_goes_by_distance_and_passes_over_what_has_none() -> None:
         ({"berlin": (52.52, 13.40)}, ("berlin",)),
     ],
 )
-def test_regions_can_be_given_as_text_names_or_places(given_regions: Given, names: tuple[str, ...]) -> None:
+def test_regions_can_be_given_as_text_names_or_places(
+    given_regions: RegionSpec, names: tuple[str, ...]
+) -> None:
     found, regions = parse(given_regions)
     assert found == names
     assert regions.own == (given_regions if isinstance(given_regions, dict) else {})
@@ -123,6 +125,6 @@ def test_regions_can_be_given_as_text_names_or_places(given_regions: Given, name
     "wrong",
     ["", [], {}, "enam,,weur", ["a b"], {"x": (91.0, 0.0)}, {"x": (0.0, 181.0)}, {"x": (math.nan, 0.0)}],
 )
-def test_what_is_no_region_or_no_place_is_refused(wrong: Given) -> None:
+def test_what_is_no_region_or_no_place_is_refused(wrong: RegionSpec) -> None:
     with pytest.raises(InvalidName):
         parse(wrong)

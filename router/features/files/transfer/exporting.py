@@ -15,7 +15,7 @@ from raylite.actors.platform.stop import Stop
 from raylite.actors.platform.transfer_files import digest_of, translated
 from raylite.policies import limits
 from raylite.policies.errors import Error, Unavailable, Unreachable
-from raylite.policies.features.transfer import Kind, Opened, OpenExport, Part, ReadExport
+from raylite.policies.features.transfer import ExportPart, Kind, OpenExport, ReadExport, TransferOpened
 from raylite.policies.sql.splitting import EXPORT_END, EXPORT_START
 from raylite.router.features.files.transfer.common import (
     Exported,
@@ -84,27 +84,27 @@ class Exporter:
 
     async def _fetch_from(self, peer: TransferPeer, image: Path) -> str:
         request = OpenExport(self._database_id, self._bookmark, self._stop.seconds_left)
-        opened = await peer.ask(request, Opened)
+        opened = await peer.ask(request, TransferOpened)
         async with closing_transfer(peer, opened.transfer):
             digest = await self._wait_for_server_copy(peer, opened)
             await self._download(peer, opened, image)
         await on_thread(partial(self._verify_digest, peer.actor, image, digest), self._stop)
         return opened.bookmark
 
-    async def _wait_for_server_copy(self, peer: TransferPeer, opened: Opened) -> str:
+    async def _wait_for_server_copy(self, peer: TransferPeer, opened: TransferOpened) -> str:
         """Wait until the server has copied the snapshot to its disk, and return the file's digest."""
         while True:
-            part = await peer.ask(ReadExport(opened.transfer, opened.size), Part)
+            part = await peer.ask(ReadExport(opened.transfer, opened.size), ExportPart)
             self._progress(Step("copying on the server", part.copied, opened.size))
             if part.digest:
                 return part.digest
 
-    async def _download(self, peer: TransferPeer, opened: Opened, image: Path) -> None:
+    async def _download(self, peer: TransferPeer, opened: TransferOpened, image: Path) -> None:
         done = 0
 
         async def read(offset: int) -> None:
             nonlocal done
-            part = await peer.ask(ReadExport(opened.transfer, offset), Part)
+            part = await peer.ask(ReadExport(opened.transfer, offset), ExportPart)
             if len(part.data) != min(limits.TRANSFER_PART_BYTES, opened.size - offset):
                 reason = f"the export chunk at offset {offset} has the wrong size ({len(part.data)} bytes)"
                 raise Unreachable(peer.actor, reason)

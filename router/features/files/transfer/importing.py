@@ -21,13 +21,13 @@ from raylite.policies.errors import (
 )
 from raylite.policies.features.transfer import (
     UNNAMED,
-    Imported,
+    ImportCommitted,
+    ImportProgress,
     Kind,
-    Opened,
     OpenImport,
     RunImport,
+    TransferOpened,
     TransferReply,
-    Watched,
     WatchImport,
     WriteImport,
 )
@@ -64,12 +64,12 @@ class Importer:
             found.changes, found.rows_read, found.last_row_id, found.size_after, found.region,
         )  # fmt: skip
 
-    async def execute(self, path: Path) -> Imported:
+    async def execute(self, path: Path) -> ImportCommitted:
         """Import a file as `run` does, and keep the results of its statements."""
         _, found = await self._import(path, pipes.display_name(path), keeps_results=True)
         return found
 
-    async def _import(self, path: Path, name: str, *, keeps_results: bool) -> tuple[int, Imported]:
+    async def _import(self, path: Path, name: str, *, keeps_results: bool) -> tuple[int, ImportCommitted]:
         """Return the size of the decompressed input, and the primary's response."""
         stop = self._stop
         with temporary_folder() as folder:
@@ -82,14 +82,14 @@ class Importer:
 
     async def send(
         self, path: Path, kind: Kind, name: str = UNNAMED, *, keeps_results: bool = False
-    ) -> Imported:
+    ) -> ImportCommitted:
         """Upload a regular file unchanged, and have the primary apply it."""
         size, digest = await on_thread(partial(self._size_and_digest, path), self._stop)
         name = name.encode(errors="replace").decode()
 
-        async def attempt() -> Imported:
+        async def attempt() -> ImportCommitted:
             peer = TransferPeer(self._router, await self._router.primary(), self._stop)
-            opened = await peer.ask(OpenImport(self._database_id, kind, size), Opened)
+            opened = await peer.ask(OpenImport(self._database_id, kind, size), TransferOpened)
             async with closing_transfer(peer, opened.transfer):
                 await self._upload(peer, opened, path)
                 request = RunImport(opened.transfer, digest, self._stop.seconds_left, name, keeps_results)
@@ -97,7 +97,7 @@ class Importer:
 
         return await run_with_restarts(self._router, self._database_id, self._stop, attempt)
 
-    async def _upload(self, peer: TransferPeer, opened: Opened, path: Path) -> None:
+    async def _upload(self, peer: TransferPeer, opened: TransferOpened, path: Path) -> None:
         done = 0
 
         async def write(offset: int) -> None:
@@ -112,9 +112,9 @@ class Importer:
 
         await in_parallel(write(offset) for offset in range(0, opened.size, limits.TRANSFER_PART_BYTES))
 
-    async def _apply(self, peer: TransferPeer, request: RunImport, size: int) -> Imported:
+    async def _apply(self, peer: TransferPeer, request: RunImport, size: int) -> ImportCommitted:
         """Have the primary apply the uploaded file. From here on, a lost response means an unknown outcome."""
-        running = asyncio.ensure_future(peer.send(request, request.seconds + limits.ANSWER_GRACE_SECONDS))
+        running = asyncio.ensure_future(peer.send(request, request.seconds + limits.RESPONSE_GRACE_SECONDS))
         try:
             while not running.done():
                 await self._report_progress(peer, request, size, running)
@@ -126,7 +126,7 @@ class Importer:
         finally:
             running.cancel()
             await asyncio.gather(running, return_exceptions=True)
-        if not isinstance(reply, Imported):
+        if not isinstance(reply, ImportCommitted):
             reason = f"{peer.actor} sent an unexpected response to the import ({type(reply).__name__})"
             raise OutcomeUnknown(self._router.name, reason)
         return reply
@@ -135,7 +135,7 @@ class Importer:
         self, peer: TransferPeer, request: RunImport, size: int, running: asyncio.Future[TransferReply | None]
     ) -> None:
         """Report the import's progress once, if the primary tells it. Return early if the import ends."""
-        asked = asyncio.ensure_future(peer.ask(WatchImport(request.transfer), Watched))
+        asked = asyncio.ensure_future(peer.ask(WatchImport(request.transfer), ImportProgress))
         try:
             await asyncio.wait((asked, running), return_when=asyncio.FIRST_COMPLETED)
             if asked.done() and asked.exception() is None:

@@ -26,7 +26,14 @@ from raylite.policies.errors import (
     Unavailable,
     Unreachable,
 )
-from raylite.policies.features.transfer import CloseTransfer, Kind, Opened, OpenImport, RunImport, WriteImport
+from raylite.policies.features.transfer import (
+    CloseTransfer,
+    Kind,
+    OpenImport,
+    RunImport,
+    TransferOpened,
+    WriteImport,
+)
 from raylite.router.features.files.transfer.common import Step
 
 REPLICA = "replica:shop:weur"
@@ -208,7 +215,7 @@ def test_what_does_not_fit_is_refused_at_once(tmp_path: Path) -> None:
         with pytest.raises(LimitExceeded):
             await driver.request(PRIMARY, opening(-1), 10)
         opened = await driver.request(PRIMARY, opening(3), 10)
-        assert isinstance(opened, Opened)
+        assert isinstance(opened, TransferOpened)
         for offset, data in ((-1, b"x"), (0, b"four"), (3, b"x")):
             with pytest.raises(ParameterError):
                 await driver.request(PRIMARY, WriteImport(opened.transfer, offset, data), 10)

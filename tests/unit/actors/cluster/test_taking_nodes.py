@@ -15,7 +15,7 @@ from raylite.actors.registry.followers.bootstrap import LogBootstrapper
 from raylite.actors.registry.followers.surveyor import NodeSurveyor
 from raylite.actors.startup.data_directory import DirectoryContents, JournalDirectory
 from raylite.policies.errors import Unreachable
-from raylite.policies.limits import SPARE_SECONDS
+from raylite.policies.limits import SPARE_FOLLOWER_SECONDS
 from raylite.policies.quorum import Member, Members
 from raylite.policies.regions import Regions
 from raylite.policies.system import (
@@ -141,7 +141,7 @@ def test_worker_that_came_for_a_task_is_scanned_once_and_gets_nothing(monkeypatc
     cluster.add("task")
     cluster.add("later")
     cluster.lose("later")
-    cluster.wait(10 * SPARE_SECONDS)
+    cluster.wait(10 * SPARE_FOLLOWER_SECONDS)
     assert (cluster.followers, cluster.tasks["task"]) == ({"head": 5}, 1)
     assert set.union(*choices(node="task", avoid="head", strictly=True)) == {"head"}
     assert [one.id for one in asyncio.run(cluster.surveyor.serving_nodes())] == ["head"]
@@ -150,7 +150,7 @@ def test_worker_that_came_for_a_task_is_scanned_once_and_gets_nothing(monkeypatc
 
 def test_worker_without_raylite_is_no_problem_and_is_soon_left_alone(monkeypatch):
     cluster = Cluster(monkeypatch, [HEAD, Node("gpu", "enam", gpu=True)], broken={"gpu"})
-    cluster.wait(60 * SPARE_SECONDS)
+    cluster.wait(60 * SPARE_FOLLOWER_SECONDS)
     assert (cluster.failed, cluster.surveyor.problems) == ({}, ())
     assert cluster.tasks["gpu"] < 9
 
@@ -158,10 +158,10 @@ def test_worker_without_raylite_is_no_problem_and_is_soon_left_alone(monkeypatch
 def test_labelled_node_is_taken_once_its_disk_works(monkeypatch):
     cluster = Cluster(monkeypatch, [HEAD], broken={"new"})
     cluster.add("new", storage=True)
-    cluster.wait(10 * SPARE_SECONDS)
+    cluster.wait(10 * SPARE_FOLLOWER_SECONDS)
     assert "no raylite here" in cluster.surveyor.problems[0]
     cluster.broken.clear()
-    cluster.wait(SPARE_SECONDS)
+    cluster.wait(SPARE_FOLLOWER_SECONDS)
     assert (cluster.followers, cluster.surveyor.problems) == ({"head": 5, "new": 1}, ())
 
 
@@ -183,7 +183,7 @@ def test_lost_node_is_replaced_at_once_by_one_that_works(monkeypatch):
 def test_replacement_that_comes_late_is_taken_and_the_next_node_is_not(monkeypatch):
     cluster = Cluster(monkeypatch, workers(3))
     cluster.lose("w0")
-    cluster.wait(2 * SPARE_SECONDS)
+    cluster.wait(2 * SPARE_FOLLOWER_SECONDS)
     assert cluster.followers.total() == 5
     cluster.restart_registry()
     assert cluster.followers.total() == 5
@@ -195,7 +195,7 @@ def test_replacement_that_comes_late_is_taken_and_the_next_node_is_not(monkeypat
 def test_loss_of_all_labelled_nodes_does_not_open_the_others(monkeypatch):
     cluster = Cluster(monkeypatch, [HEAD, *workers(2, storage=True)])
     cluster.lose("w0", "w1")
-    cluster.wait(2 * SPARE_SECONDS)
+    cluster.wait(2 * SPARE_FOLLOWER_SECONDS)
     assert not cluster.followers
     with pytest.raises(Unreachable, match=STORAGE_LABEL):
         choices()
@@ -255,7 +255,7 @@ def test_journal_of_a_draining_node_is_found_after_a_quick_restart(monkeypatch):
     cluster.journals["again"] = cluster.journals["w0"]
     cluster.add("again")
     cluster.lose("w0")
-    cluster.wait(SPARE_SECONDS)
+    cluster.wait(SPARE_FOLLOWER_SECONDS)
     assert cluster.followers["again"] == 1
 
 

@@ -38,7 +38,7 @@ from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.catalogue import DatabaseEntry, Fork
 from raylite.policies.errors import BookmarkError, Corrupt, NotAllowed
-from raylite.policies.limits import COLD_CLOCK_SECONDS, COLD_GRACE_SECONDS, COLD_RETENTION_SECONDS
+from raylite.policies.limits import COLD_CLOCK_SKEW_SECONDS, COLD_GRACE_SECONDS, COLD_RETENTION_SECONDS
 from raylite.policies.regions import Regions
 from raylite.policies.system import Settings
 
@@ -372,7 +372,7 @@ def test_nothing_goes_while_clocks_disagree_or_the_store_is_another_s(tmp_path: 
     async def case(world: World) -> None:
         await world.catalogue.delete(await world.make(OTHER), world.now_us())
         world.store.time += COLD_RETENTION_SECONDS
-        for world.off_seconds in (COLD_CLOCK_SECONDS + 1, -COLD_CLOCK_SECONDS - 1):
+        for world.off_seconds in (COLD_CLOCK_SKEW_SECONDS + 1, -COLD_CLOCK_SKEW_SECONDS - 1):
             await world.look()
             assert "stay in cold storage until the wrong clock is corrected" in world.cold.problem
         world.off_seconds = 0.0

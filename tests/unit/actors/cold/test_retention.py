@@ -33,7 +33,7 @@ from raylite.actors.cold.timeline import entry_at_time, restorable_range
 from raylite.actors.storage.wal_format import EMPTY_DATABASE, PAGE_SIZE
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import BookmarkError, Corrupt, ParameterError
-from raylite.policies.limits import COLD_CLOCK_SECONDS, COLD_GRACE_SECONDS, COLD_RETENTION_SECONDS
+from raylite.policies.limits import COLD_CLOCK_SKEW_SECONDS, COLD_GRACE_SECONDS, COLD_RETENTION_SECONDS
 
 FORK = "f02cf02c"
 DAYS = 45
@@ -154,7 +154,7 @@ def test_an_archive_without_anything_is_swept_too() -> None:
     assert retention(MemoryStore()).delete_expired() == RetentionResult()
 
 
-@pytest.mark.parametrize("off", [COLD_CLOCK_SECONDS + 1, -COLD_CLOCK_SECONDS - 1])
+@pytest.mark.parametrize("off", [COLD_CLOCK_SKEW_SECONDS + 1, -COLD_CLOCK_SKEW_SECONDS - 1])
 def test_nothing_goes_while_the_clocks_disagree(store: MemoryStore, off: float) -> None:
     store.settle()
     before = dict(store.objects)

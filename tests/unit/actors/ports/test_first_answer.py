@@ -33,7 +33,7 @@ class Calls:
 
 @pytest.fixture(autouse=True)
 def soon(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "ASK_ANOTHER_SECONDS", 0.02)
+    monkeypatch.setattr(limits, "LOOKUP_RETRY_SECONDS", 0.02)
     monkeypatch.setattr(limits, "CONNECT_SECONDS", 0.5)
 
 

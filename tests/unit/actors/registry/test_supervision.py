@@ -253,11 +253,11 @@ def test_a_node_that_does_not_answer_in_time_is_asked_again_after_a_while() -> N
     looking.cluster.silent.append("5")
     assert looking.look() == [("survey", False)]
     assert looking.look() == []
-    looking.now += limits.SPARE_SECONDS
+    looking.now += limits.SPARE_FOLLOWER_SECONDS
     looking.cluster.silent.clear()
     assert looking.look() == [("survey", False)]
     assert looking.surveyor.sites[-1].region == "apac"
-    looking.now += limits.SPARE_SECONDS
+    looking.now += limits.SPARE_FOLLOWER_SECONDS
     assert looking.look() == []
 
 
@@ -284,7 +284,7 @@ def test_with_fewer_than_five_for_long_spare_followers_are_started() -> None:
     looking = Looking()
     del looking.cluster.alive[4]
     looking.look()
-    looking.now += limits.SPARE_SECONDS - 1
+    looking.now += limits.SPARE_FOLLOWER_SECONDS - 1
     assert looking.look() == []
     looking.now += 1
     assert looking.look() == [("survey", True)]
@@ -296,7 +296,7 @@ def test_a_node_that_comes_back_in_time_needs_no_spare() -> None:
     looking.look()
     looking.cluster.alive.append(node)
     looking.look()
-    looking.now += limits.SPARE_SECONDS
+    looking.now += limits.SPARE_FOLLOWER_SECONDS
     assert looking.look() == []
 
 

@@ -143,7 +143,7 @@ def test_a_replica_that_does_not_say_that_it_lives_is_not_read(
     tmp_path: Path, copy: Copy, reader: InProcessReplica, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert reader.is_alive
-    monkeypatch.setattr(limits, "NEAR_SECONDS", 0.0)
+    monkeypatch.setattr(limits, "IN_PROCESS_STALE_SECONDS", 0.0)
     assert not reader.is_alive
     assert InProcessReplica.find(tmp_path / "replica") is None
 

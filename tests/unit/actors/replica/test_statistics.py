@@ -13,7 +13,7 @@ from raylite.policies import limits
 from raylite.policies.bookmark import origin
 from raylite.policies.errors import Unreachable
 from raylite.policies.query import Rows, Statement, StatementMeta
-from raylite.policies.read_counts import COUNTED_TEXTS
+from raylite.policies.read_counts import REPORTED_STATEMENTS
 from raylite.policies.status import ActorStatus, Tally, with_current_lag
 from raylite.router.transport import read_reports
 
@@ -37,12 +37,15 @@ def test_reported_reads_reach_totals_histogram_and_insights():
 
 def test_counter_is_bounded_and_keeps_the_totals():
     counter, responder = ReadCounter(), Responder("replica:shop:weur", "weur", primary=False)
-    for number in range(2 * COUNTED_TEXTS):
+    for number in range(2 * REPORTED_STATEMENTS):
         counter.add([Statement(f"SELECT c{number}")], [result()])
     counts = counter.take()
     responder.count_reads(counts)
-    assert (len(counts.statements), len(responder.tallies)) == (COUNTED_TEXTS + 1, COUNTED_TEXTS)
-    assert (responder.work.queries, responder.work.rows_read) == (2 * COUNTED_TEXTS, 6 * COUNTED_TEXTS)
+    assert (len(counts.statements), len(responder.tallies)) == (REPORTED_STATEMENTS + 1, REPORTED_STATEMENTS)
+    assert (responder.work.queries, responder.work.rows_read) == (
+        2 * REPORTED_STATEMENTS,
+        6 * REPORTED_STATEMENTS,
+    )
 
 
 class File(SimpleNamespace):

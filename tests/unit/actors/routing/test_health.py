@@ -9,7 +9,7 @@ from tests.unit.routing_world import HOST, OTHER_HOST, World, database, in_world
 
 from raylite.actors.routing.health import HealthWatch
 from raylite.policies import limits
-from raylite.policies.freshness import Trail
+from raylite.policies.freshness import CommitHistory
 
 PRIMARY, REPLICA = "primary:shop", "replica:shop:weur"
 
@@ -100,7 +100,7 @@ def test_idle_guests_cost_one_call_per_host_and_round(monkeypatch: pytest.Monkey
         await asyncio.sleep(10)
         world.calls.clear()
         evaluated: list[object] = []
-        monkeypatch.setattr(Trail, "lag_ms", lambda *arguments: evaluated.append(arguments))
+        monkeypatch.setattr(CommitHistory, "lag_ms", lambda *arguments: evaluated.append(arguments))
         await asyncio.sleep(5 * limits.HEALTH_SECONDS)
         assert world.calls["bookmarks"] <= 10
         assert (world.calls["status"], evaluated) == (0, [])

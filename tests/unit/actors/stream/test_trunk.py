@@ -345,7 +345,9 @@ def test_one_ping_watches_all_channels_and_detects_a_hung_peer() -> None:
         assert world.dialler.is_open
         world.out.is_stalled = True
         with pytest.raises(NoReply, match="did not respond to a ping"):
-            await connections[0].call(append(1), limits.MISSED_SECONDS + 2 * limits.PEER_SILENCE_SECONDS)
+            await connections[0].call(
+                append(1), limits.PRIMARY_MISSING_SECONDS + 2 * limits.PEER_SILENCE_SECONDS
+            )
         await asyncio.sleep(0)
         assert not any(one.is_open for one in connections)
 

@@ -197,7 +197,7 @@ def test_asking_again_ends_at_the_deadline_and_pauses_in_between() -> None:
 
 def test_nobody_is_asked_after_the_deadline() -> None:
     world = World()
-    world.on(PRIMARY, After(2.0 + limits.ANSWER_GRACE_SECONDS / 2, GONE))
+    world.on(PRIMARY, After(2.0 + limits.RESPONSE_GRACE_SECONDS / 2, GONE))
     assert isinstance(fail(world, query(WRITE, seconds=2.0)), Unreachable)
     assert world.actors == [PRIMARY]
 
@@ -358,7 +358,7 @@ def test_a_primary_that_keeps_a_write_to_itself_is_given_up_after_the_deadline()
     assert type(error) is OutcomeUnknown
     assert f"{PRIMARY} did not respond within 3 s. Run `raylite status`" in str(error)
     assert world.cancelled == [PRIMARY]
-    assert seconds_of(world, query(WRITE, primary=True, seconds=3.0)) == 3.0 + limits.ANSWER_GRACE_SECONDS
+    assert seconds_of(world, query(WRITE, primary=True, seconds=3.0)) == 3.0 + limits.RESPONSE_GRACE_SECONDS
 
 
 def test_a_read_that_nobody_answers_did_nothing_and_hangs_no_third_copy() -> None:
@@ -409,7 +409,7 @@ def test_a_primary_that_is_silent_or_gone_is_reported_again_and_again() -> None:
         seconds_of(world, query(WRITE, primary=True))
         gaps = [b - a for a, b in zip(world.reported, world.reported[1:], strict=False)]
         assert 5 <= len(world.reported) <= 7
-        assert all(limits.MISSED_SECONDS <= gap < limits.MISSED_SECONDS + 1 for gap in gaps)
+        assert all(limits.PRIMARY_MISSING_SECONDS <= gap < limits.PRIMARY_MISSING_SECONDS + 1 for gap in gaps)
 
 
 def test_nobody_is_reported_for_a_replica_that_is_silent() -> None:
@@ -447,7 +447,7 @@ def test_a_directory_that_hangs_is_given_up_at_the_deadline() -> None:
     world = World()
     world.route_delay = 1e6
     assert isinstance(fail(world, query(READ, seconds=2.0)), Unreachable)
-    assert seconds_of(world, query(READ, seconds=2.0)) == 2.0 + limits.ANSWER_GRACE_SECONDS
+    assert seconds_of(world, query(READ, seconds=2.0)) == 2.0 + limits.RESPONSE_GRACE_SECONDS
 
 
 @pytest.mark.parametrize(("attempt", "told"), [(NoReply("it", "closed"), OutcomeUnknown), (GONE, NotAllowed)])
@@ -531,7 +531,7 @@ def test_a_write_that_may_have_run_is_only_repeated_as_such_and_never_called_not
         began = now()
         asked = world.router().ask(query(WRITE, primary=primary))
         [found] = await asyncio.gather(asked, return_exceptions=True)
-        assert now() - began <= 30.0 + limits.ANSWER_GRACE_SECONDS
+        assert now() - began <= 30.0 + limits.RESPONSE_GRACE_SECONDS
         return found
 
     given_steps = {actor: list(steps) for actor, steps in scripts.items()}
@@ -562,7 +562,7 @@ def test_every_query_ends_in_time_with_an_answer_or_an_error(
             world.on(actor, *steps)
         began = now()
         [found] = await asyncio.gather(router.ask(query(READ, primary=primary)), return_exceptions=True)
-        assert now() - began <= 30.0 + limits.ANSWER_GRACE_SECONDS
+        assert now() - began <= 30.0 + limits.RESPONSE_GRACE_SECONDS
         return found
 
     found = run(scenario())

@@ -36,7 +36,7 @@ from raylite.policies.errors import (
     StorageFull,
 )
 from raylite.policies.features.feed import ALTER_FEED, CHANGES_TABLE, SETTINGS_TABLE, Alteration
-from raylite.policies.features.table_load import LENGTH_BYTES, STAGING_COLUMNS, Chunk, Staged, TableLoad
+from raylite.policies.features.table_load import LENGTH_BYTES, STAGING_COLUMNS, Chunk, StagedChunks, TableLoad
 from raylite.policies.features.transfer import Kind
 from raylite.policies.features.vectors import CREATE_REQUESTS
 from raylite.policies.query import Answer, Dialect, Mode, Query, Statement
@@ -267,7 +267,7 @@ def test_staged_load_records_the_target_and_never_the_staging_table(db):
     db.run(f"INSERT INTO {staging} (attempt, number, chunk) VALUES ('first', 0, ?)", params=(chunk,))
     with pytest.raises(NotAllowed, match="internal table"):
         db.alter(enable=(staging,))
-    write_trailer(db.folder / "rows", TableLoad("t", {"id": "INTEGER"}, Staged(staging, {"first": 1})))
+    write_trailer(db.folder / "rows", TableLoad("t", {"id": "INTEGER"}, StagedChunks(staging, {"first": 1})))
     assert apply_load(db.engine, Load(db.folder / "rows", Kind.ROWS, lambda: None), SECONDS).error is None
     assert db.summary() == "schema:t; schema:t insert:1 insert:2;"
 

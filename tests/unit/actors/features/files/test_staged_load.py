@@ -8,14 +8,14 @@ from tests.unit.actors.features.files.test_load import Loading
 
 from raylite.actors.features.files.load_state import Load
 from raylite.policies.errors import ConstraintError
-from raylite.policies.features.table_load import STAGING_COLUMNS, Chunk, Staged, TableLoad
+from raylite.policies.features.table_load import STAGING_COLUMNS, Chunk, StagedChunks, TableLoad
 from raylite.policies.features.transfer import Kind
 from raylite.router.features.files.tables.upload import write_trailer
 
 
 @pytest.mark.parametrize("conflict", ["ABORT", "FAIL", "ROLLBACK"])
 def test_failed_commit_writes_no_row_and_keeps_the_staged_rows(tmp_path, conflict):
-    write_trailer(tmp_path / "rows", TableLoad("t", {}, Staged("staging", {"first": 2})))
+    write_trailer(tmp_path / "rows", TableLoad("t", {}, StagedChunks("staging", {"first": 2})))
     chunks = [msgspec.msgpack.encode(Chunk(("a",), values)).hex() for values in ([1, 2], [3, 4, 5])]
     loading = Loading(tmp_path)
     with closing(loading.engine):
