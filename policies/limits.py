@@ -531,7 +531,7 @@ QUIESCE_SECONDS = 30.0
 """Time that a quiescing primary has to commit and upload its last writes. Otherwise it resumes serving."""
 LAST_UPLOAD_SECONDS = 30.0
 """Time that a deleted database has to upload its last writes, which `raylite undelete` restores."""
-SETTLED_SECONDS = 30.0
+QUIESCED_RESTART_SECONDS = 30.0
 """Time after which a primary that has quiesced and released its lease restarts, unless it has been stopped."""
 
 # Ray's head node

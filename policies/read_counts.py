@@ -6,7 +6,7 @@ from typing import Final
 
 import msgspec
 
-from raylite.policies.status import Tally
+from raylite.policies.status import StatementTotals
 
 REPORT_SECONDS: Final = 0.25
 """Minimum time between two reports of one client. It is short compared with the interval of `raylite top`."""
@@ -28,5 +28,5 @@ class ReadCounts(msgspec.Struct):
     """
 
     queries: int = 0
-    statements: dict[str, Tally] = {}
+    statements: dict[str, StatementTotals] = {}
     slow: dict[int, int] = {}

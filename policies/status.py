@@ -38,7 +38,7 @@ class Work(msgspec.Struct):
     quorum_seconds: float = 0.0
 
 
-class Tally(msgspec.Struct):
+class StatementTotals(msgspec.Struct):
     """Totals over all runs of one statement. `ms` is the time in SQLite, and `returned` counts result rows."""
 
     runs: int = 0
@@ -49,7 +49,7 @@ class Tally(msgspec.Struct):
     returned: int = 0
 
 
-class UnderWay(msgspec.Struct, frozen=True):
+class QueryInFlight(msgspec.Struct, frozen=True):
     """A query that an actor has received and not yet answered. `number` is `Query.number`, and `seconds` is its age."""
 
     number: int
@@ -192,7 +192,7 @@ class Overview(msgspec.Struct, frozen=True):
     drains: tuple[DrainStatus, ...] = ()
 
 
-class CopyCheck(msgspec.Struct, frozen=True):
+class FileCheck(msgspec.Struct, frozen=True):
     """The result of reading the whole database file of a primary or replica in one snapshot.
 
     Attributes:

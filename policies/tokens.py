@@ -70,22 +70,22 @@ class Token(msgspec.Struct, frozen=True):
 
     def accepts(self, secret: str, now_us: int) -> bool:
         """Return whether the secret is correct and the token has not expired. The comparison takes constant time."""
-        same = hmac.compare_digest(self.digest, digest_of(secret))
+        same = hmac.compare_digest(self.digest, secret_digest(secret))
         return same and not 0 < self.expires_us <= now_us
 
 
-def text_of(token_id: str, secret: str) -> str:
+def format_token(token_id: str, secret: str) -> str:
     """Return the text that a client sends as its bearer token."""
     return f"raylite_{token_id}_{secret}"
 
 
-def parts_of(text: str) -> tuple[str, str] | None:
+def parse_token(text: str) -> tuple[str, str] | None:
     """Return the id and the secret in a bearer token, or None if the text is malformed."""
     found = _TEXT.fullmatch(text)
     return None if found is None else (found[1], found[2])
 
 
-def digest_of(secret: str) -> bytes:
+def secret_digest(secret: str) -> bytes:
     """Return the SHA-256 of a token's secret, which is stored instead of the secret."""
     return hashlib.sha256(secret.encode()).digest()
 

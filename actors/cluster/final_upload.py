@@ -33,7 +33,7 @@ from raylite.policies.system import REGISTRY, primary_name
 JOIN_SECONDS: Final = 30
 UPLOAD_SECONDS: Final = limits.COLD_FLUSH_SECONDS + 5
 """The time for the first upload. It exceeds a primary's own timeout, so that the reason for a failure arrives."""
-CLOSE_SECONDS: Final = limits.SETTLED_SECONDS / 2
+CLOSE_SECONDS: Final = limits.QUIESCED_RESTART_SECONDS / 2
 """The time to upload writes that arrived during the first upload. A closed primary reopens unless stopped soon."""
 TOTAL_SECONDS: Final = JOIN_SECONDS + UPLOAD_SECONDS + CLOSE_SECONDS + limits.CALL_SECONDS
 _NAMED_FAILURES: Final = 5

@@ -245,7 +245,7 @@ class Follower(Service):
                     break
                 asked = leaderless[start : start + limits.MEMBERSHIP_CHECK_DATABASES]
                 with suppress(Error):  # the next round asks again
-                    for database in await self.around.peers.registrar().held_by_others(self.name, asked):
+                    for database in await self.around.peers.registrar().former_memberships(self.name, asked):
                         history = await asyncio.to_thread(self._archived_history, database)
                         if logs.is_leaderless(database, boottime(), seconds):
                             logs.drop_obsolete(database, history)

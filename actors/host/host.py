@@ -22,7 +22,7 @@ from raylite.actors.primary.primary import Primary
 from raylite.actors.service.service import Service
 from raylite.policies import limits
 from raylite.policies.hosting import Assignments, GuestBookmarks, GuestMissing, HostReport
-from raylite.policies.status import ActorStatus, UnderWay
+from raylite.policies.status import ActorStatus, QueryInFlight
 from raylite.policies.system import Settings
 
 GUEST_DESCRIPTORS: Final = 16
@@ -118,7 +118,7 @@ class Host(Service):
         """See `GuestMonitor.busiest`."""
         return await self._monitor.busiest(self.guests.running(), pattern, names)
 
-    async def queries(self) -> list[UnderWay]:
+    async def queries(self) -> list[QueryInFlight]:
         """Return the queries in progress of all guests."""
         return [query for guest in self.guests.running() for query in await guest.queries()]
 

@@ -182,14 +182,14 @@ class Registrar(Protocol):
         `beside` names the followers that stay. `without` names those that must not be chosen.
         """
 
-    async def note_members(self, database_id: str, members: Members) -> None:
+    async def record_members(self, database_id: str, members: Members) -> None:
         """Durably record a database's members, which its next primary contacts first."""
 
     async def members_of(self, database_id: str) -> Members | None:
         """Return the last recorded members, or None for an unknown database. They are a hint, not a quorum."""
 
-    async def held_by_others(self, follower: str, database_ids: Sequence[str]) -> Sequence[str]:
+    async def former_memberships(self, follower: str, database_ids: Sequence[str]) -> Sequence[str]:
         """Return those of the databases of which the follower is certainly no longer a member."""
 
-    async def rest(self, database_id: str) -> bool:
+    async def hibernate_if_idle(self, database_id: str) -> bool:
         """Ask to hibernate an idle database. Return whether its actors were stopped."""

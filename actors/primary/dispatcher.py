@@ -180,7 +180,8 @@ class Dispatcher:
 
         Returns:
             Whether all ended within `seconds`, and no cursor is open. If so, the primary admits queries again only
-            after `SETTLED_SECONDS`, in case it has not been stopped by then. Otherwise it admits them again at once.
+            after `QUIESCED_RESTART_SECONDS`, in case it has not been stopped by then. Otherwise it admits them again at
+            once.
         """
         self._drains += 1
         try:
@@ -193,7 +194,7 @@ class Dispatcher:
         # A cursor can stay open for hours, so clients must not wait for it.
         if self._cursors.any_open() and not force:
             return False
-        self.drained_until = boottime() + limits.SETTLED_SECONDS
+        self.drained_until = boottime() + limits.QUIESCED_RESTART_SECONDS
         return True
 
     def _drain_step(self, force: bool) -> bool:

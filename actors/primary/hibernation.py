@@ -27,10 +27,12 @@ async def request_hibernation(
     """
     await asyncio.sleep(limits.MIN_AWAKE_SECONDS)
     while True:
-        await asyncio.sleep(max(seconds - idleness.seconds, min(seconds, limits.SETTLED_SECONDS) / 4))
+        await asyncio.sleep(
+            max(seconds - idleness.seconds, min(seconds, limits.QUIESCED_RESTART_SECONDS) / 4)
+        )
         if idleness.seconds >= seconds:
             with contextlib.suppress(Error):  # the request is repeated
-                await registrar.rest(database_id)
+                await registrar.hibernate_if_idle(database_id)
 
 
 async def upload_and_check_idle(leader: Leader, archiving: Archiving | None) -> bool:
@@ -71,10 +73,10 @@ class RestartTimer:
             error = Unreachable(
                 self._primary.name,
                 "the primary is restarting, because the database's hibernation or deletion "
-                f"did not finish within {limits.SETTLED_SECONDS:g} s",
+                f"did not finish within {limits.QUIESCED_RESTART_SECONDS:g} s",
             )
             loop = asyncio.get_running_loop()
-            self._timer = loop.call_later(limits.SETTLED_SECONDS, self._primary.around.crash, error)
+            self._timer = loop.call_later(limits.QUIESCED_RESTART_SECONDS, self._primary.around.crash, error)
 
     def close(self) -> None:
         """Cancel the timer permanently."""

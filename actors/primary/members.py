@@ -134,7 +134,7 @@ class FollowerReplacer:
         try:
             if self._registered != leader.members:
                 members = leader.members
-                await self._registrar.note_members(leader.database, members)
+                await self._registrar.record_members(leader.database, members)
                 self._registered = members
             outgoing, now = self._member_to_replace(leader), boottime()
             if outgoing is None and leader.pending_replacement is not None:

@@ -67,7 +67,7 @@ class Opening:
         """Drain as `Dispatcher.drain` does. A primary that is not open has nothing to wait for, and opens drained."""
         if self._dispatcher is not None:
             return await self._dispatcher.drain(seconds, force)
-        self._drained_until = boottime() + limits.SETTLED_SECONDS
+        self._drained_until = boottime() + limits.QUIESCED_RESTART_SECONDS
         return True
 
     def submit(

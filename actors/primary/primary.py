@@ -73,7 +73,7 @@ from raylite.policies.features.calls import Call
 from raylite.policies.features.transfer import TransferRequest
 from raylite.policies.query import Answer, Failure, Query, Watch
 from raylite.policies.quorum import Members
-from raylite.policies.status import ActorStatus, CopyCheck, Restored, TimeSpan, Verified
+from raylite.policies.status import ActorStatus, FileCheck, Restored, TimeSpan, Verified
 from raylite.policies.system import PrimaryConfig, Settings, copy_directory, primary_name
 
 
@@ -193,7 +193,7 @@ class Primary(Service):
         """Return once the database is open, an attempt to open it has failed, or `START_SECONDS` have passed."""
         await self._opening.wait()
 
-    async def check(self) -> CopyCheck:
+    async def check(self) -> FileCheck:
         """Check the whole database file on the writer's thread. Raises `NotPrimary` before the database is open."""
         if self._file is None or self._dispatcher is None:
             raise NotPrimary(self.config.database, 0)

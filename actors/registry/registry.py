@@ -66,7 +66,14 @@ from raylite.policies.placement.followers import crowded, primary_region
 from raylite.policies.placement.replication import Replication
 from raylite.policies.quorum import Member, Members
 from raylite.policies.rebuilt import Rebuilt, RebuiltDatabase, Recovery
-from raylite.policies.status import ActorStatus, CopyCheck, DrainStatus, Overview, Tally, UnderWay
+from raylite.policies.status import (
+    ActorStatus,
+    DrainStatus,
+    FileCheck,
+    Overview,
+    QueryInFlight,
+    StatementTotals,
+)
 from raylite.policies.system import (
     REGISTRY_DATABASE,
     PrimaryConfig,
@@ -425,7 +432,7 @@ class Registry:
         await self.ready()
         return await self._waking.wake(name)
 
-    async def rest(self, database_id: str) -> bool:
+    async def hibernate_if_idle(self, database_id: str) -> bool:
         """Hibernate a database at its idle primary's request, and return whether it hibernated."""
         await self.ready()
         entry = self._awake.by_id(database_id)
@@ -616,13 +623,13 @@ class Registry:
         near = entry.region if entry else self.primary.region
         return await self._bootstrapper.choose_replacement(database_id, near, beside, without)
 
-    async def note_members(self, database_id: str, members: Members) -> None:
-        """Record a database's members after a membership change. See `Registrar.note_members`."""
+    async def record_members(self, database_id: str, members: Members) -> None:
+        """Record a database's members after a membership change. See `Registrar.record_members`."""
         await self.ready()
         if database_id == self._id:
             await self._cluster.note_registry_members(members)
         else:
-            await self._databases.note_members(database_id, members)
+            await self._databases.record_members(database_id, members)
             self._audit.add_holder_set(members)
 
     async def members_of(self, database_id: str) -> Members | None:
@@ -633,7 +640,7 @@ class Registry:
         entry = await self._find(database_id)
         return entry.members if entry else None
 
-    async def held_by_others(self, follower: str, database_ids: Sequence[str]) -> tuple[str, ...]:
+    async def former_memberships(self, follower: str, database_ids: Sequence[str]) -> tuple[str, ...]:
         """Return the ids of those databases in which a follower is certainly no longer a member."""
         await self.ready()
 
@@ -699,11 +706,11 @@ class Registry:
         """Return the metrics of the catalogue's primary. See `Primary.metrics`."""
         return await self.primary.metrics()
 
-    async def insights(self) -> dict[str, Tally]:
+    async def insights(self) -> dict[str, StatementTotals]:
         """Return the statistics of the catalogue's statements. See `Primary.insights`."""
         return await self.primary.insights()
 
-    async def queries(self) -> list[UnderWay]:
+    async def queries(self) -> list[QueryInFlight]:
         """Return the catalogue's queries in flight. See `Primary.queries`."""
         return await self.primary.queries()
 
@@ -711,7 +718,7 @@ class Registry:
         """Cancel one of the catalogue's queries. See `Primary.cancel`."""
         await self.primary.cancel(number)
 
-    async def check(self) -> CopyCheck:
+    async def check(self) -> FileCheck:
         """Check the integrity of the catalogue's database file. See `Primary.check`."""
         return await self.primary.check()
 

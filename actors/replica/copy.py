@@ -31,7 +31,7 @@ from raylite.actors.storage.generation import Generation
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Error, StorageFull, Unreachable
-from raylite.policies.status import CopyCheck
+from raylite.policies.status import FileCheck
 from raylite.policies.system import Settings
 
 INLINE_BYTES: Final = 64 << 10
@@ -272,13 +272,13 @@ class ReplicaDatabase:
         if self._file is not None:  # otherwise the directory may already belong to the next process
             self._file.discard()
 
-    async def check(self, actor: str, region: str) -> CopyCheck:
+    async def check(self, actor: str, region: str) -> FileCheck:
         """Read the whole database file and check it. Raise `Unreachable` if it is not open."""
         file = self._file
         if file is None or self.closing:
             raise Unreachable(actor, "the replica has not opened its database file yet")
 
-        def check() -> CopyCheck:
+        def check() -> FileCheck:
             with contextlib.closing(
                 Engine.replica_reader(str(file.database), self._settings.config, READER_EXTENSIONS)
             ) as engine:

@@ -9,7 +9,7 @@ from typing import Final
 
 from raylite.policies.query import Rows, Statement
 from raylite.policies.read_counts import FASTEST_EXPONENT, OTHER_STATEMENTS, REPORTED_STATEMENTS, ReadCounts
-from raylite.policies.status import Tally
+from raylite.policies.status import StatementTotals
 
 _FAST_MS: Final = 1000 * 2.0**FASTEST_EXPONENT
 
@@ -49,6 +49,6 @@ class ReadCounter:
         return counts
 
 
-def _new_tally(counts: ReadCounts, sql: str) -> Tally:
+def _new_tally(counts: ReadCounts, sql: str) -> StatementTotals:
     key = sql if len(counts.statements) < REPORTED_STATEMENTS else OTHER_STATEMENTS
-    return counts.statements.setdefault(key, Tally())
+    return counts.statements.setdefault(key, StatementTotals())

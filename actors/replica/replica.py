@@ -54,7 +54,7 @@ from raylite.policies.errors import (
 from raylite.policies.features.transfer import CloseTransfer, OpenExport, ReadExport
 from raylite.policies.query import Answer, Failure, Query, Watch
 from raylite.policies.read_counts import ReadCounts
-from raylite.policies.status import ActorStatus, CopyCheck
+from raylite.policies.status import ActorStatus, FileCheck
 from raylite.policies.system import ReplicaConfig, Settings, primary_name, replica_name
 
 
@@ -319,7 +319,7 @@ class Replica(Service):
         await self._local.close()
         await self.hosting.release()
 
-    async def check(self) -> CopyCheck:
+    async def check(self) -> FileCheck:
         """Read the whole database file and check it. Raise `Unreachable` if it is not open yet."""
         return await self._local.check(self.name, self.region)
 

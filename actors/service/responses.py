@@ -19,7 +19,7 @@ from raylite.policies.lru import SqlCache
 from raylite.policies.query import Answer, Failure, Query, to_failure
 from raylite.policies.read_counts import FASTEST_EXPONENT, OTHER_STATEMENTS, ReadCounts
 from raylite.policies.sql.fingerprints import without_literals
-from raylite.policies.status import Tally, Work
+from raylite.policies.status import StatementTotals, Work
 
 _EXPONENTS: Final = range(FASTEST_EXPONENT, 7)
 """The histogram's bucket bounds in seconds are 2 to these powers, from 0.24 ms to 64 s."""
@@ -39,8 +39,8 @@ class Responder:
         self._actor, self._region, self._primary = actor, region, primary
         self.work = Work()
         self._durations: Counter[int] = Counter()
-        self.tallies: dict[str, Tally] = {}
-        self._tally_by_sql: SqlCache[Tally] = SqlCache(limits.SQL_CACHE_ENTRIES)
+        self.tallies: dict[str, StatementTotals] = {}
+        self._tally_by_sql: SqlCache[StatementTotals] = SqlCache(limits.SQL_CACHE_ENTRIES)
         self._tallied_texts = limits.STATS_STATEMENTS
         self._host: Responder | None = None
 
@@ -129,14 +129,14 @@ class Responder:
         work.queries += 1
         work.seconds += seconds
 
-    def _tally(self, sql: str) -> Tally:
+    def _tally(self, sql: str) -> StatementTotals:
         """Find or create the statistics of a SQL statement that is not cached."""
         text = without_literals(sql.strip()[: limits.STATS_SQL_CHARACTERS])
         if text not in self.tallies and len(self.tallies) >= self._tallied_texts:
             longest = nlargest(self._tallied_texts // 2, self.tallies.items(), lambda one: one[1].ms)
             self.tallies = dict(longest)
             self._tally_by_sql.clear()
-        tally = self.tallies.setdefault(text, Tally())
+        tally = self.tallies.setdefault(text, StatementTotals())
         if self._host is None or len(sql) <= limits.STATS_SQL_CHARACTERS:
             self._tally_by_sql.put(sql, tally)
         return tally

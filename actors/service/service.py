@@ -27,7 +27,7 @@ from raylite.policies.errors import Error, Unreachable
 from raylite.policies.hosting import HOST_PREFIX, is_copy
 from raylite.policies.port_range import parse_port_range
 from raylite.policies.query import Failure, Query, to_failure
-from raylite.policies.status import ActorStatus, Tally, UnderWay
+from raylite.policies.status import ActorStatus, QueryInFlight, StatementTotals
 from raylite.policies.system import Settings, database_of
 
 Hold = Callable[[Coroutine[object, object, None]], object]
@@ -182,7 +182,7 @@ class Service:
         """Return the actor's status."""
         return ActorStatus(self.name, "", self.region, os.getpid(), "")
 
-    async def insights(self) -> dict[str, Tally]:
+    async def insights(self) -> dict[str, StatementTotals]:
         """Return the statistics of each statement since the process started."""
         return {**self.served.tallies}  # Ray pickles it on another thread
 
@@ -194,11 +194,12 @@ class Service:
         """Return the queries in progress with their arrival times."""
         return ()
 
-    async def queries(self) -> list[UnderWay]:
+    async def queries(self) -> list[QueryInFlight]:
         """Return the queries in progress for `raylite queries`."""
         now = boottime()
         return [
-            UnderWay(one.number, self.name, _first_sql(one), now - came) for one, came in self.under_way()
+            QueryInFlight(one.number, self.name, _first_sql(one), now - came)
+            for one, came in self.under_way()
         ]
 
     async def cancel(self, number: int) -> None:

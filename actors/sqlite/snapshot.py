@@ -19,7 +19,7 @@ from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Overloaded, Unreachable
-from raylite.policies.status import CopyCheck
+from raylite.policies.status import FileCheck
 
 _STEP_PAGES: Final = 256
 _CLOSE_POLL_SECONDS: Final = 0.01
@@ -185,7 +185,7 @@ def _number(connection: Connection, sql: str) -> int:
     raise AssertionError(f"{sql} returns a number")
 
 
-def check_file(engine: Engine, actor: str, region: str, position: Bookmark) -> CopyCheck:
+def check_file(engine: Engine, actor: str, region: str, position: Bookmark) -> FileCheck:
     """Digest and check every page of a primary's or replica's file, which must be at `position`."""
     pages, digest = engine.digest()
-    return CopyCheck(actor, region, str(position), pages, digest, tuple(engine.integrity_check()))
+    return FileCheck(actor, region, str(position), pages, digest, tuple(engine.integrity_check()))

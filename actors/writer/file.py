@@ -42,7 +42,7 @@ from raylite.policies.errors import (
 )
 from raylite.policies.query import Query
 from raylite.policies.quorum import Members
-from raylite.policies.status import CopyCheck
+from raylite.policies.status import FileCheck
 
 _FIRST_PAUSE: Final = 0.0002
 _LONGEST_PAUSE: Final = 0.02
@@ -257,7 +257,7 @@ class PrimaryFile:
         self._wal.checkpointed()
         return self._wal.size
 
-    def check(self, actor: str, region: str) -> CopyCheck:
+    def check(self, actor: str, region: str) -> FileCheck:
         """Check the whole database file in one read transaction."""
         return check_file(self.engine, actor, region, self._entry_writer.tail)
 

@@ -28,7 +28,7 @@ from raylite.actors.ports.rpc import remote
 from raylite.actors.primary.primary import Primary
 from raylite.policies import limits
 from raylite.policies.errors import DatabaseExists, Error
-from raylite.policies.status import ActorStatus, CopyCheck
+from raylite.policies.status import ActorStatus, FileCheck
 from raylite.router.cli import dataset, progress
 from raylite.router.cli.progress import steps
 from raylite.router.cli.wording import counted
@@ -191,21 +191,21 @@ async def _run_clients(console: Console, databases: Sequence[AsyncDatabase], sec
     return tally
 
 
-async def _check_copies(actors: Sequence[str]) -> list[CopyCheck]:
+async def _check_copies(actors: Sequence[str]) -> list[FileCheck]:
     """Every copy at one bookmark: nobody writes any more, so all of them get there; a copy that cannot is left out."""
-    copies: list[CopyCheck] = []
+    copies: list[FileCheck] = []
     async with asyncio.timeout(CHECK_SECONDS):
         while True:
             # A replica has the same method as a primary.
             checks = [remote(Primary, ray_calls.call, actor, CHECK_SECONDS).check() for actor in actors]
             found = await asyncio.gather(*checks, return_exceptions=True)
-            copies = [one for one in found if isinstance(one, CopyCheck)]
+            copies = [one for one in found if isinstance(one, FileCheck)]
             if len({one.bookmark for one in copies}) == 1:
                 return copies
             await asyncio.sleep(limits.RETRY_SECONDS)
 
 
-def _differences(copies: Sequence[CopyCheck], expected: int) -> list[str]:
+def _differences(copies: Sequence[FileCheck], expected: int) -> list[str]:
     """What is wrong with the copies: one is away, damaged, or unlike the others."""
     found = [f"{one.actor} is corrupt: {'; '.join(one.problems)}" for one in copies if one.problems]
     if len(copies) != expected:
@@ -215,7 +215,7 @@ def _differences(copies: Sequence[CopyCheck], expected: int) -> list[str]:
     return found
 
 
-def _conclusion(tally: Tally, copies: Sequence[CopyCheck]) -> str:
+def _conclusion(tally: Tally, copies: Sequence[FileCheck]) -> str:
     return (
         f"All checks passed for {counted(tally.handed_on, 'write')}. Every session read its own write. "
         f"Reads from another region: {tally.plain_stale:,} stale without the bookmark, 0 stale with the bookmark. "
@@ -229,14 +229,14 @@ def live(tally: Tally) -> RenderableType:
 
 
 def report(
-    console: Console, tally: Tally, statuses: Sequence[ActorStatus], copies: Sequence[CopyCheck]
+    console: Console, tally: Tally, statuses: Sequence[ActorStatus], copies: Sequence[FileCheck]
 ) -> None:
     """Everything that was seen, then the copies."""
     console.print(_promises(tally), _regions(tally), _lags(statuses), _copies(copies))
 
 
 def as_text(
-    tally: Tally, statuses: Sequence[ActorStatus], copies: Sequence[CopyCheck], failings: Sequence[str]
+    tally: Tally, statuses: Sequence[ActorStatus], copies: Sequence[FileCheck], failings: Sequence[str]
 ) -> str:
     """The same for scripts."""
     facts = {
@@ -301,7 +301,7 @@ def _lags(statuses: Sequence[ActorStatus]) -> Table:
     return table
 
 
-def _copies(copies: Sequence[CopyCheck]) -> Table:
+def _copies(copies: Sequence[FileCheck]) -> Table:
     table = Table(
         "actor", "bookmark", "pages", "digest", "integrity", title="Check of the primary and the replicas"
     )

@@ -16,7 +16,7 @@ from raylite.actors.ports.rpc import remote
 from raylite.actors.service.service import Service
 from raylite.policies.errors import Error
 from raylite.policies.query import OwnSql
-from raylite.policies.status import Tally
+from raylite.policies.status import StatementTotals
 from raylite.router.cli.indexes import helping
 from raylite.router.cli.wording import MEASURES
 from raylite.router.client import api
@@ -28,7 +28,7 @@ from raylite.router.execution.background import background
 _SCHEMA: Final = "SELECT name, sql FROM sqlite_schema WHERE sql IS NOT NULL ORDER BY rowid"
 
 
-class Insight(Tally):
+class Insight(StatementTotals):
     """A text's tally. scans: what SQLite would read from end to end for it, as its query plan says; index: the
     statement that makes an index with which it would not, if there is one.
     """
@@ -44,14 +44,14 @@ def insights(name: str, by: str = MEASURES[0], count: int = 50) -> list[Insight]
     return explained(together(background.run(_tallies(database.info())), by, count), database)
 
 
-async def _tallies(info: DatabaseInfo) -> list[Mapping[str, Tally]]:
+async def _tallies(info: DatabaseInfo) -> list[Mapping[str, StatementTotals]]:
     """Those of all copies that answer."""
     asked = [remote(Service, call, one).insights() for one in running_actors(info)]
     found = await asyncio.gather(*asked, return_exceptions=True)
     return [one for one in found if not isinstance(one, BaseException)]
 
 
-def together(copies: Iterable[Mapping[str, Tally]], by: str, count: int) -> list[Insight]:
+def together(copies: Iterable[Mapping[str, StatementTotals]], by: str, count: int) -> list[Insight]:
     """The texts that come first by that measure, of all copies together."""
     found: defaultdict[str, Insight] = defaultdict(Insight)
     for copy in copies:

@@ -19,7 +19,7 @@ from raylite.policies.bookmark import Bookmark
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.config import format_setting
 from raylite.policies.rebuilt import RebuiltDatabase
-from raylite.policies.status import ActorStatus, UnderWay
+from raylite.policies.status import ActorStatus, QueryInFlight
 from raylite.router.cli.cluster import Recovered, RecoveredDatabase
 from raylite.router.cli.escaping import escape
 from raylite.router.cli.insights import Insight
@@ -132,7 +132,7 @@ def insights(found: Sequence[Insight], *, as_json: bool) -> None:
     console.print(shown)
 
 
-def queries(found: Sequence[UnderWay], *, as_json: bool) -> None:
+def queries(found: Sequence[QueryInFlight], *, as_json: bool) -> None:
     """One line each."""
     rows = [
         {

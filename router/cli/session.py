@@ -28,7 +28,7 @@ from raylite.policies.placement.node_report import NodeReport
 from raylite.policies.placement.replication import Replication
 from raylite.policies.rebuilt import RebuiltDatabase
 from raylite.policies.restarts import Restart
-from raylite.policies.status import ActorStatus, DrainStatus, Restored, UnderWay, Verified
+from raylite.policies.status import ActorStatus, DrainStatus, QueryInFlight, Restored, Verified
 from raylite.policies.system import REGISTRY
 from raylite.router.admin.followers import rebalance, recover, replace_follower
 from raylite.router.cli import migrations, output
@@ -104,11 +104,11 @@ class CliSession:
         """As `system`, with each host's busiest matching guests and the guests of the named databases."""
         return background.run(self._activity(pattern, tuple(names)))
 
-    def queries(self) -> list[UnderWay]:
+    def queries(self) -> list[QueryInFlight]:
         """What all copies have been asked and have not answered, the longest first; each query once."""
         return background.run(self._queries())
 
-    def cancel(self, number: int) -> UnderWay:
+    def cancel(self, number: int) -> QueryInFlight:
         """Ends a query, and returns what it was; raises `QueryNotFound`."""
         return background.run(self._cancel(number))
 
@@ -246,7 +246,7 @@ class CliSession:
     ) -> bool:
         return await migrations.apply(await api.connect_async(name), migration, progress)
 
-    async def _queries(self) -> list[UnderWay]:
+    async def _queries(self) -> list[QueryInFlight]:
         overview = await remote(Registry, ray_calls.call, REGISTRY, limits.START_SECONDS).overview()
         copies = [one for one in overview.actors if is_copy(one) or one.startswith(HOST_PREFIX)]
         asked = [remote(Service, ray_calls.call, one, limits.STATUS_SECONDS).queries() for one in copies]
@@ -256,7 +256,7 @@ class CliSession:
         runs = {one.number or id(one): one for one in sorted(found, key=attrgetter("seconds"), reverse=True)}
         return [*runs.values()]
 
-    async def _cancel(self, number: int) -> UnderWay:
+    async def _cancel(self, number: int) -> QueryInFlight:
         for one in await self._queries():
             if one.number == number:
                 await remote(Service, ray_calls.call, one.actor).cancel(number)

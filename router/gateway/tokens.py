@@ -16,8 +16,8 @@ from raylite.policies.tokens import (
     SECRET_BYTES,
     Scope,
     Token,
-    digest_of,
-    text_of,
+    format_token,
+    secret_digest,
     token_name,  # fmt: skip
 )
 
@@ -55,7 +55,7 @@ async def create(name: str, scope: Scope, database: str = "", days: float = 0.0)
     token = Token(
         secrets.token_hex(ID_BYTES),
         token_name(name),
-        digest_of(secret),
+        secret_digest(secret),
         scope,
         database_id,
         now_us,
@@ -63,7 +63,7 @@ async def create(name: str, scope: Scope, database: str = "", days: float = 0.0)
     )
     with changing(f"token {name!r}"):
         await ray_calls.peers.registry().add_token(token)
-    return token, text_of(token.token_id, secret)
+    return token, format_token(token.token_id, secret)
 
 
 async def all_tokens() -> list[Token]:

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Sequence
 
 from raylite.policies import limits
 from raylite.policies.errors import DatabaseNotFound, Error, InvalidName, Overloaded, Unreachable
-from raylite.policies.tokens import Scope, Token, parts_of
+from raylite.policies.tokens import Scope, Token, parse_token
 from raylite.router.http.ports import Leave
 
 _MIN_REFRESH_SECONDS = 0.2
@@ -48,7 +48,7 @@ class TokenAuthorizer:
 
     async def check(self, token: str, scope: Scope, database: str) -> Leave | None:
         """Return a `Leave` if the token is valid and has the scope for the database, and None otherwise."""
-        parts = parts_of(token)
+        parts = parse_token(token)
         if parts is not None and parts[0] not in self._tokens:
             await self._refresh(parts[0])
         valid = self.valid_token(token)
@@ -65,7 +65,7 @@ class TokenAuthorizer:
 
     def valid_token(self, text: str) -> Token | None:
         """Return the cached token that `text` proves, or None if it is unknown, wrong or expired."""
-        parts = parts_of(text)
+        parts = parse_token(text)
         token = self._tokens.get(parts[0]) if parts else None
         return token if parts and token and token.accepts(parts[1], time.time_ns() // 1000) else None
 

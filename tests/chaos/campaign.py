@@ -21,7 +21,7 @@ import raylite
 from raylite.actors.cluster import ray_calls
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Unreachable
-from raylite.policies.status import ActorStatus, CopyCheck, Verified
+from raylite.policies.status import ActorStatus, FileCheck, Verified
 from raylite.policies.system import REGISTRY
 
 HEAL_SECONDS = 60.0
@@ -159,7 +159,7 @@ async def _keep_awake(databases: Sequence[raylite.AsyncDatabase]) -> None:
 async def _compared(name: str) -> list[str]:
     """What is wrong with the copies; raises an `Error` if some do not answer, or are not at one bookmark yet."""
     actors = [f"primary:{name}", *(f"replica:{name}:{one}" for one in REGIONS)]
-    found: list[CopyCheck] = await asyncio.gather(
+    found: list[FileCheck] = await asyncio.gather(
         *(ray_calls.call(one, "check", seconds=10) for one in actors)
     )
     bookmarks = sorted({one.bookmark for one in found})

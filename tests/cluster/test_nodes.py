@@ -16,7 +16,7 @@ from tests.cluster.writers import Writers
 
 import raylite
 from raylite.actors.cluster import ray_calls
-from raylite.policies.status import CopyCheck, Overview
+from raylite.policies.status import FileCheck, Overview
 from raylite.router.execution.background import background
 
 REGIONS = ("enam", "weur", "apac")
@@ -41,7 +41,7 @@ async def tolerates(losses: int) -> bool:
 async def copies_agree() -> bool:
     asked = [ray_calls.call(actor, "check", seconds=10) for actor in COPIES]
     found = await asyncio.gather(*asked, return_exceptions=True)
-    whole = [one for one in found if isinstance(one, CopyCheck) and not one.problems]
+    whole = [one for one in found if isinstance(one, FileCheck) and not one.problems]
     return len(whole) == len(COPIES) and len({(one.bookmark, one.digest) for one in whole}) == 1
 
 

@@ -18,7 +18,7 @@ from raylite.actors.startup.data_directory import DataDirectory
 from raylite.actors.storage.files import RealFiles
 from raylite.policies.errors import NotAllowed
 from raylite.policies.quorum import Members
-from raylite.policies.tokens import parts_of
+from raylite.policies.tokens import parse_token
 from raylite.policies.versions import DATA_FORMAT
 from raylite.router.client.admin import open_handle
 
@@ -50,7 +50,9 @@ def test_data_directory_opens_whole(release, fixture, tmp_path):
                 assert await past.prepare(READ).raw() == rows_of(moment["sql"])
         tokens = {one.scope.value: one for one in await world.ask("tokens")}
         assert tokens.keys() == expected["tokens"].keys()
-        assert all(tokens[scope].accepts(parts_of(text)[1], 0) for scope, text in expected["tokens"].items())
+        assert all(
+            tokens[scope].accepts(parse_token(text)[1], 0) for scope, text in expected["tokens"].items()
+        )
         for database in found.values():
             await database.prepare(NEW_ROW).run()
             assert not (await database.verify()).problems

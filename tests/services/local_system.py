@@ -102,16 +102,16 @@ class LocalRegistrar:
         names = [name for name in self._around.services if name.startswith("follower:")]
         return next((name for name in names if name not in (*beside, *without)), "")
 
-    async def note_members(self, database_id: str, members: Members) -> None:
+    async def record_members(self, database_id: str, members: Members) -> None:
         self._around.members[database_id] = members
 
     async def members_of(self, database_id: str) -> Members | None:
         return self._around.members.get(database_id)
 
-    async def held_by_others(self, follower: str, database_ids: Sequence[str]) -> Sequence[str]:
+    async def former_memberships(self, follower: str, database_ids: Sequence[str]) -> Sequence[str]:
         return ()
 
-    async def rest(self, database_id: str) -> bool:
+    async def hibernate_if_idle(self, database_id: str) -> bool:
         self._around.resting.append(database_id)
         return False
 

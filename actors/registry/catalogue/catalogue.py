@@ -118,7 +118,7 @@ class Catalogue:
             entry.database_id,
         )
 
-    async def note_members(self, database_id: str, members: Members) -> None:
+    async def record_members(self, database_id: str, members: Members) -> None:
         """Store the members of an active database. In any other state, the update comes from a deposed primary."""
         update = "UPDATE databases SET members = ?1 WHERE id = ?2 AND members != ?1 AND state = 'active'"
         await self.run(update, _encode_members(members), database_id)

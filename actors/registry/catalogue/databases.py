@@ -90,12 +90,12 @@ class Databases:
         async with self.locked(entry.name):
             yield await self.get(entry.name, entry.database_id)
 
-    async def note_members(self, database_id: str, members: Members) -> None:
+    async def record_members(self, database_id: str, members: Members) -> None:
         """Store the members that a primary reports. This needs no lock, because the members are only a hint."""
         entry = self.awake.by_id(database_id)
         if entry is not None and entry.members == members:
             return
-        await self.catalogue.note_members(database_id, members)
+        await self.catalogue.record_members(database_id, members)
         entry = self.awake.by_id(database_id)
         if entry is not None and entry.state is DatabaseState.ACTIVE:
             self.awake.put(entry.name, msgspec.structs.replace(entry, members=members))

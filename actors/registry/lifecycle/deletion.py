@@ -59,7 +59,7 @@ class Deletion:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(limits.LAST_UPLOAD_SECONDS):
                 while True:
-                    until = boottime() + limits.SETTLED_SECONDS / 2
+                    until = boottime() + limits.QUIESCED_RESTART_SECONDS / 2
                     try:
                         current = self._databases.awake.by_id(entry.database_id)
                         if current is None:  # it has hibernated or been deleted, so the caller looks again

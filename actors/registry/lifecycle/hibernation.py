@@ -86,7 +86,9 @@ class Hibernation:
         members = await quiesce(self._cluster, entry, idle_seconds, compacts=compacts)
         if members is None:
             return False
-        until = boottime() + limits.SETTLED_SECONDS / 2  # later, the primary restarts and accepts writes
+        until = (
+            boottime() + limits.QUIESCED_RESTART_SECONDS / 2
+        )  # later, the primary restarts and accepts writes
         async with self._databases.locked_entry(entry) as now:
             is_same_primary = self._reconciler.primary_instance(entry.name) is instance
             if boottime() >= until or not is_same_primary or now.state is not DatabaseState.ACTIVE:

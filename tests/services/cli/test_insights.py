@@ -5,7 +5,7 @@ import re
 import pytest
 from tests.services.python_system import PythonSystem
 
-from raylite.policies.status import Tally
+from raylite.policies.status import StatementTotals
 from raylite.router.cli.indexes import helping
 from raylite.router.cli.insights import explained, together
 
@@ -20,11 +20,15 @@ def test_the_texts_that_cost_most_come_first_with_what_they_scan(served: PythonS
     )
     copies = [
         {
-            whole: Tally(2, 5.0, 4.0, 20, 0, 1),
-            single: Tally(9, 1.0, 0.5, 9, 0, 9),
-            f"EXPLAIN {whole}": Tally(1, 99.0),
+            whole: StatementTotals(2, 5.0, 4.0, 20, 0, 1),
+            single: StatementTotals(9, 1.0, 0.5, 9, 0, 9),
+            f"EXPLAIN {whole}": StatementTotals(1, 99.0),
         },
-        {whole: Tally(1, 3.0, 3.0, 10, 0, 1), joined: Tally(1, 7.5, 7.5), gone: Tally(1, 0.1, 0.1)},
+        {
+            whole: StatementTotals(1, 3.0, 3.0, 10, 0, 1),
+            joined: StatementTotals(1, 7.5, 7.5),
+            gone: StatementTotals(1, 0.1, 0.1),
+        },
     ]
     found = explained(together(copies, "ms", 4), served.database("enam"))
     assert [one.text for one in found] == [whole, joined, single, gone]

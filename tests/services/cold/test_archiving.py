@@ -38,7 +38,7 @@ from raylite.policies.errors import (
 )
 from raylite.policies.limits import COLD_WAITING_BYTES
 from raylite.policies.query import Mode, Query, Statement
-from raylite.policies.status import ActorStatus, CopyCheck
+from raylite.policies.status import ActorStatus, FileCheck
 
 
 class ColdSystem(LocalSystem):
@@ -367,7 +367,7 @@ def test_a_restore_is_a_write_that_replicas_and_sessions_follow_and_that_can_be_
             checks[:] = [await one.check() for one in copies]
             return len({one.bookmark for one in checks}) == 1
 
-        checks = list[CopyCheck]()
+        checks = list[FileCheck]()
         await until(at_one_bookmark)  # the replica may have passed its queries on to the primary
         assert len({one.digest for one in checks}) == 1
         assert not any(one.problems for one in checks)

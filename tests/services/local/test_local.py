@@ -310,7 +310,7 @@ def test_a_database_whose_deletion_fails_answers_again(
             patched.setattr(Catalogue, "delete", refuse)
             with pytest.raises(Unreachable):
                 await world.ask("delete", "shop")
-        async with asyncio.timeout(limits.SETTLED_SECONDS / 2):
+        async with asyncio.timeout(limits.QUIESCED_RESTART_SECONDS / 2):
             assert await world.rows(shop) == {1}
 
     run(tmp_path, case)

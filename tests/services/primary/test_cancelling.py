@@ -18,7 +18,7 @@ from raylite.actors.writer.file import JobResult, PrimaryFile
 from raylite.policies import limits
 from raylite.policies.errors import Cancelled, PartlyApplied, TransactionLost
 from raylite.policies.query import Query, Statement
-from raylite.policies.status import UnderWay
+from raylite.policies.status import QueryInFlight
 from raylite.router.client.database import AsyncDatabase
 from raylite.router.http.ports import Target
 from raylite.router.http.request_session import RequestSession
@@ -41,7 +41,7 @@ def run(tmp_path: Path, scenario: Scenario) -> None:
     asyncio.run(whole())
 
 
-async def found(system: LocalSystem) -> tuple[Service, UnderWay]:
+async def found(system: LocalSystem) -> tuple[Service, QueryInFlight]:
     """A query that has been under way for a while, and who runs it."""
     for _ in itertools.count():
         for service in (*system.around.services.values(),):

@@ -25,7 +25,7 @@ from raylite.policies.errors import (
     Unreachable,
 )
 from raylite.policies.query import Answer, Mode
-from raylite.policies.status import CopyCheck
+from raylite.policies.status import FileCheck
 
 PRIMARY = "primary:shop"
 Case = Callable[[LocalSystem], Coroutine[object, object, None]]
@@ -60,7 +60,7 @@ async def until(condition: Callable[[], Awaitable[bool]], seconds: float = 10.0)
 async def copies_agree(*services: Primary | Replica) -> None:
     async def same() -> bool:
         checks = await asyncio.gather(*(one.check() for one in services), return_exceptions=True)
-        whole = [one for one in checks if isinstance(one, CopyCheck) and not one.problems]
+        whole = [one for one in checks if isinstance(one, FileCheck) and not one.problems]
         return len(whole) == len(services) and len({(one.bookmark, one.digest) for one in whole}) == 1
 
     await until(same)

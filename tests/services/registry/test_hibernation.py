@@ -127,13 +127,13 @@ def test_an_idle_database_is_settled_then_its_actors_end_and_routers_are_told(tm
         await world.create("a")
         await world.create("b")
         hibernating(world)
-        assert await world.now.rest(await id_of(world, "a"))
+        assert await world.now.hibernate_if_idle(await id_of(world, "a"))
         done = [one for one in world.cluster.done if one[0] in ("quiesce", "kill")]
         assert (done[0], sorted(killed(world))) == (("quiesce", "primary:a"), ACTORS)
         assert list(world.cluster.table.routes) == ["b"]
         asleep = await world.now.lookup("a")
         assert (asleep.asleep, asleep.members) == (True, world.cluster.settles)
-        await world.now.note_members(
+        await world.now.record_members(
             asleep.database_id, Members((Member("follower:0", "of a former primary"),))
         )
         assert (await world.now.lookup("a")).members == world.cluster.settles
@@ -149,7 +149,9 @@ def test_what_is_in_use_or_not_safe_stays_awake(tmp_path: Path, why: str) -> Non
         world.cluster.idle_seconds -= why == "a copy was used"
         if why == "it cannot quiesce":
             world.cluster.settles = None
-        assert not await world.now.rest("0" * 32 if why == "it is unknown" else await id_of(world, "a"))
+        assert not await world.now.hibernate_if_idle(
+            "0" * 32 if why == "it is unknown" else await id_of(world, "a")
+        )
         assert (killed(world), (await world.now.lookup("a")).asleep) == ([], False)
 
     run(tmp_path, case)
@@ -167,7 +169,7 @@ def test_a_registry_that_dies_before_it_ends_the_actors_leaves_nobody_awake(tmp_
         world.cluster.settles = (await world.now.lookup("a")).members
         world.cluster.on_kill = dies
         with pytest.raises(Unreachable):
-            await world.now.rest(await id_of(world, "a"))
+            await world.now.hibernate_if_idle(await id_of(world, "a"))
         await world.system.end(REGISTRY)
         del world.cluster.on_kill
         world.cluster.done.clear()
@@ -277,7 +279,7 @@ def test_an_idle_primary_asks_for_rest_and_gives_everything_up_when_it_is_told_t
 def test_one_that_settled_and_is_not_ended_starts_anew(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "SETTLED_SECONDS", 0.2)
+    monkeypatch.setattr(limits, "QUIESCED_RESTART_SECONDS", 0.2)
 
     async def case(system: LocalSystem, primary: Primary) -> None:
         await system.query("primary:shop", "CREATE TABLE t (a)")
@@ -301,7 +303,7 @@ def test_one_that_settled_and_is_not_ended_starts_anew(
 def test_without_a_time_a_primary_never_asks_for_rest(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "SETTLED_SECONDS", 0.01)
+    monkeypatch.setattr(limits, "QUIESCED_RESTART_SECONDS", 0.01)
 
     async def case(system: LocalSystem, primary: Primary) -> None:
         await system.query("primary:shop", "CREATE TABLE t (a)")
@@ -333,8 +335,8 @@ def test_database_stays_awake_while_rays_head_is_down(tmp_path: Path) -> None:
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(world.cluster, "nodes", no_head)
             with pytest.raises(Unreachable):
-                await world.now.rest(await id_of(world, "a"))
+                await world.now.hibernate_if_idle(await id_of(world, "a"))
         assert ("quiesce", "primary:a") not in world.cluster.done
-        assert await world.now.rest(await id_of(world, "a"))
+        assert await world.now.hibernate_if_idle(await id_of(world, "a"))
 
     run(tmp_path, case)

@@ -179,8 +179,8 @@ def test_a_follower_is_told_to_let_go_only_of_databases_that_others_hold(tmp_pat
         entry = await world.now.create("a", "weur", "enam", "auto")
         assert entry.members is not None
         for member in entry.members.current:
-            assert await world.now.held_by_others(member.follower, [entry.database_id]) == ()
-        assert await world.now.held_by_others("follower:77", [entry.database_id]) == (entry.database_id,)
+            assert await world.now.former_memberships(member.follower, [entry.database_id]) == ()
+        assert await world.now.former_memberships("follower:77", [entry.database_id]) == (entry.database_id,)
 
     run(tmp_path, case)
 

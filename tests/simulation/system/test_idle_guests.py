@@ -251,7 +251,7 @@ def test_hibernation_trims_and_a_wake_takes_two_round_trips() -> None:
 
 def test_settled_guest_that_is_not_closed_asks_for_a_restart() -> None:
     async def use(world: World) -> None:
-        limits.SETTLED_SECONDS = 2.0
+        limits.QUIESCED_RESTART_SECONDS = 2.0
         await world.rest(1.0)
         database_id = world.configs["shop"].database_id
         assert await world.call(HOST, "call_guest", "primary:shop", "quiesce", database_id, 0.5, False)

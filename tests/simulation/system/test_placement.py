@@ -157,8 +157,8 @@ def test_follower_learns_that_an_idle_guest_does_not_need_it():
         await asyncio.sleep(15)
         entry = await ask(driver, "lookup", "a")
         ids, member = (entry.database_id,), entry.members.current[0].follower
-        assert await ask(driver, "held_by_others", member, ids) == ()
-        assert await ask(driver, "held_by_others", "follower:77", ids) == ids
+        assert await ask(driver, "former_memberships", member, ids) == ()
+        assert await ask(driver, "former_memberships", "follower:77", ids) == ids
 
     used(use, config=SHARED)
 
@@ -412,7 +412,7 @@ def test_guest_serves_again_soon_if_the_registry_dies_during_its_hibernation():
         hibernation.quiesce = die
         await until(lambda: settled)
         assert settled[0] is not None
-        async with asyncio.timeout(limits.SETTLED_SECONDS / 2):
+        async with asyncio.timeout(limits.QUIESCED_RESTART_SECONDS / 2):
             await insert(database, 1)
 
     used(use, config=SHARED, rest_seconds=5.0)

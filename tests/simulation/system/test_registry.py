@@ -154,7 +154,7 @@ def test_undelete_keeps_writes_acknowledged_during_a_delayed_deletion(
         await settled.wait()
         async with databases.locked("shop"):
             system.kill(primary_name("shop"))  # as it would do by itself
-            await asyncio.sleep(limits.SETTLED_SECONDS + 2)
+            await asyncio.sleep(limits.QUIESCED_RESTART_SECONDS + 2)
             await insert_many(database, range(20))
         await asyncio.sleep(1)
         await (deleting or delete())

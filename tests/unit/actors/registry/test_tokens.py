@@ -14,7 +14,7 @@ from tests.unit.catalogue_database import CatalogueDatabase
 from raylite.actors.registry.catalogue.tokens import TokenStore
 from raylite.policies import limits
 from raylite.policies.errors import DatabaseNotFound, NotAllowed, Overloaded, ParameterError, Unreachable
-from raylite.policies.tokens import Scope, Token, digest_of, parts_of, text_of, token_name
+from raylite.policies.tokens import Scope, Token, format_token, parse_token, secret_digest, token_name
 from raylite.router.http.ports import Leave
 from raylite.router.http.tokens import TokenAuthorizer
 
@@ -27,8 +27,8 @@ def made(
 ) -> tuple[Token, str]:
     """A token and its text."""
     token_id, secret = secrets.token_hex(8), secrets.token_hex(32)
-    token = Token(token_id, name, digest_of(secret), scope, database_id, 1, expires_us)
-    return token, text_of(token_id, secret)
+    token = Token(token_id, name, secret_digest(secret), scope, database_id, 1, expires_us)
+    return token, format_token(token_id, secret)
 
 
 class System:
@@ -73,7 +73,7 @@ def test_scopes_include_those_before_them() -> None:
 def test_a_token_lets_through_whoever_has_its_secret_until_it_expires() -> None:
     now_us = time.time_ns() // 1000
     token, text = made("app", expires_us=now_us + 1_000_000)
-    parts = parts_of(text)
+    parts = parse_token(text)
     assert parts is not None
     assert token.accepts(parts[1], now_us)
     assert not token.accepts(parts[1], now_us + 1_000_000)
@@ -86,7 +86,7 @@ def test_a_token_lets_through_whoever_has_its_secret_until_it_expires() -> None:
     "text", ["", "Bearer", "raylite_", "raylite_" + "0" * 16, "é" * 100, "raylite_x_y\n"]
 )
 def test_what_is_no_token_is_none(text: str) -> None:
-    assert parts_of(text) is None
+    assert parse_token(text) is None
     run(lambda: _refused(System(), text))
 
 

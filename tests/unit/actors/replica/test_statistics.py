@@ -14,7 +14,7 @@ from raylite.policies.bookmark import origin
 from raylite.policies.errors import Unreachable
 from raylite.policies.query import Rows, Statement, StatementMeta
 from raylite.policies.read_counts import REPORTED_STATEMENTS
-from raylite.policies.status import ActorStatus, Tally, with_current_lag
+from raylite.policies.status import ActorStatus, StatementTotals, with_current_lag
 from raylite.router.transport import read_reports
 
 
@@ -30,7 +30,10 @@ def test_reported_reads_reach_totals_histogram_and_insights():
     responder.count_reads(counter.take())
     assert (responder.work.queries, responder.work.rows_read) == (2, 9)
     assert responder.work.seconds == pytest.approx(0.000875)
-    assert [*responder.tallies.values()] == [Tally(2, 0.375, 0.25, 6, 0, 4), Tally(1, 0.5, 0.5, 3, 0, 2)]
+    assert [*responder.tallies.values()] == [
+        StatementTotals(2, 0.375, 0.25, 6, 0, 4),
+        StatementTotals(1, 0.5, 0.5, 3, 0, 2),
+    ]
     buckets = [value for name, value, _ in responder.metrics() if name.endswith("_bucket")]
     assert (buckets[:3], buckets[-1]) == ([1, 1, 2], 2)
 

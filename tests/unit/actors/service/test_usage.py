@@ -26,7 +26,7 @@ from raylite.policies.query import (
     StatementMeta,
 )
 from raylite.policies.sql.fingerprints import without_literals
-from raylite.policies.status import ActorStatus, Tally
+from raylite.policies.status import ActorStatus, StatementTotals
 
 MARK = Bookmark(3, 14, b"four", bytes(12))
 ASKED = Query("id", Mode.RUN, (Statement("SELECT n FROM t WHERE n = 1"),), "", 1.0)
@@ -108,9 +108,9 @@ def test_what_texts_cost_is_counted_and_those_that_took_longest_are_kept(
             query = Query("id", Mode.RUN, (Statement(f"SELECT {name} FROM t WHERE n = {value}"),), "", 1.0)
             served.answer(query, Execution([Rows(("n",), [(1,)], did)], wrote=False), MARK, 999.0)
     texts = {name: served.tallies.get(f"SELECT {name} FROM t WHERE n = ?") for name in "abcde"}
-    assert texts["a"] == Tally(runs=6, ms=26.0, slowest_ms=7.0, rows_read=18, returned=6)
-    assert texts["c"] == Tally(runs=2, ms=18.0, slowest_ms=9.0, rows_read=6, returned=2)
-    assert texts["e"] == Tally(runs=2, ms=1.0, slowest_ms=0.5, rows_read=6, returned=2)
+    assert texts["a"] == StatementTotals(runs=6, ms=26.0, slowest_ms=7.0, rows_read=18, returned=6)
+    assert texts["c"] == StatementTotals(runs=2, ms=18.0, slowest_ms=9.0, rows_read=6, returned=2)
+    assert texts["e"] == StatementTotals(runs=2, ms=1.0, slowest_ms=0.5, rows_read=6, returned=2)
     assert texts["b"] is texts["d"] is None
 
 

@@ -17,7 +17,7 @@ from raylite.policies.errors import Unreachable
 from raylite.policies.hosting import GuestMissing
 from raylite.policies.patterns import containing, matches
 from raylite.policies.quorum import Members
-from raylite.policies.status import ActorStatus, Overview, UnderWay
+from raylite.policies.status import ActorStatus, Overview, QueryInFlight
 from raylite.router.cli import backup
 
 HOSTS = ("host:enam:0", "host:enam:1")
@@ -65,7 +65,7 @@ class Cluster:
         )
 
     def queries(self, actor):
-        return [UnderWay(0xAB, "primary:t-0001", "SELECT 1", 3.0)] if actor == HOSTS[1] else []
+        return [QueryInFlight(0xAB, "primary:t-0001", "SELECT 1", 3.0)] if actor == HOSTS[1] else []
 
     def cancel(self, actor, number):
         pass

@@ -12,7 +12,7 @@ from rich.console import Console
 
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import StatementError
-from raylite.policies.status import ActorStatus, UnderWay
+from raylite.policies.status import ActorStatus, QueryInFlight
 from raylite.router.cli import session
 from raylite.router.cli.insights import Insight
 from raylite.router.cli.output import names, note, problem, show, table
@@ -102,7 +102,7 @@ def test_data_is_shown_as_it_is_whatever_brackets_it_has(capsys: pytest.CaptureF
 
 def test_client_sql_cannot_control_the_terminal(capsys: pytest.CaptureFixture[str]) -> None:
     with kept_from_others():
-        queries([UnderWay(1, "primary:shop", "SELECT '\x1b[2J'", 1.0)], as_json=False)
+        queries([QueryInFlight(1, "primary:shop", "SELECT '\x1b[2J'", 1.0)], as_json=False)
     assert r"SELECT '\x1b[2J'" in capsys.readouterr().out
 
 
@@ -127,7 +127,7 @@ def test_no_report_prints_a_control_character(capsys: pytest.CaptureFixture[str]
 def test_reports_are_not_wrapped_or_shortened_in_a_pipe(capsys: pytest.CaptureFixture[str]) -> None:
     text = " ".join(["word"] * 100)
     with kept_from_others():
-        queries([UnderWay(1, "primary:shop", text, 1.0)], as_json=False)
+        queries([QueryInFlight(1, "primary:shop", text, 1.0)], as_json=False)
         insights([Insight(runs=1, text=text, index=text)], as_json=False)
         names("applied", [text], as_json=False)
         problem(StatementError(text))
