@@ -3,6 +3,9 @@
 export RAY_USAGE_STATS_ENABLED := "0"
 export RAY_USAGE_STATS_REPORT_URL := "disabled"
 
+# For suites that start Ray or other programs. A test's time limit includes those starts, and only ends a hang.
+slow := "--numprocesses=0 --timeout=600"
+
 _list:
     @just --list
 
@@ -16,7 +19,7 @@ simulated *args:
 
 # run the other tests on real Ray, one at a time
 cluster *args:
-    uv run --locked --all-extras pytest --numprocesses=0 tests/cluster --ignore=tests/cluster/test_sessions.py {{args}}
+    uv run --locked --all-extras pytest {{slow}} tests/cluster --ignore=tests/cluster/test_sessions.py {{args}}
 
 # run the service tests and the demo with the macOS code, and without the calls that only Linux has
 portable *args:
@@ -127,20 +130,20 @@ read-sql *args:
 
 # repeat the cluster tests to find rare failures
 soak times="10":
-    for round in $(seq {{times}}); do uv run --locked --all-extras pytest --numprocesses=0 tests/cluster --ignore=tests/cluster/test_sessions.py || exit 1; done
+    for round in $(seq {{times}}); do uv run --locked --all-extras pytest {{slow}} tests/cluster --ignore=tests/cluster/test_sessions.py || exit 1; done
 
 # test four regions with real latencies, partitions and packet loss in network namespaces; needs root
 wan *args:
-    uv run --locked --all-extras pytest --numprocesses=0 -s tests/wan {{args}}
+    uv run --locked --all-extras pytest {{slow}} -s tests/wan {{args}}
 
 # test the Python tools in Ray tasks, actors, Serve and Ray Data
 compat-ray *args:
-    uv run --locked --all-extras pytest --numprocesses=0 tests/compat/python {{args}}
+    uv run --locked --all-extras pytest {{slow}} tests/compat/python {{args}}
 
 # test D1's own clients, unmodified: a Worker on workerd, Drizzle, Prisma, wrangler and Cloudflare's SDK
 compat *args:
     npm install --prefix tests/compat/clients --no-save --ignore-scripts --no-audit --no-fund
-    uv run --locked --all-extras --group compat pytest --numprocesses=0 tests/compat/clients {{args}}
+    uv run --locked --all-extras --group compat pytest {{slow}} tests/compat/clients {{args}}
 
 # record D1's responses to tests/compat/d1_corpus, using the workerd that `just compat` installs
 record-d1:
@@ -148,24 +151,24 @@ record-d1:
 
 # check HTTP responses against the OpenAPI document, e.g. `just compat-openapi 500` (examples per operation)
 compat-openapi examples="50" *args:
-    RAYLITE_OPENAPI={{examples}} uv run --locked --all-extras --group compat pytest --numprocesses=0 tests/compat/openapi {{args}}
+    RAYLITE_OPENAPI={{examples}} uv run --locked --all-extras --group compat pytest {{slow}} tests/compat/openapi {{args}}
 
 # test `raylite ui` in Chromium, which must be on the path; `--pictures` redraws the pictures of the docs
 compat-ui *args:
-    uv run --locked --all-extras --group compat pytest --numprocesses=0 tests/compat/ui {{args}}
+    uv run --locked --all-extras --group compat pytest {{slow}} tests/compat/ui {{args}}
 
 # test the dashboard queries and alerts of docs/monitoring with Prometheus, which must be on the path
 compat-prometheus *args:
-    uv run --locked --all-extras pytest --numprocesses=0 tests/compat/monitoring {{args}}
+    uv run --locked --all-extras pytest {{slow}} tests/compat/monitoring {{args}}
 
 # run unmodified programs that support SQLite; Airflow gets its own environment
 compat-programs *args:
     uv run --locked --all-extras --with optuna==5.1.0 --with peewee==4.5.3 --with kombu==5.7.0 --with aiosql==15.0 \
         --with langgraph==1.3.6 --with langgraph-checkpoint-sqlite==3.1.2 --with langgraph-checkpoint-conformance==0.0.2 \
         --with mlflow==3.18.2 --with 'dlt[sqlalchemy]==1.31.0' --with sqlmodel==0.0.51 \
-        pytest --numprocesses=0 tests/compat/programs --deselect tests/compat/programs/test_programs.py::test_airflow_makes_its_tables {{args}}
+        pytest {{slow}} tests/compat/programs --deselect tests/compat/programs/test_programs.py::test_airflow_makes_its_tables {{args}}
     uv run --locked --all-extras --with apache-airflow==3.2.2 \
-        pytest --numprocesses=0 tests/compat/programs -k airflow {{args}}
+        pytest {{slow}} tests/compat/programs -k airflow {{args}}
 
 # run Python's sqlite3 test suite against raylite.dbapi, if this Python includes it
 compat-sqlite3 *args:
@@ -182,11 +185,11 @@ compat-sqlalchemy *args:
 
 # test recovery from cold storage alone on a real Ray node
 recovery *args:
-    uv run --locked --all-extras pytest --numprocesses=0 tests/recovery {{args}}
+    uv run --locked --all-extras pytest {{slow}} tests/recovery {{args}}
 
 # send one large transaction through a primary, five followers and three replicas
 large mb="200":
-    RAYLITE_LARGE_MB={{mb}} uv run --locked --all-extras pytest --numprocesses=0 -s tests/cluster/test_large.py
+    RAYLITE_LARGE_MB={{mb}} uv run --locked --all-extras pytest {{slow}} -s tests/cluster/test_large.py
 
 # run the multi-region consistency demo
 demo *args:

@@ -23,8 +23,6 @@ from raylite.policies.regions import Regions
 REGIONS: Final = ("enam", "wnam", "weur", "eeur")
 ONE_WAY_MS: Final = {pair: (Regions().round_trip_ms(*pair) or 0.0) / 2 for pair in combinations(REGIONS, 2)}
 
-pytestmark = pytest.mark.timeout(600)  # the first test also starts four nodes
-
 
 @pytest.fixture(scope="module")
 def nodes() -> Iterator[Nodes]:
