@@ -233,7 +233,7 @@ async def _half_done(system: System, driver: Driver, name: str) -> str:
         return f"{name} has two sets of members"
     for member in core.members.current:
         try:
-            held = await system.told(driver.around, member.follower, m.InspectLog(core.database))
+            held = await system.told(driver.peers, member.follower, m.InspectLog(core.database))
         except Error as error:
             return str(error)
         if not isinstance(held, m.LogStatus) or held.incarnation != member.incarnation:

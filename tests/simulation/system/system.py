@@ -151,23 +151,23 @@ class System:
         marker.claim(self.bucket, marker.Marker(SYSTEM, REGISTRY_ID))
         for node in self.nodes:
             self.start_follower(node)
-        around = self.driver("founder", "enam").around
+        peers = self.driver("founder", "enam").peers
         joined: list[Member] = []
         for name in map(follower_name, range(limits.FOLLOWERS)):
-            while not isinstance(answer := await self.told(around, name, m.Join(REGISTRY_ID)), m.Joined):
+            while not isinstance(answer := await self.told(peers, name, m.Join(REGISTRY_ID)), m.Joined):
                 await asyncio.sleep(0.05)  # its journal is not open yet
             joined.append(Member(name, answer.incarnation))
         self.members = Members(tuple(joined))
         for member in joined:
             await self.told(
-                around, member.follower, m.Bootstrap(REGISTRY_ID, member.incarnation, self.members)
+                peers, member.follower, m.Bootstrap(REGISTRY_ID, member.incarnation, self.members)
             )
         self.start_routing()
         self.start_registry()
 
-    async def told(self, around: Peers, follower: str, message: m.ToFollower) -> Payload | None:
+    async def told(self, peers: Peers, follower: str, message: m.ToFollower) -> Payload | None:
         """What a follower answers."""
-        answer: bytes = await around.call(follower, "ask", encode_payload(message), seconds=60.0)
+        answer: bytes = await peers.call(follower, "ask", encode_payload(message), seconds=60.0)
         return decode_payload(answer) if answer else None
 
     def driver(self, name: str, region: str, beside: str = "") -> Driver:
@@ -567,10 +567,10 @@ class Driver:
     """A program that uses the system from a region, over the real router. All that it does is to run in `start`."""
 
     def __init__(self, system: System, process: Process, region: str, settings: Settings) -> None:
-        self.region, self.process, self.around = region, process, Peers(partial(system.call, process))
+        self.region, self.process, self.peers = region, process, Peers(partial(system.call, process))
         self._loop, self._context = system.loop, contextvars.copy_context()
         self._context.run(running.set, process)
-        self._runtime: Runtime = self._context.run(partial(Runtime, settings, peers=self.around))
+        self._runtime: Runtime = self._context.run(partial(Runtime, settings, peers=self.peers))
 
     def start(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Runs this as the program's own."""
@@ -581,8 +581,8 @@ class Driver:
         while True:
             with contextlib.suppress(Error):
                 with contextlib.suppress(DatabaseExists):
-                    await self.around.call(REGISTRY, "create", name, self.region, "", "auto")
-                found: DatabaseEntry = await self.around.call(REGISTRY, "lookup", name)
+                    await self.peers.call(REGISTRY, "create", name, self.region, "", "auto")
+                found: DatabaseEntry = await self.peers.call(REGISTRY, "lookup", name)
                 return found
             await asyncio.sleep(limits.RETRY_SECONDS)
 

@@ -68,7 +68,7 @@ def raw_call(database, function, *arguments, **fields):
 
 async def send(system, call):
     """Hand one attempt to the primary, as the client's retries do."""
-    answer = await system.told(system.driver("sender", "enam").around, primary_name("shop"), call)
+    answer = await system.told(system.driver("sender", "enam").peers, primary_name("shop"), call)
     if isinstance(answer, Failure):
         raise from_failure(answer)
     return answer
@@ -314,9 +314,9 @@ def test_running_call_is_listed_and_can_be_cancelled():
         database = await warm(driver)
         call = asyncio.ensure_future(database.call(increment, 1, "hang"))
         await asyncio.sleep(1)
-        (running,) = await driver.around.call(primary_name("shop"), "queries")
+        (running,) = await driver.peers.call(primary_name("shop"), "queries")
         assert running.sql == "CALL increment"
-        await driver.around.call(primary_name("shop"), "cancel", running.number)
+        await driver.peers.call(primary_name("shop"), "cancel", running.number)
         with pytest.raises(Cancelled):
             await call
         assert await database.call(increment, 2) == 1

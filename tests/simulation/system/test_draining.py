@@ -62,7 +62,7 @@ def on_node(system, node=NODE):
 async def drained(driver, node=NODE, seconds=60.0):
     status, deadline = DrainStatus(node, problem="not checked"), boottime() + seconds
     while not status.done:
-        status = await next_status(driver.around.call, status, deadline)
+        status = await next_status(driver.peers.call, status, deadline)
     return status
 
 
@@ -270,7 +270,7 @@ def test_blocked_primary_stays_on_its_node():
     async def use(system, driver):
         await populated(system, driver, own="dedicated")
         primary = system.service("primary:own")
-        blocked = msgspec.structs.replace(await driver.around.call("primary:own", "status"), state=BLOCKED)
+        blocked = msgspec.structs.replace(await driver.peers.call("primary:own", "status"), state=BLOCKED)
         primary.status = partial(asyncio.sleep, 0, blocked)
         await ask(driver, "drain", NODE)
         with pytest.raises(DrainIncomplete, match="evidence of a lost write"):

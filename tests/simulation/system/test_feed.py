@@ -42,7 +42,7 @@ def test_replica_serves_the_feed_and_accepts_a_cursor_that_it_has_not_reached():
         assert [one.new["n"] async for one in lagging.changes(cursor, follow=False)] == [3]
 
         waiting = asyncio.create_task(anext(database.changes((await database.change_feed()).cursor)))
-        await driver.around.call(REGISTRY, "delete", "shop", seconds=60.0)
+        await driver.peers.call(REGISTRY, "delete", "shop", seconds=60.0)
         with pytest.raises(DatabaseNotFound):
             await waiting
 

@@ -86,7 +86,7 @@ def test_interrupted_membership_change_finishes_and_allows_the_next() -> None:
         members = core_of(system).members.current
         first, second = members[1].follower, members[2].follower
         change = asyncio.create_task(
-            driver.around.call(primary_name("shop"), "replace_follower", first, "", seconds=60.0)
+            driver.peers.call(primary_name("shop"), "replace_follower", first, "", seconds=60.0)
         )
         await until(lambda: core_of(system) and core_of(system).members.following)
         system.kill(primary_name("shop"))
@@ -116,7 +116,7 @@ def test_membership_change_succeeds_while_write_queue_is_full() -> None:
         await asyncio.sleep(0.5)
         follower = core.members.current[1].follower
         change = asyncio.create_task(
-            driver.around.call(primary_name("shop"), "replace_follower", follower, "", seconds=120.0)
+            driver.peers.call(primary_name("shop"), "replace_follower", follower, "", seconds=120.0)
         )
         await asyncio.sleep(5)
         node.slow = 0.0
@@ -151,8 +151,8 @@ def test_returned_follower_is_replaced_again() -> None:
         await insert(await prepared(driver, "shop"), 1)
         one, another = (member.follower for member in elsewhere(system)[:2])
         primary = primary_name("shop")
-        await driver.around.call(primary, "replace_follower", one, "", seconds=60.0)
-        await driver.around.call(primary, "replace_follower", another, one, seconds=60.0)
+        await driver.peers.call(primary, "replace_follower", one, "", seconds=60.0)
+        await driver.peers.call(primary, "replace_follower", another, one, seconds=60.0)
         system.power_off(system.actors[one].node.name)
         await until(lambda: one not in {member.follower for member in core_of(system).members.everyone})
 
@@ -177,7 +177,7 @@ def test_returned_follower_keeps_no_untrimmed_log(meanwhile: str) -> None:
         if "asleep" in meanwhile:
             await until(lambda: primary_name("shop") not in system.actors)
         if "deleted" in meanwhile:
-            await driver.around.call(REGISTRY, "delete", "shop")
+            await driver.peers.call(REGISTRY, "delete", "shop")
             await asyncio.sleep(2 * limits.FINAL_DROP_SECONDS)
         system.power_on(node)
         await system.actors[away].up.wait()

@@ -14,16 +14,16 @@ SHARED = Config(placement="shared")
 
 def lose_next_response(driver):
     """Let the next query that is sent as a Ray call run, and then fail its call."""
-    call = driver.around.call_process
+    call = driver.peers.call_process
 
     async def lossy(actor, method, *arguments, **options):
         result = await call(actor, method, *arguments, **options)
         if method == "call_guest" and arguments[1] == "ask":
-            driver.around.call_process = call
+            driver.peers.call_process = call
             raise Unreachable(actor, "the actor is not running or cannot be reached")
         return result
 
-    driver.around.call_process = lossy
+    driver.peers.call_process = lossy
 
 
 def test_ray_calls_reach_a_guest_and_apply_each_write_once():

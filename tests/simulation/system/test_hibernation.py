@@ -89,7 +89,7 @@ def test_hung_follower_does_not_delay_waking() -> None:
 
 
 async def _wake(driver: Driver, name: str) -> None:
-    await driver.around.call(REGISTRY, "wake", name)
+    await driver.peers.call(REGISTRY, "wake", name)
 
 
 def test_database_wakes_while_routing_actor_hangs() -> None:

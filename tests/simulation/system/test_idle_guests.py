@@ -36,7 +36,7 @@ class World:
     """Two hosts on the node without a member. `seen` has the messages that followers got about the guests."""
 
     def __init__(self, system: System) -> None:
-        self.system, self.around = system, system.driver("tester", "enam").around
+        self.system, self.peers = system, system.driver("tester", "enam").peers
         self.configs: dict[str, PrimaryConfig] = {}
         self.seen: list[tuple[LogStore, Any]] = []
         self.reported: list[str] = []
@@ -63,12 +63,12 @@ class World:
     async def create(self, name: str) -> None:
         database_id, members = f"{len(self.configs) + 1:032x}", []
         for follower in map(follower_name, range(5)):
-            joined = await self.system.told(self.around, follower, m.Join(database_id))
+            joined = await self.system.told(self.peers, follower, m.Join(database_id))
             members.append(Member(follower, joined.incarnation))
         founded = Members(tuple(members))
         for one in members:
             await self.system.told(
-                self.around, one.follower, m.Bootstrap(database_id, one.incarnation, founded)
+                self.peers, one.follower, m.Bootstrap(database_id, one.incarnation, founded)
             )
         directory = copy_directory(database_id, "primary")
         self.configs[name] = PrimaryConfig(database_id, name, founded, "enam", directory)
@@ -83,7 +83,7 @@ class World:
         await self.call(HOST, "assign", Assignments(next(self._versions), close=(f"primary:{name}",)))
 
     async def call(self, host: str, method: str, *arguments: object) -> Any:
-        return await self.around.call_process(host, method, *arguments, seconds=60.0)
+        return await self.peers.call_process(host, method, *arguments, seconds=60.0)
 
     async def ask(self, name: str, sql: str, host: str = HOST) -> Any:
         is_read = sql.startswith("SELECT")

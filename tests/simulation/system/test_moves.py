@@ -236,7 +236,7 @@ def test_primary_that_is_drained_before_it_opens_admits_nothing():
         system.kill(PRIMARY)
         await until(lambda: system.service(PRIMARY) not in (None, old))
         assert system.service(PRIMARY)._dispatcher is None
-        assert await driver.around.call(PRIMARY, "drain", 1.0)
+        assert await driver.peers.call(PRIMARY, "drain", 1.0)
         running = asyncio.create_task(script(database, 1, None))
         await asyncio.sleep(10)
         assert system.service(PRIMARY)._dispatcher is not None

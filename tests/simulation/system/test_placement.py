@@ -47,7 +47,7 @@ def dedicated(system):
 
 
 async def ask(driver, method, *arguments):
-    return await driver.around.call(REGISTRY, method, *arguments, seconds=60.0)
+    return await driver.peers.call(REGISTRY, method, *arguments, seconds=60.0)
 
 
 async def created(driver, name, replication="disabled", placement="auto"):

@@ -121,7 +121,7 @@ def test_deleting_a_database_with_queued_reads_does_not_crash_its_primary() -> N
         system.bucket.seconds = 5.0  # the running reads end during the last upload
         reads = [database.prepare(SLOW_SQL).raw() for _ in range(4 * limits.READ_CONNECTIONS)]
         outcomes = asyncio.gather(*reads, return_exceptions=True)
-        await driver.around.call(REGISTRY, "delete", "shop", seconds=90.0)
+        await driver.peers.call(REGISTRY, "delete", "shop", seconds=90.0)
         assert any(isinstance(one, Error) for one in await outcomes)
         assert not system.crashes
 

@@ -47,7 +47,7 @@ def test_database_is_recovered_while_others_keep_running() -> None:
         driver = system.driver("client", "enam")
 
         async def recover(*gone: str) -> RebuiltDatabase:
-            found: RebuiltDatabase = await driver.around.call(REGISTRY, "recover", "shop", gone, seconds=60.0)
+            found: RebuiltDatabase = await driver.peers.call(REGISTRY, "recover", "shop", gone, seconds=60.0)
             return found
 
         async def use() -> None:
@@ -113,7 +113,7 @@ def test_writes_lost_in_recovery_are_never_visible() -> None:
             give_up(system, one, core_of(system).database)
         system.power_off(system.actors[followers[3]].node.name)
         system.bucket.error = None
-        rebuilt: RebuiltDatabase = await driver.around.call(
+        rebuilt: RebuiltDatabase = await driver.peers.call(
             REGISTRY, "recover", "shop", followers[3:], seconds=60.0
         )
         system.power_on(system.actors[followers[4]].node.name)
@@ -140,7 +140,7 @@ def test_gap_in_cold_storage_is_reported() -> None:
         ids = {name: core_of(system, name).database for name in databases}
         for database in databases.values():
             await uploaded(database, range(5))
-        call = partial(driver.around.call, REGISTRY, seconds=90.0)
+        call = partial(driver.peers.call, REGISTRY, seconds=90.0)
         await call("delete", "deleted")
         await asyncio.sleep(2 * limits.COMPACTION_DELAY_SECONDS + 5)  # else followers have it, too
         await uploaded(databases["lost"], [5])
@@ -172,7 +172,7 @@ def test_leftovers_of_failed_recovery_do_not_replace_acknowledged_writes() -> No
         database = await prepared(driver, "shop")
         await uploaded(database, [0])
         registry, own = system.actors[REGISTRY].service._rebuilding, core_of(system).database
-        entry: DatabaseEntry = await driver.around.call(REGISTRY, "lookup", "shop")
+        entry: DatabaseEntry = await driver.peers.call(REGISTRY, "lookup", "shop")
         aside = registry._archive_with_rescue(own)
         held = aside.held()
         stale = EntryWriter(1, held.newest.bookmark, held.newest.time_us, lambda: held.newest.time_us)
@@ -211,7 +211,7 @@ def test_recovery_waits_for_a_silent_follower() -> None:
         system.power_on(system.actors[behind].node.name)
         await asyncio.sleep(3)
         system.bucket.error = None
-        recover = partial(driver.around.call, REGISTRY, "recover", "shop", (), seconds=90.0)
+        recover = partial(driver.peers.call, REGISTRY, "recover", "shop", (), seconds=90.0)
         with pytest.raises(NotAllowed, match=rf"do not respond \({longer}\)"):
             await recover()
         system.power_on(system.actors[longer].node.name)
@@ -232,7 +232,7 @@ def test_database_being_created_is_not_recovered() -> None:
         async def recover(name: str, delay: float) -> None:
             await asyncio.sleep(delay)
             with contextlib.suppress(Error):
-                await driver.around.call(REGISTRY, "recover", name, seconds=60.0)
+                await driver.peers.call(REGISTRY, "recover", name, seconds=60.0)
                 rebuilt.append(name)
 
         async def use() -> None:
@@ -258,10 +258,10 @@ def test_database_whose_creation_was_interrupted_is_not_recovered() -> None:
 
         registry._bootstrapper.bootstrap = cut
         with contextlib.suppress(Error):
-            await driver.around.call(REGISTRY, "create", "shop", "enam", "", "auto")
+            await driver.peers.call(REGISTRY, "create", "shop", "enam", "", "auto")
         await until(lambda: system.actors[REGISTRY].service not in (None, registry))
         with pytest.raises(NotAllowed, match="so the database needs no recovery"):
-            await driver.around.call(REGISTRY, "recover", "shop", (), seconds=60.0)
+            await driver.peers.call(REGISTRY, "recover", "shop", (), seconds=60.0)
         database = await prepared(driver, "shop")
         await insert(database, 1)
         assert await rows(database) == [1]

@@ -81,7 +81,7 @@ def test_repeated_deletion_spares_a_new_database_with_the_same_name() -> None:
     async def use(system: System, driver: Driver) -> None:
         async def delete() -> None:
             with contextlib.suppress(DatabaseNotFound):
-                await driver.around.call(REGISTRY, "delete", "shop", seconds=60.0)
+                await driver.peers.call(REGISTRY, "delete", "shop", seconds=60.0)
 
         await insert(await prepared(driver, "shop"), 1)
         system.bucket.error = Unreachable("the bucket", "it is away")  # so that its last upload takes long
@@ -102,7 +102,7 @@ def test_repeated_deletion_spares_a_new_database_with_the_same_name() -> None:
 def test_undelete_restores_the_newest_database_despite_a_wrong_clock() -> None:
     async def use(system: System, driver: Driver) -> None:
         await system.actors[REGISTRY].up.wait()
-        node, call = system.actors[REGISTRY].node, partial(driver.around.call, REGISTRY, seconds=90.0)
+        node, call = system.actors[REGISTRY].node, partial(driver.peers.call, REGISTRY, seconds=90.0)
         for number, days in enumerate((40, -40)):
             database = await prepared(driver, "shop")
             await insert(database, number)
@@ -123,7 +123,7 @@ def test_undelete_restores_every_setting() -> None:
     settings = {"name": "shop", "region": "weur", "replication": "disabled", "placement": "dedicated"}
 
     async def use(system: System, driver: Driver) -> None:
-        call = partial(driver.around.call, REGISTRY, seconds=90.0)
+        call = partial(driver.peers.call, REGISTRY, seconds=90.0)
         await call("create", "shop", "weur", "", "disabled", "", None, "", "dedicated")
         await (await driver.connect("shop")).exec("CREATE TABLE t (n)")
         await call("delete", "shop")
@@ -146,7 +146,7 @@ def test_undelete_keeps_writes_acknowledged_during_a_delayed_deletion(
 
     async def use(system: System, driver: Driver) -> None:
         database = await prepared(driver, "shop")
-        databases, call = system.actors[REGISTRY].service._databases, partial(driver.around.call, REGISTRY)
+        databases, call = system.actors[REGISTRY].service._databases, partial(driver.peers.call, REGISTRY)
         settled = asyncio.Event()
         system.actors[primary_name("shop")].service._restart.start = settled.set
         delete = partial(call, "delete", "shop", seconds=180.0)
@@ -189,7 +189,7 @@ def test_unacknowledged_deletion_stops_the_old_actors(dies: bool) -> None:
             await insert(await prepared(driver, "shop"), 1)
             old = core_of(system).database
             with pytest.raises(Unreachable if dies else OutcomeUnknown):
-                await driver.around.call(REGISTRY, "delete", "shop")
+                await driver.peers.call(REGISTRY, "delete", "shop")
             async with asyncio.timeout(30):
                 assert await rows(await prepared(driver, "shop")) == []
 
@@ -209,7 +209,7 @@ def test_unacknowledged_deletion_stops_the_old_actors(dies: bool) -> None:
 def test_handle_of_deleted_database_cannot_restore_its_successor() -> None:
     async def use(system: System, driver: Driver) -> None:
         former = await prepared(driver, "shop")
-        await driver.around.call(REGISTRY, "delete", "shop")
+        await driver.peers.call(REGISTRY, "delete", "shop")
         database = await prepared(driver, "shop")
         await insert(database, 0)
         await asyncio.sleep(5)

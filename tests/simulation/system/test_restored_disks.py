@@ -69,7 +69,7 @@ class Shop:
         if skipped_epochs:
             for one in core_of(self.system).members.current[:3]:
                 promise = m.Promise(self.id, one.incarnation, 0, skipped_epochs, "")
-                await self.system.told(self.driver.around, one.follower, promise)
+                await self.system.told(self.driver.peers, one.follower, promise)
         await insert_many(self.db, range(2, 12))
         if evidence == "cold storage":
             await self.db.span()
@@ -79,16 +79,16 @@ class Shop:
         return late
 
     async def problems(self, actor=PRIMARY):
-        return "\n".join((await self.driver.around.call(actor, "status")).problems)
+        return "\n".join((await self.driver.peers.call(actor, "status")).problems)
 
     async def log_of(self, follower):
         """Return the follower's last entry, and the entry behind which its log begins."""
-        held = await self.system.told(self.driver.around, follower, m.InspectLog(self.id))
+        held = await self.system.told(self.driver.peers, follower, m.InspectLog(self.id))
         log = self.system.actors[follower].service._logs._logs[self.id]
         return held.tail, log.base
 
     async def resolve(self, name="shop", *, take=False):
-        return "\n".join(await resolve(self.driver.around.call, name, take_cold_storage=take))
+        return "\n".join(await resolve(self.driver.peers.call, name, take_cold_storage=take))
 
     def saved_rows(self):
         (path,) = self.system.directory.glob("*/lost/*")
@@ -210,7 +210,7 @@ def test_lost_writes_are_reported_and_kept_until_the_operator_saves_them(writes,
         shop.start(late)
         await asyncio.sleep(limits.COMPACTION_DELAY_SECONDS + 2)
         assert (await shop.problems()).count("data loss") == 2
-        assert await shop.driver.around.call(PRIMARY, "quiesce", shop.id, 1.0, True) is None
+        assert await shop.driver.peers.call(PRIMARY, "quiesce", shop.id, 1.0, True) is None
         assert [await shop.log_of(one) for one in late] == logs
 
         limits.FOLLOWER_GONE_SECONDS = 600.0
@@ -228,7 +228,7 @@ def test_primary_without_a_lease_resolves_nothing():
         shop.stop(shop.members[:3])
         await asyncio.sleep(shop.system.settings.config.lease_seconds)
         with pytest.raises(NotPrimary):
-            await shop.driver.around.call(PRIMARY, "resolve_followers", (), seconds=60)
+            await shop.driver.peers.call(PRIMARY, "resolve_followers", (), seconds=60)
 
     simulate(case)
 
@@ -237,7 +237,7 @@ def test_replaced_follower_keeps_and_reports_lost_writes():
     async def case(shop):
         former, _ = await shop.restore_one_disk()
         await insert(shop.db, 100)
-        await shop.driver.around.call(PRIMARY, "replace_follower", former, seconds=60)
+        await shop.driver.peers.call(PRIMARY, "replace_follower", former, seconds=60)
         await shop.db.span()
         shop.start([former])
         await asyncio.sleep(2 * limits.MEMBERSHIP_CHECK_SECONDS)
@@ -261,11 +261,11 @@ def test_follower_with_writes_that_a_recovery_gave_up_can_rejoin():
             give_up(shop.system, one, shop.id)
         shop.stop([gone])
         shop.system.bucket.error = None
-        await shop.driver.around.call(REGISTRY, "recover", "shop", [gone], seconds=60)
+        await shop.driver.peers.call(REGISTRY, "recover", "shop", [gone], seconds=60)
         assert await rows(shop.db) == [1]
         shop.start([gone])
         await asyncio.sleep(3 * limits.COMPACTION_DELAY_SECONDS)
-        assert await shop.driver.around.call(PRIMARY, "replace_follower", damaged[0], seconds=60) == gone
+        assert await shop.driver.peers.call(PRIMARY, "replace_follower", damaged[0], seconds=60) == gone
 
     simulate(case, COMPACTION_DELAY_SECONDS=3.0, MEMBERSHIP_CHECK_SECONDS=600.0)
 
@@ -276,7 +276,7 @@ def test_clone_leaves_the_cold_storage_of_the_original_alone():
         shop.restart({})
         await insert(shop.db, 2)
         await shop.db.span()
-        await shop.driver.around.call(REGISTRY, "flush")
+        await shop.driver.peers.call(REGISTRY, "flush")
         original, objects = shop.snapshot(shop.nodes), shop.objects()
 
         sweep, swept = Retention.delete_expired, []
@@ -309,7 +309,7 @@ def test_original_keeps_serving_and_takes_cold_storage_back_if_the_clone_uploade
             shop.restart({})
             await insert(shop.db, number)
         await shop.db.span()
-        await shop.driver.around.call(REGISTRY, "flush")
+        await shop.driver.peers.call(REGISTRY, "flush")
         objects = shop.objects()
 
         shop.restart(original)
@@ -339,7 +339,7 @@ def test_running_primary_notices_a_foreign_segment_before_its_next_upload(after_
         Archive(shop.system.bucket, shop.id).upload(end, [entry.source])
         await insert(shop.db, 2)
         with pytest.raises(Unreachable, match="is not in this database's history"):
-            await shop.driver.around.call(PRIMARY, "flush")
+            await shop.driver.peers.call(PRIMARY, "flush")
 
     simulate(case)
 

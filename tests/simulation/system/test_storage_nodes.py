@@ -36,7 +36,7 @@ def test_sixth_node_is_taken_only_after_a_storage_node_is_lost(monkeypatch):
         driver = system.driver("client", "apac")
 
         async def use():
-            await driver.around.call(REGISTRY, "ensure", "shop", "apac", "", "shared", seconds=60)
+            await driver.peers.call(REGISTRY, "ensure", "shop", "apac", "", "shared", seconds=60)
             database = await prepared(driver, "shop")
             await insert(database, 1)
             await asyncio.sleep(10)

@@ -56,7 +56,7 @@ async def near_session(driver):
 
 
 async def ask(driver, method, *arguments):
-    return await driver.around.call(REGISTRY, method, *arguments, seconds=60.0)
+    return await driver.peers.call(REGISTRY, method, *arguments, seconds=60.0)
 
 
 def test_wait_ends_at_the_next_commit_or_at_its_deadline():

@@ -256,7 +256,7 @@ async def come_and_go(driver: Driver, name: str, chance: Random, times: int) -> 
         await asyncio.sleep(chance.uniform(0, 2))
         while True:
             try:
-                await driver.around.call(REGISTRY, "delete", name)
+                await driver.peers.call(REGISTRY, "delete", name)
             except DatabaseNotFound:
                 break
             except Error:
@@ -270,11 +270,11 @@ async def replace_followers(
     for _ in range(times):
         await asyncio.sleep(chance.uniform(0.5, 3))
         with contextlib.suppress(Error):
-            await driver.around.call(REGISTRY, "recover", name, (), seconds=20.0)
+            await driver.peers.call(REGISTRY, "recover", name, (), seconds=20.0)
             raise Violation(f"{name} was rebuilt though a quorum had it")
         with contextlib.suppress(Error):
             follower = chance.choice(followers)
-            await driver.around.call(primary_name(name), "replace_follower", follower, "", seconds=20.0)
+            await driver.peers.call(primary_name(name), "replace_follower", follower, "", seconds=20.0)
 
 
 async def check(driver: Driver, ledger: Ledger) -> None:
@@ -301,7 +301,7 @@ async def move(driver: Driver, name: str, chance: Random, times: int) -> None:
     for number in range(times):
         await asyncio.sleep(chance.uniform(0.5, 5))
         with contextlib.suppress(Error):
-            await driver.around.call(REGISTRY, "set_placement", name, ("dedicated", "shared")[number % 2])
+            await driver.peers.call(REGISTRY, "set_placement", name, ("dedicated", "shared")[number % 2])
 
 
 async def visit_tenants(driver: Driver, tenants: list[Ledger], chance: Random, times: int) -> None:
