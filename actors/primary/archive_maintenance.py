@@ -149,11 +149,11 @@ class ArchiveMaintenance:
         problem = await self._worker.run_in_thread(partial(self._snapshot_if_due, archive, held))
         if runs_retention:
             retention = Retention(archive, wall, self._retention_seconds, self._verified)
-            swept = await self._worker.run_in_thread(retention.delete_expired)
+            report = await self._worker.run_in_thread(retention.delete_expired)
             self._last_retention, self._is_retention_saved, self._verified = wall(), False, retention.checked
             # A manifest cannot be written again.
-            self._corrupt_objects = tuple(name for name in swept.corrupt if not is_manifest(name))
-            problem = problem or swept.problem
+            self._corrupt_objects = tuple(name for name in report.corrupt if not is_manifest(name))
+            problem = problem or report.problem
         self.problem = problem
         return True
 

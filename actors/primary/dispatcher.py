@@ -10,7 +10,6 @@ from functools import partial
 import msgspec
 
 from raylite.actors.core.gate import HeldResponse
-from raylite.actors.features.extensions import READER_EXTENSIONS
 from raylite.actors.platform.machine import boottime
 from raylite.actors.primary.archiving import Archiving
 from raylite.actors.primary.replicator import Replicator
@@ -21,6 +20,7 @@ from raylite.actors.scheduler.request import Request, RequestState, Transition
 from raylite.actors.scheduler.workers import Workers
 from raylite.actors.service.idle_timer import IdleTimer
 from raylite.actors.service.service import Service
+from raylite.actors.sqlite.engine import Extensions
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.stream.connection import Connection, DeferredReply
 from raylite.actors.writer.checkpointer import Checkpointer
@@ -48,6 +48,7 @@ class Dispatcher:
     """The query path of an open primary. All methods belong to the event loop, except `position` and `counters`.
 
     Args:
+        reader_extensions: The extensions of the read connections.
         job_factories: Creates the write job for each type of query.
         after_write: Called after each write job has run.
 
@@ -66,6 +67,7 @@ class Dispatcher:
         archiving: Archiving | None,
         cursors: Cursors,
         report_corruption: Callable[[Exception], None],
+        reader_extensions: Extensions,
         job_factories: Mapping[type[Query], JobFactory],
         after_write: Callable[[], None],
     ) -> None:
@@ -93,7 +95,7 @@ class Dispatcher:
             self,
             self,
             on_primary=True,
-            extensions=READER_EXTENSIONS,
+            extensions=reader_extensions,
         )
         self.transactions = Transactions(core.name, self.writer, idleness, config)
         self.checkpointer = Checkpointer(core.name, file, self.writer, self.reads, core.leader, service.hold)

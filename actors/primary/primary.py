@@ -19,7 +19,7 @@ from raylite.actors.core.leader import Leader
 from raylite.actors.core.takeover import AdoptedLog
 from raylite.actors.features.calls.jobs import PrimaryCalls
 from raylite.actors.features.calls.run import CallContext
-from raylite.actors.features.extensions import WRITER_EXTENSIONS
+from raylite.actors.features.extensions import READER_EXTENSIONS, WRITER_EXTENSIONS
 from raylite.actors.features.files.imports import PrimaryTransfers
 from raylite.actors.features.live.watchers import Watchers
 from raylite.actors.features.vectors.indexing import VectorIndexing
@@ -435,6 +435,7 @@ class Primary(Service):
             self.archiving,
             self._cursors,
             report_corruption,
+            reader_extensions=READER_EXTENSIONS,
             job_factories={Query: QueryJob, Call: self._calls.create_job},
             after_write=indexing.start_if_due,
         )
