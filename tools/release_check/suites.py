@@ -53,7 +53,10 @@ def discover() -> list[Suite]:
         *(Suite(name, (name,)) for name in whole),
         Suite("chaos", ("chaos", "--seed=1", "--minutes=0")),
         *(
-            Suite(f"cluster/{path.stem.removeprefix('test_')}", ("test", "--numprocesses=0", str(path)))
+            Suite(
+                f"cluster/{path.stem.removeprefix('test_')}",
+                ("test", "--numprocesses=0", "--timeout=600", str(path)),
+            )
             for path in sorted(Path("tests/cluster").glob("test_*.py"))
             if path.name != "test_sessions.py"  # one of the quick tests
         ),
