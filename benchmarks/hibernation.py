@@ -23,7 +23,7 @@ from benchmarks.record import Recorder
 from raylite.actors.cluster import ray_calls
 from raylite.policies.config import PLACEMENTS
 from raylite.policies.status import Overview
-from raylite.router.cli.cluster import descendants
+from raylite.router.cli.lifecycle.cluster import descendants
 from raylite.router.client import api
 from raylite.router.execution.background import background
 

@@ -15,7 +15,7 @@ from raylite.actors.cluster import ray_calls
 from raylite.actors.ports.rpc import remote
 from raylite.actors.registry.registry import Registry
 from raylite.policies.system import REGISTRY
-from raylite.router.cli.cluster import descendants
+from raylite.router.cli.lifecycle.cluster import descendants
 
 T = TypeVar("T")
 

@@ -29,9 +29,10 @@ from raylite.actors.primary.primary import Primary
 from raylite.policies import limits
 from raylite.policies.errors import DatabaseExists, Error
 from raylite.policies.status import ActorStatus, FileCheck
-from raylite.router.cli import dataset, progress
-from raylite.router.cli.progress import steps
-from raylite.router.cli.wording import counted
+from raylite.router.cli import dataset
+from raylite.router.cli.printing import progress
+from raylite.router.cli.printing.progress import steps
+from raylite.router.cli.printing.wording import counted
 from raylite.router.client import api
 from raylite.router.client.database import AsyncDatabase
 from raylite.router.client.sessions import AsyncSession

@@ -10,9 +10,9 @@ import click
 
 from raylite.actors.cluster import uv_run
 from raylite.policies.errors import Error, Invalid
-from raylite.router.cli import output
 from raylite.router.cli.commands.databases import create, delete, info, list_, placement, undelete
 from raylite.router.cli.commands.execute import execute
+from raylite.router.cli.commands.help import Group
 from raylite.router.cli.commands.http import serve, token
 from raylite.router.cli.commands.lifecycle import demo, down, up
 from raylite.router.cli.commands.migrations import migrations
@@ -24,7 +24,7 @@ from raylite.router.cli.commands.tail import tail
 from raylite.router.cli.commands.time_travel import backup, fork, restore, time_travel, verify
 from raylite.router.cli.commands.transfer import export, import_
 from raylite.router.cli.exit_status import FAILED, REFUSED
-from raylite.router.cli.help import Group
+from raylite.router.cli.printing import output
 
 SECTIONS: Final = {
     "Start and stop": (up, down, demo),

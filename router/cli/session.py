@@ -31,8 +31,9 @@ from raylite.policies.restarts import Restart
 from raylite.policies.status import ActorStatus, DrainStatus, QueryInFlight, Restored, Verified
 from raylite.policies.system import REGISTRY
 from raylite.router.admin.followers import rebalance, recover, replace_follower
-from raylite.router.cli import migrations, output
-from raylite.router.cli.progress import kept_from_others, moving, steps
+from raylite.router.cli.migrations import migrations
+from raylite.router.cli.printing import output
+from raylite.router.cli.printing.progress import kept_from_others, moving, steps
 from raylite.router.client import api
 from raylite.router.client.admin import statuses_of
 from raylite.router.client.database import DatabaseInfo, running_actors

@@ -12,10 +12,10 @@ import msgspec
 from raylite.actors.platform import machine
 from raylite.policies.errors import Error, Invalid
 from raylite.policies.features.feed import folded
-from raylite.router.cli import output
-from raylite.router.cli.escaping import escape
-from raylite.router.cli.progress import console
-from raylite.router.cli.rendering import display, json_value
+from raylite.router.cli.printing import output
+from raylite.router.cli.printing.escaping import escape
+from raylite.router.cli.printing.progress import console
+from raylite.router.cli.printing.rendering import display, json_value
 from raylite.router.client.moments import as_text
 from raylite.router.client.sync import Database
 from raylite.router.execution.results import Row

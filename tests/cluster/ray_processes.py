@@ -18,7 +18,7 @@ from ray.util import get_node_ip_address
 
 from raylite.actors.cluster import ray_node
 from raylite.actors.cluster.system import OBJECT_STORE_BYTES, is_listening
-from raylite.router.cli.cluster import free_ports
+from raylite.router.cli.lifecycle.cluster import free_ports
 
 ROOT = Path(__file__).parents[2]
 START_SECONDS = 120

@@ -19,7 +19,7 @@ from ray.cluster_utils import Cluster as RayNodes
 import raylite
 from raylite.actors.cluster import nodes, ray_actors, ray_node, ray_private
 from raylite.actors.cluster.nodes import REGION_LABEL
-from raylite.router.cli.cluster import descendants
+from raylite.router.cli.lifecycle.cluster import descendants
 
 NODES: Mapping[str, str] = {"a": "enam", "b": "enam", "c": "weur", "d": "weur", "e": "apac"}
 """Disks, with the region of the node that each is in."""

@@ -18,7 +18,7 @@ from tests.cluster.ray_processes import RayProcesses, until
 
 from raylite.policies import limits
 from raylite.policies.head import RECONNECT_VARIABLE
-from raylite.router.cli.cluster import free_ports
+from raylite.router.cli.lifecycle.cluster import free_ports
 
 OUTAGE_SECONDS = float(os.environ.get("RAYLITE_TEST_OUTAGE", "180"))
 HIBERNATE_SECONDS = 15

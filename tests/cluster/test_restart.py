@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 
 from raylite.actors.cluster.system import ClusterFile, read_cluster_file
-from raylite.router.cli.cluster import descendants, wait_until_gone
+from raylite.router.cli.lifecycle.cluster import descendants, wait_until_gone
 
 ROWS = 40
 RECORDS = ("system.json", "registry.json", "followers.json", "cluster.json")

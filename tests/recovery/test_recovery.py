@@ -19,7 +19,7 @@ from raylite.actors.cold.folder import open_store
 from raylite.actors.cold.restore import restore
 from raylite.actors.startup.data_directory import DataDirectory
 from raylite.actors.storage.files import RealFiles
-from raylite.router.cli.cluster import remove_left_over
+from raylite.router.cli.lifecycle.cluster import remove_left_over
 
 ROWS = 40
 

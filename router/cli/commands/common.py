@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from raylite.router.cli.help import argument
+from raylite.router.cli.commands.help import argument
 from raylite.router.client.moments import CLOCK_SKEW_SECONDS
 
 if TYPE_CHECKING:
@@ -84,8 +84,8 @@ recovered_retention_option = click.option(
 @contextmanager
 def joined(data_dir: Path | None) -> Generator[CliSession]:
     """Join the running system of a data directory for the duration of a `with` block."""
+    from raylite.router.cli.commands.suggestions import suggesting_names
     from raylite.router.cli.session import CliSession
-    from raylite.router.cli.suggestions import suggesting_names
 
     with CliSession.joined(data_dir) as session, suggesting_names():
         yield session

@@ -10,7 +10,6 @@ import click
 from raylite.policies import limits
 from raylite.policies.config import PLACEMENTS
 from raylite.policies.placement.replication import Replication
-from raylite.router.cli import output
 from raylite.router.cli.commands.common import (
     UNKNOWN_REGIONS,
     data_option,
@@ -19,8 +18,9 @@ from raylite.router.cli.commands.common import (
     json_option,
     pattern_argument,
 )
-from raylite.router.cli.help import Command, argument
-from raylite.router.cli.wording import ACTOR_COLUMNS, runs_in
+from raylite.router.cli.commands.help import Command, argument
+from raylite.router.cli.printing import output
+from raylite.router.cli.printing.wording import ACTOR_COLUMNS, runs_in
 
 TABLE_ROWS: Final = 100
 """Databases that `raylite list` shows to people by default."""
@@ -68,7 +68,7 @@ def create(
     name: str, location: str, replication: str, mode: str, data_dir: Path | None, as_json: bool
 ) -> None:
     """Create an empty database."""
-    from raylite.router.cli import reports
+    from raylite.router.cli.status import reports
 
     with joined(data_dir) as session:
         entry = session.create(name, location, replication, mode)
@@ -115,7 +115,7 @@ def list_(
     With --json and a pattern, --limit, --after or --awake, each object also has the keys "placement", "host" and
     "on_demand". Use the pattern '*' to get these keys for all databases.
     """
-    from raylite.router.cli import reports
+    from raylite.router.cli.status import reports
 
     is_filtered = bool(pattern or after or awake)
     shown = limit or (None if as_json else TABLE_ROWS)
@@ -144,7 +144,7 @@ def info(name: str, data_dir: Path | None, as_json: bool) -> None:
     The output says where the database runs, and has one row for the primary and one for each running replica. The
     command does not wake a hibernating database.
     """
-    from raylite.router.cli import reports
+    from raylite.router.cli.status import reports
 
     with joined(data_dir) as session:
         found = session.info(name)
@@ -226,7 +226,7 @@ def undelete(name: str, new_name: str, data_dir: Path | None, as_json: bool) -> 
     The database returns with the data that it had when it was deleted, and gets a new id. Cold storage keeps a
     deleted database for the retention period, which is 30 days unless you set `raylite up --retention`.
     """
-    from raylite.router.cli import reports
+    from raylite.router.cli.status import reports
 
     with joined(data_dir) as session:
         reports.databases([session.undelete(name, new_name)], as_json=as_json)

@@ -6,7 +6,6 @@ from pathlib import Path
 
 import click
 
-from raylite.router.cli import output
 from raylite.router.cli.commands.common import (
     TIME_FORMAT,
     create_option,
@@ -17,9 +16,10 @@ from raylite.router.cli.commands.common import (
     region_option,
     timeout_option,
 )
+from raylite.router.cli.commands.help import Command, argument
 from raylite.router.cli.files import INPUT
-from raylite.router.cli.help import Command, argument
-from raylite.router.cli.rendering import MODES
+from raylite.router.cli.printing import output
+from raylite.router.cli.printing.rendering import MODES
 
 
 @click.command(
@@ -118,8 +118,8 @@ def execute(
         raise click.UsageError("--json cannot be used together with --mode or --no-header.")
     output.understood_time(moment)
 
-    from raylite.router.cli.execution import Execution
-    from raylite.router.cli.result_printer import ResultPrinter
+    from raylite.router.cli.execute.execution import Execution
+    from raylite.router.cli.execute.result_printer import ResultPrinter
     from raylite.router.features.files.transfer.input_files import read_sql
 
     printer = ResultPrinter(None if as_json else mode or "table", headers=not no_header)

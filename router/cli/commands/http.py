@@ -10,15 +10,15 @@ import click
 
 from raylite.policies import limits
 from raylite.policies.tokens import Scope, Token
-from raylite.router.cli import output
 from raylite.router.cli.commands.common import (
     UNKNOWN_REGIONS,
     data_option,
     joined,
     json_option,
 )
-from raylite.router.cli.help import Command, Group, argument
-from raylite.router.cli.progress import steps
+from raylite.router.cli.commands.help import Command, Group, argument
+from raylite.router.cli.printing import output
+from raylite.router.cli.printing.progress import steps
 from raylite.router.client.moments import as_text
 
 if TYPE_CHECKING:

@@ -11,7 +11,6 @@ from click.core import ParameterSource
 
 from raylite.policies import limits
 from raylite.policies.config import PLACEMENTS, Config
-from raylite.router.cli import output
 from raylite.router.cli.commands.common import (
     data_option,
     joined,
@@ -19,11 +18,12 @@ from raylite.router.cli.commands.common import (
     regions_option,
     wan_option,
 )
+from raylite.router.cli.commands.help import Command
 from raylite.router.cli.commands.http import serve_at
 from raylite.router.cli.files import INPUT
-from raylite.router.cli.help import Command
-from raylite.router.cli.settings import parse_overrides
-from raylite.router.cli.wording import counted
+from raylite.router.cli.lifecycle.settings import parse_overrides
+from raylite.router.cli.printing import output
+from raylite.router.cli.printing.wording import counted
 
 
 @click.command(
@@ -112,7 +112,7 @@ def up(
     different value. --http still starts the HTTP API.
     """
     from raylite.actors.cluster.gateways import Listen
-    from raylite.router.cli import cluster
+    from raylite.router.cli.lifecycle import cluster
 
     overrides = parse_overrides(assignments, mode)
     is_default = click.get_current_context().get_parameter_source("hibernate") is ParameterSource.DEFAULT
@@ -148,7 +148,7 @@ def down(data_dir: Path | None, as_json: bool) -> None:
     If you started the Ray cluster yourself, the command only uploads the latest writes to cold storage. raylite keeps
     running until you stop Ray.
     """
-    from raylite.router.cli import cluster
+    from raylite.router.cli.lifecycle import cluster
 
     found = cluster.down(data_dir)
     if not as_json:

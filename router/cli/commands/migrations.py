@@ -8,13 +8,13 @@ from pathlib import Path
 import click
 
 from raylite.policies import limits
-from raylite.router.cli import output
 from raylite.router.cli.commands.common import (
     data_option,
     joined,
     json_option,
 )
-from raylite.router.cli.help import Group, argument
+from raylite.router.cli.commands.help import Group, argument
+from raylite.router.cli.printing import output
 
 target_argument = argument(
     "name",
@@ -67,7 +67,7 @@ def create(name: str, message: str, folder: Path, as_json: bool) -> None:
     Write your SQL into the new migration file, then run `raylite migrations apply`. This command does not connect to
     the database.
     """
-    from raylite.router.cli import migrations as files
+    from raylite.router.cli.migrations import migrations as files
 
     path = files.create(folder, message, datetime.now(UTC))
     output.show({"database": name, "created": str(path)}, as_json=as_json)
@@ -88,11 +88,11 @@ def list_(name: str, folder: Path, parallel: int, data_dir: Path | None, as_json
     With a pattern, the command wakes every matching database. The exit status is 1 if a database could not be read.
     """
     from raylite.router.admin.matching import is_pattern
-    from raylite.router.cli import migration_report
+    from raylite.router.cli.migrations import report
 
     with joined(data_dir) as session:
         if is_pattern(name):
-            migration_report.run(name, folder, parallel, apply=False, as_json=as_json)
+            report.run(name, folder, parallel, apply=False, as_json=as_json)
             return
         names = [path.name for path in session.pending_migrations(name, folder)]
     output.names("pending", names, as_json=as_json)
@@ -121,10 +121,10 @@ def apply(name: str, folder: Path, parallel: int, data_dir: Path | None, as_json
     is skipped with a warning, and so is 0001_users.down.sql if 0001_users.sql or 0001_users.up.sql exists.
     """
     from raylite.router.admin.matching import is_pattern
-    from raylite.router.cli import migration_report
+    from raylite.router.cli.migrations import report
 
     with joined(data_dir) as session:
         if is_pattern(name):
-            migration_report.run(name, folder, parallel, apply=True, as_json=as_json)
+            report.run(name, folder, parallel, apply=True, as_json=as_json)
         else:
             output.names("applied", session.apply_migrations(name, folder), as_json=as_json)

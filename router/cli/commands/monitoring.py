@@ -14,8 +14,8 @@ from raylite.router.cli.commands.common import (
     json_option,
     pattern_argument,
 )
-from raylite.router.cli.help import Command, argument
-from raylite.router.cli.wording import ACTOR_COLUMNS, MEASURES
+from raylite.router.cli.commands.help import Command, argument
+from raylite.router.cli.printing.wording import ACTOR_COLUMNS, MEASURES
 
 
 @click.command(
@@ -38,7 +38,7 @@ def status(name: str, data_dir: Path | None, as_json: bool) -> None:
 
     The exit status is 1 if an actor is still starting, does not respond or reports a problem.
     """
-    from raylite.router.cli import reports
+    from raylite.router.cli.status import reports
     from raylite.router.client.database import running_actors
 
     with joined(data_dir) as session:
@@ -55,7 +55,7 @@ def status(name: str, data_dir: Path | None, as_json: bool) -> None:
 
 
 def _load_columns() -> dict[str, dict[str, str]]:
-    from raylite.router.cli.top import LOAD_COLUMNS
+    from raylite.router.cli.status.top import LOAD_COLUMNS
 
     return {"Columns": LOAD_COLUMNS}
 
@@ -84,7 +84,7 @@ def top(pattern: str, every: float, data_dir: Path | None) -> None:
     Each host has a row with its totals, which the pattern does not filter. Of the databases in hosts, only the busiest
     are listed.
     """
-    from raylite.router.cli.top import watch
+    from raylite.router.cli.status.top import watch
 
     with joined(data_dir) as session:
         watch(partial(session.activity, pattern), every, pattern)
@@ -140,7 +140,7 @@ def queries(data_dir: Path | None, as_json: bool) -> None:
 
     The list covers all databases and includes open transactions. To stop a query, pass its id to `raylite cancel`.
     """
-    from raylite.router.cli import reports
+    from raylite.router.cli.status import reports
 
     with joined(data_dir) as session:
         reports.queries(session.queries(), as_json=as_json)
@@ -155,7 +155,7 @@ def cancel(query: str, data_dir: Path | None, as_json: bool) -> None:
 
     The client that sent the query receives the error `Cancelled`.
     """
-    from raylite.router.cli import reports
+    from raylite.router.cli.status import reports
 
     try:
         number = int(query, 16)
@@ -208,8 +208,8 @@ def insights(name: str, sort_by: str, count: int, data_dir: Path | None, as_json
 
     The statistics cover the queries that the primary and the replicas have run since their processes started.
     """
-    from raylite.router.cli import reports
-    from raylite.router.cli.insights import insights as found_insights
+    from raylite.router.cli.status import reports
+    from raylite.router.cli.status.insights import insights as found_insights
 
     with joined(data_dir):
         reports.insights(found_insights(name, sort_by, count), as_json=as_json)

@@ -7,7 +7,6 @@ from pathlib import Path
 import click
 
 from raylite.policies import limits
-from raylite.router.cli import output
 from raylite.router.cli.commands.common import (
     data_option,
     joined,
@@ -16,7 +15,8 @@ from raylite.router.cli.commands.common import (
     regions_option,
     wan_option,
 )
-from raylite.router.cli.help import Command, argument
+from raylite.router.cli.commands.help import Command, argument
+from raylite.router.cli.printing import output
 
 
 @click.command(
@@ -83,7 +83,8 @@ def recover(
     For each database, the output shows the bookmark and time of the last recovered write. See
     docs/operations/recovery.md.
     """
-    from raylite.router.cli import cluster, reports
+    from raylite.router.cli.lifecycle import cluster
+    from raylite.router.cli.status import reports
 
     if not name:
         if gone:
@@ -165,7 +166,7 @@ def replace_follower(follower: str, other: str, data_dir: Path | None, as_json: 
 
     raylite replaces a follower automatically after the follower has not responded for ten minutes.
     """
-    from raylite.router.cli import reports
+    from raylite.router.cli.status import reports
 
     with joined(data_dir) as session:
         reports.replaced(session.replace_follower(follower, other), as_json=as_json)
@@ -184,7 +185,7 @@ def rebalance(data_dir: Path | None, as_json: bool) -> None:
     created on a one-node cluster therefore keeps all its followers on that node until you run this command. Writes
     continue while the followers are moved.
     """
-    from raylite.router.cli import reports
+    from raylite.router.cli.status import reports
 
     with joined(data_dir) as session:
         reports.replaced(session.rebalance(), as_json=as_json)
@@ -223,7 +224,7 @@ def drain(node: str, timeout: float, undo: bool, data_dir: Path | None, as_json:
     continues in the background, and you can repeat the command. See docs/operations/draining.md.
     """
     from raylite.router.admin.draining import drain_node, undrain_node
-    from raylite.router.cli.progress import steps
+    from raylite.router.cli.printing.progress import steps
 
     with joined(data_dir):
         if undo:

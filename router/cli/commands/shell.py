@@ -8,8 +8,8 @@ from pathlib import Path
 import click
 
 from raylite.router.cli.commands.common import data_option, database_argument, joined
-from raylite.router.cli.help import Command, argument
-from raylite.router.cli.rendering import MODES
+from raylite.router.cli.commands.help import Command, argument
+from raylite.router.cli.printing.rendering import MODES
 
 
 @click.command(
@@ -45,7 +45,7 @@ def shell(name: str, commands: tuple[str, ...], mode: str, create_it: bool, data
     If you give COMMANDS or pipe a script in, the shell stops at the first error and exits with a status other than 0.
     A transaction that is still open at the end is rolled back, which also counts as an error.
     """
-    from raylite.router.cli.progress import console
+    from raylite.router.cli.printing.progress import console
     from raylite.router.cli.shell.main import run
 
     with joined(data_dir) as session:

@@ -9,12 +9,12 @@ from typing import Final
 
 import click
 
-from raylite.router.cli import output
 from raylite.router.cli.commands.common import (
     json_option,
 )
-from raylite.router.cli.help import Command
-from raylite.router.cli.progress import steps
+from raylite.router.cli.commands.help import Command
+from raylite.router.cli.printing import output
+from raylite.router.cli.printing.progress import steps
 
 _SOURCE_ROOT: Final = Path(__file__).resolve().parents[3]
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import click
 
 from raylite.router.cli.commands.common import data_option, database_argument, joined, region_option
-from raylite.router.cli.help import Command
+from raylite.router.cli.commands.help import Command
 
 
 @click.command(

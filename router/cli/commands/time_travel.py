@@ -8,7 +8,6 @@ from pathlib import Path
 import click
 import msgspec
 
-from raylite.router.cli import output
 from raylite.router.cli.commands.common import (
     TIME_FORMAT,
     data_option,
@@ -19,8 +18,9 @@ from raylite.router.cli.commands.common import (
     regions_option,
     wan_option,
 )
+from raylite.router.cli.commands.help import Command, Group, argument
 from raylite.router.cli.exit_status import FAILED
-from raylite.router.cli.help import Command, Group, argument
+from raylite.router.cli.printing import output
 
 timestamp_option = click.option(
     "--timestamp", default=None, metavar="TIME", help=f"Use the database's state at this time. {TIME_FORMAT}"
@@ -123,7 +123,7 @@ def fork(
     Later writes to either database do not affect the other. In cold storage, the new database reuses the source's
     existing snapshots and logs instead of copying them.
     """
-    from raylite.router.cli import reports
+    from raylite.router.cli.status import reports
     from raylite.router.client.database import running_actors
 
     moment = _moment(timestamp, bookmark)
@@ -171,7 +171,7 @@ def backup(place: str, data_dir: Path | None, as_json: bool) -> None:
     needs enough free space to hold the largest database. The exit status is 1 if a database is incomplete or corrupt in
     the backup.
     """
-    from raylite.router.cli.backup import back_up
+    from raylite.router.cli.lifecycle.backup import back_up
 
     with joined(data_dir) as session:
         if not Path(place).exists() and session.exists(place):
@@ -210,8 +210,8 @@ def restore(
 
     To return one database to an earlier state, use `raylite time-travel restore`.
     """
-    from raylite.router.cli import reports
-    from raylite.router.cli.backup import restore as restored
+    from raylite.router.cli.lifecycle.backup import restore as restored
+    from raylite.router.cli.status import reports
 
     reports.recovered(restored(place, data_dir, regions, cold, wan=wan, retention=retention), as_json=as_json)
 

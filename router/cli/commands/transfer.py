@@ -11,7 +11,6 @@ import click
 import msgspec
 
 from raylite.policies.features.transfer import Kind
-from raylite.router.cli import output
 from raylite.router.cli.commands.common import (
     create_option,
     data_option,
@@ -21,8 +20,9 @@ from raylite.router.cli.commands.common import (
     region_option,
     timeout_option,
 )
+from raylite.router.cli.commands.help import Command
 from raylite.router.cli.files import INPUT, OUTPUT
-from raylite.router.cli.help import Command
+from raylite.router.cli.printing import output
 from raylite.router.features.files.tables.formats import EXPORT_FORMATS, Format
 
 _TABLE_FORMATS: Final = [one.value for one in Format]
@@ -107,7 +107,7 @@ def export(
     file, which needs --table. A final .gz adds gzip compression. Extensions of unsupported formats, such as .zip, are
     refused. Any other file name produces SQL.
     """
-    from raylite.router.cli.progress import moving
+    from raylite.router.cli.printing.progress import moving
     from raylite.router.features.files.transfer.pipes import descriptor_of
 
     with joined(data_dir) as session:
@@ -242,7 +242,7 @@ def import_(
     With --table, the command appends the file's rows to that table and matches the columns by name. Standard error
     shows what raylite assumed about the file. See docs/guides/loading.md.
     """
-    from raylite.router.cli.progress import moving
+    from raylite.router.cli.printing.progress import moving
 
     table_options = (kind, encoding, delimiter, decimal, skip_lines, quotes, key, sheet)
     if table is None and (types or no_header or any(one is not None for one in table_options)):

@@ -15,7 +15,7 @@ from raylite.policies.errors import Error
 from raylite.policies.features.vectors import NOT_INTERNAL
 from raylite.policies.query import OwnSql
 from raylite.policies.sql.tokens import Token, TokenKind, quoted, tokens
-from raylite.router.cli.escaping import escape
+from raylite.router.cli.printing.escaping import escape
 from raylite.router.cli.shell.dot_commands import COMMANDS, Operand, find_command
 from raylite.router.client.sync import Database
 

@@ -22,13 +22,13 @@ from raylite.policies import limits
 from raylite.policies.errors import NotAllowed, ParameterError
 from raylite.policies.features.vectors import NOT_INTERNAL
 from raylite.policies.sql.tokens import statement_end
-from raylite.router.cli.escaping import escape
-from raylite.router.cli.progress import moving
-from raylite.router.cli.rendering import MODES
+from raylite.router.cli.printing.escaping import escape
+from raylite.router.cli.printing.progress import moving
+from raylite.router.cli.printing.rendering import MODES
+from raylite.router.cli.printing.wording import counted
 from raylite.router.cli.shell import printer
 from raylite.router.cli.shell.connection import Interruption, ShellConnection, TransactionState
 from raylite.router.cli.shell.script import read_lines
-from raylite.router.cli.wording import counted
 from raylite.router.client import api
 from raylite.router.client.sync import Database
 from raylite.router.features.files.transfer.input_files import read_utf8

@@ -11,14 +11,14 @@ from rich.cells import cell_len
 
 from raylite.policies.errors import Error, Invalid, ParameterError, StatementError, TransactionLost
 from raylite.policies.sql.tokens import is_empty
-from raylite.router.cli.escaping import escape
 from raylite.router.cli.exit_status import FAILED, REFUSED
-from raylite.router.cli.rendering import Row
+from raylite.router.cli.printing.escaping import escape
+from raylite.router.cli.printing.rendering import Row
+from raylite.router.cli.printing.wording import counted
 from raylite.router.cli.shell import dot_commands, printer
 from raylite.router.cli.shell.connection import ShellConnection, TransactionState
 from raylite.router.cli.shell.printer import Printer
 from raylite.router.cli.shell.script import Entry, entries, lines_of
-from raylite.router.cli.wording import counted
 
 INTERRUPTED: Final = 130
 """The exit status of a script after Ctrl-C, as shells report a process that SIGINT has ended."""

@@ -12,8 +12,8 @@ from typing import IO
 
 import click
 
-from raylite.router.cli.escaping import escape_message
-from raylite.router.cli.rendering import Row, render
+from raylite.router.cli.printing.escaping import escape_message
+from raylite.router.cli.printing.rendering import Row, render
 
 
 class Printer:

@@ -16,7 +16,8 @@ from raylite.policies.errors import Error
 from raylite.policies.regions import Regions
 from raylite.policies.status import ActorStatus
 from raylite.router.cli.dataset import cities
-from raylite.router.cli.top import Load, Rate, total_queries
+from raylite.router.cli.printing.wording import tolerance_summary
+from raylite.router.cli.status.top import Load, Rate, total_queries
 from raylite.router.cli.ui.downloads import Downloads
 from raylite.router.cli.ui.grids import STYLE, Grid, number_column, text_column
 from raylite.router.cli.ui.parts import FIELD, GRAY, draw, figure, frame, lines, show_problems, toolbar
@@ -26,7 +27,6 @@ from raylite.router.cli.ui.sql_tab import SqlTab
 from raylite.router.cli.ui.tables_tab import TablesTab
 from raylite.router.cli.ui.time_travel_tab import TimeTravelTab
 from raylite.router.cli.ui.watched import Watched
-from raylite.router.cli.wording import tolerance_summary
 from raylite.router.client.sync import Database
 
 _EVERY: Final = 2.0

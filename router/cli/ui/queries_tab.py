@@ -8,7 +8,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Final
 
-from raylite.router.cli.insights import insights
+from raylite.router.cli.status.insights import insights
 from raylite.router.cli.ui.grids import Grid, number_column, text_column
 from raylite.router.cli.ui.parts import action, toolbar, tried
 from raylite.router.cli.ui.table_sql import OWN_QUERY

@@ -14,10 +14,10 @@ from nicegui import ui
 from raylite.policies.errors import Error, ParameterError
 from raylite.policies.session import FIRST_PRIMARY
 from raylite.policies.sql.splitting import statements
+from raylite.router.cli.printing.wording import counted
 from raylite.router.cli.ui.downloads import Downloads
 from raylite.router.cli.ui.parts import action, show_problems, toolbar
 from raylite.router.cli.ui.result_view import ResultView
-from raylite.router.cli.wording import counted
 from raylite.router.client.sync import Database
 from raylite.router.execution.results import Result
 

@@ -17,6 +17,7 @@ from nicegui import ui
 
 from raylite.policies.errors import Error
 from raylite.policies.query import OwnSql, Value
+from raylite.router.cli.printing.wording import counted
 from raylite.router.cli.ui.dialogs import ask_for_row, confirm
 from raylite.router.cli.ui.downloads import FORMATS, Downloads, download_button, write_rows
 from raylite.router.cli.ui.filter_bar import FilterBar
@@ -24,7 +25,6 @@ from raylite.router.cli.ui.grids import PAGE_ROWS, DataGrid, Pager
 from raylite.router.cli.ui.parts import FIELD, action, show_problems, table_select, toolbar, tried
 from raylite.router.cli.ui.table_sql import OWN_QUERY, Sort, Source, Sql, Table, describe, fetch, list_tables
 from raylite.router.cli.ui.values import INPUT_HINT, editable_text, parse
-from raylite.router.cli.wording import counted
 from raylite.router.client.sync import Database, Past
 
 COUNT_SECONDS: Final = 5.0

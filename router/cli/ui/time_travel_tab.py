@@ -10,13 +10,13 @@ from functools import partial
 
 from nicegui import ui
 
+from raylite.router.cli.printing.wording import counted
 from raylite.router.cli.ui.dialogs import ask_for_text, confirm
 from raylite.router.cli.ui.difference import COMPARED_ROWS, compare
 from raylite.router.cli.ui.downloads import Downloads
 from raylite.router.cli.ui.parts import FIELD, action, table_select, toolbar, tried
 from raylite.router.cli.ui.result_view import ResultView
 from raylite.router.cli.ui.table_sql import list_tables
-from raylite.router.cli.wording import counted
 from raylite.router.client.moments import as_text, describe
 from raylite.router.client.sync import Database
 

@@ -17,9 +17,9 @@ from raylite.policies.hosting import is_copy
 from raylite.policies.patterns import containing
 from raylite.policies.status import ActorStatus, with_current_lag
 from raylite.policies.system import database_of
+from raylite.router.cli.printing.wording import not_responding, runs_in
 from raylite.router.cli.session import SystemStatus
-from raylite.router.cli.top import Load, Rate, loads, system_rates
-from raylite.router.cli.wording import not_responding, runs_in
+from raylite.router.cli.status.top import Load, Rate, loads, system_rates
 
 KEPT: Final = 300
 """Looks at the system that are remembered."""

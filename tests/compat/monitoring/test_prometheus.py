@@ -21,7 +21,7 @@ from tests.cluster.writers import send
 from tests.small_mount import SmallMount, small_mount
 
 import raylite
-from raylite.router.cli.cluster import free_ports
+from raylite.router.cli.lifecycle.cluster import free_ports
 from raylite.router.execution.background import background
 
 MONITORING = Path(__file__).parents[3] / "docs" / "monitoring"

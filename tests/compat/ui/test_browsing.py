@@ -44,7 +44,7 @@ CREATE VIEW rich AS SELECT name, balance FROM customers WHERE balance > 3000
 
 @pytest.fixture(scope="module")
 def address():
-    with raylite.local(), patch("raylite.router.cli.insights.call", process.peers.call):
+    with raylite.local(), patch("raylite.router.cli.status.insights.call", process.peers.call):
         shop = raylite.connect("shop", create=True)
         shop.exec(SHOP)
         watched = Watched(

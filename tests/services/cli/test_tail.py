@@ -10,7 +10,7 @@ import pytest
 from tests.services.local_cli import cli, refusal
 
 import raylite
-from raylite.router.cli.progress import console
+from raylite.router.cli.printing.progress import console
 from raylite.router.cli.tail import print_changes
 
 

@@ -8,7 +8,7 @@ import pytest
 from raylite import dbapi
 from raylite.policies.errors import ConstraintError, NotAllowed
 from raylite.policies.sql.splitting import statements
-from raylite.router.cli import migrations
+from raylite.router.cli.migrations import migrations
 from raylite.router.execution.background import background
 
 SHOP = """CREATE TABLE users (id INTEGER PRIMARY KEY);

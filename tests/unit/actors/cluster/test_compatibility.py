@@ -20,7 +20,7 @@ from raylite.policies.errors import NotAllowed, Unreachable, UnsupportedVersion
 from raylite.policies.quorum import Members
 from raylite.policies.system import Node, Site
 from raylite.policies.versions import DATA_FORMAT, PROTOCOL, RELEASE, unknown_format
-from raylite.router.cli import cluster
+from raylite.router.cli.lifecycle import cluster
 
 GOOD, OTHER = "a" * 56, "b" * 56
 STARTS = [

@@ -22,7 +22,7 @@ from raylite.policies import limits
 from raylite.policies.errors import NotAllowed, Unreachable
 from raylite.policies.quorum import Member, Members
 from raylite.policies.system import Node
-from raylite.router.cli import cluster
+from raylite.router.cli.lifecycle import cluster
 from raylite.router.client import api
 
 MEMBERS = Members(tuple(Member(f"follower:{number}", "i") for number in range(5)))

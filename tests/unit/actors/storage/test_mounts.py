@@ -12,7 +12,7 @@ from raylite.actors.cluster import nodes, preflight
 from raylite.actors.storage.mounts import network_file_system
 from raylite.policies.regions import Regions
 from raylite.policies.system import Node, Settings
-from raylite.router.cli import cluster
+from raylite.router.cli.lifecycle import cluster
 
 MOUNTS = [
     ("none", "/", "ext4", "rw"),

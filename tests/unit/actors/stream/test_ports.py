@@ -14,7 +14,7 @@ from raylite.actors.stream.server import Server, connect
 from raylite.policies.config import check_setting
 from raylite.policies.errors import ParameterError, Unreachable
 from raylite.policies.port_range import parse_port_range
-from raylite.router.cli.settings import parse_overrides
+from raylite.router.cli.lifecycle.settings import parse_overrides
 
 HOST = "127.0.0.1"
 

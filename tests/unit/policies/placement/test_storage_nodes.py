@@ -21,7 +21,7 @@ from raylite.policies.placement.storage_nodes import (
 )
 from raylite.policies.regions import Regions
 from raylite.policies.system import NO_REGION, Node, NodeGoal, Site, Suitability
-from raylite.router.cli.node_lines import node_lines
+from raylite.router.cli.status.node_lines import node_lines
 
 
 def node(name, region="enam", **traits):

@@ -18,7 +18,7 @@ from raylite.policies.hosting import GuestMissing
 from raylite.policies.patterns import containing, matches
 from raylite.policies.quorum import Members
 from raylite.policies.status import ActorStatus, Overview, QueryInFlight
-from raylite.router.cli import backup
+from raylite.router.cli.lifecycle import backup
 
 HOSTS = ("host:enam:0", "host:enam:1")
 AWAKE, TOTAL = 1000, 1300

@@ -1,0 +1,1 @@
+"""`raylite execute`: run SQL and print the results."""

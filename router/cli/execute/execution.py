@@ -1,0 +1,147 @@
+"""Run the SQL of `raylite execute`, and print each result as it arrives."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import closing, suppress
+from itertools import islice
+from pathlib import Path
+from typing import Final
+
+import apsw
+import msgspec
+
+from raylite.policies import limits
+from raylite.policies.errors import DatabaseNotFound, Invalid, NotAllowed
+from raylite.policies.sql.splitting import statements as split
+from raylite.policies.sql.tokens import first_word, main_keyword
+from raylite.router.cli.execute.result_printer import ResultPrinter
+from raylite.router.cli.printing.progress import moving, steps
+from raylite.router.cli.session import CliSession
+from raylite.router.client import api
+from raylite.router.client.database import run_file
+from raylite.router.client.sync import Database, Statement
+from raylite.router.execution.background import background
+from raylite.router.execution.results import results_of
+from raylite.router.features.files.transfer.input_files import read_sql
+from raylite.router.features.files.transfer.pipes import is_stream
+
+_QUERIES: Final = frozenset({"SELECT", "VALUES", "EXPLAIN"})
+_COMMITS: Final = frozenset({"COMMIT", "END"})
+_TRANSACTION_CONTROL: Final = _COMMITS | {"BEGIN", "ROLLBACK", "SAVEPOINT", "RELEASE"}
+_FAILS_WITHOUT_TABLES: Final = ("no such table", "syntax error", "incomplete input", "unrecognized token")
+
+
+class Execution(msgspec.Struct, frozen=True):
+    """One `raylite execute` command, in a process that has joined the system."""
+
+    session: CliSession
+    printer: ResultPrinter
+    name: str
+    region: str | None
+    create: bool
+    timeout: float | None
+
+    def run_sql(self, sql: str) -> None:
+        """Run statements on the primary. Each commits separately, unless BEGIN and COMMIT enclose them all."""
+        statements = list(split(sql))
+        words = [first_word(one) for one in statements]
+        is_transaction = len(words) >= 2 and words[0] == "BEGIN" and words[-1] in _COMMITS
+        if is_transaction:
+            statements, words = statements[1:-1], words[1:-1]
+        if control := next((word for word in words if word in _TRANSACTION_CONTROL), ""):
+            raise NotAllowed(
+                f"this use of {control}",
+                "BEGIN must be the first statement and COMMIT the last. For other transactions, use `raylite shell`.",
+            )
+        database = self._connect(statements)
+        if not is_transaction and (len(statements) == 1 or _are_queries(statements)):
+            for one in statements:
+                self._run_statement(database.prepare(one))
+        elif statements:
+            with steps(f"Running SQL on {self.name}"):
+                if is_transaction:
+                    results = database.batch(map(database.prepare, statements), timeout=self.timeout)
+                else:
+                    results = database.exec(sql, timeout=self.timeout)
+            for result in results:
+                self.printer.add(result)
+        self.printer.finish()
+
+    def run_file(self, path: Path) -> None:
+        """Run a file in one transaction. A short file of queries is streamed instead, because it writes nothing."""
+        sql = _short_text(path)
+        statements = list(split(sql))
+        if _are_queries(statements):
+            self.run_sql(sql)
+            return
+        self._connect(statements)
+        database = background.run(api.connect_async(self.name, region=self.region))
+        seconds = api.settings().config.max_query_seconds + limits.THREAD_GRACE_SECONDS
+        with moving(f"Running SQL on {self.name}") as progress:
+            work = run_file(database, path, progress=progress, timeout=self.timeout)
+            asked, imported = background.run(work, seconds)
+        for result in results_of(asked.answer, asked.round_trip_ms, asked.attempts):
+            self.printer.add(result)
+        self.printer.statements, self.printer.changes = imported.statements, imported.changes
+        self.printer.finish()
+
+    def run_in_session(self, sql: str, constraint: str) -> None:
+        """Run one statement in a session, and print the session's bookmark."""
+        session = self._connect(list(islice(split(sql), 1))).with_session(constraint)
+        self._run_statement(session.prepare(sql))
+        self.printer.finish(session.bookmark)
+
+    def run_at(self, sql: str, moment: str) -> None:
+        """Run one statement on an earlier state of the database."""
+        with steps(f"Finding an earlier state of {self.name}"):
+            past = api.connect(self.name, region=self.region).at(moment)
+        self._run_statement(past.prepare(sql))
+        self.printer.finish(past.bookmark)
+
+    def _run_statement(self, statement: Statement) -> None:
+        with steps(f"Running SQL on {self.name}"):
+            start = statement.run if self.printer.mode is None else statement.stream
+            result = start(timeout=self.timeout)
+        self.printer.add(result)
+
+    def _connect(self, statements: Sequence[str]) -> Database:
+        """Connect, but do not create a database in which the first statement is certain to fail."""
+        reason = _failure_in_empty_database(statements) if self.create else ""
+        try:
+            return self.session.connect(self.name, create=self.create and not reason, region=self.region)
+        except DatabaseNotFound as error:
+            if reason:
+                error.advice = (
+                    f"It was not created, because the SQL would fail there ({reason}). {error.advice}"
+                )
+            raise
+
+
+def _are_queries(statements: Sequence[str]) -> bool:
+    return bool(statements) and all(main_keyword(one) in _QUERIES for one in statements)
+
+
+def _short_text(path: Path) -> str:
+    """Return the SQL of a small regular file, or "". The reader of the whole file reports any problem."""
+    with suppress(Invalid, OSError):
+        if not is_stream(path) and path.stat().st_size <= limits.SQL_BYTES:
+            return read_sql(path)
+    return ""
+
+
+def _failure_in_empty_database(statements: Sequence[str]) -> str:
+    """Compile the first statement without running it, and return why it needs an existing database, or "".
+
+    Creating the database and deleting it after a failure could delete the writes of another client.
+    """
+    first = next((one for one in statements if first_word(one) not in ("PRAGMA", "BEGIN")), "")
+    with closing(apsw.Connection(":memory:")) as connection, suppress(apsw.Error, ValueError):
+        connection.exec_trace = lambda *_: False
+        try:
+            connection.execute(first)
+        except apsw.SQLError as error:
+            # Other errors, such as an unknown function, can be due to what raylite adds to SQLite.
+            if any(text in str(error) for text in _FAILS_WITHOUT_TABLES):
+                return str(error)
+    return ""

@@ -1,0 +1,78 @@
+"""Print the results of `raylite execute`: rows in one of the renderer's modes, or one JSON document as in D1."""
+
+from __future__ import annotations
+
+import math
+
+import msgspec
+
+from raylite.policies.query import Value
+from raylite.router.cli.printing import output
+from raylite.router.cli.printing.progress import console, problems
+from raylite.router.cli.printing.rendering import json_value, render
+from raylite.router.cli.printing.wording import counted
+from raylite.router.execution.cursors import RowStream
+from raylite.router.execution.results import Meta, Result
+
+
+class ResultPrinter:
+    """Prints the result of each statement, and then a summary.
+
+    Attributes:
+        mode: A mode of the renderer, or None for the JSON document, which needs whole results.
+        statements: The number of statements that ran.
+        changes: The number of rows that the statements changed.
+    """
+
+    def __init__(self, mode: str | None, *, headers: bool) -> None:
+        self.mode, self._headers = mode, headers
+        self.statements = self.changes = 0
+        self._last: Meta | None = None
+        self._documents: list[dict[str, object]] = []
+
+    def add(self, result: Result | RowStream) -> None:
+        """Print a statement's rows, or keep them for the JSON document. A stream is closed afterwards."""
+        self.statements += 1
+        self.changes += result.meta.changes
+        self._last = result.meta
+        if isinstance(result, RowStream):
+            assert self.mode is not None, "the JSON document needs whole results"
+            with result:
+                render(result.columns, result.rows(), console.file, self.mode, headers=self._headers)
+        elif self.mode is None:
+            self._documents.append(_document(result))
+        else:
+            render(result.columns, result.rows, console.file, self.mode, headers=self._headers)
+
+    def finish(self, bookmark: str = "") -> None:
+        """Print the JSON document or the summary. A session's bookmark is part of either."""
+        if self.mode is None:
+            output.print_json([one | ({"bookmark": bookmark} if bookmark else {}) for one in self._documents])
+            return
+        # In the other modes, standard output is data for a program.
+        target = console if self.mode == "table" and self._headers else problems
+        if (meta := self._last) is not None:
+            done = f"{counted(self.statements, 'statement')}, {counted(self.changes, 'row')} changed"
+            target.print(f"{done}, served by {meta.served_by} ({meta.served_by_region})")
+        if bookmark:
+            target.print(f"bookmark: {bookmark}", soft_wrap=True)
+
+
+def _exact(value: Value) -> Value | msgspec.Raw:
+    """Keep an infinite number, which msgspec would write as null."""
+    return msgspec.Raw(json_value(value)) if isinstance(value, float) and math.isinf(value) else value
+
+
+def _document(result: Result) -> dict[str, object]:
+    document: dict[str, object] = {
+        "results": [{name: _exact(value) for name, value in row.items()} for row in result.results],
+        "success": True,
+        "meta": msgspec.to_builtins(result.meta),
+    }
+    if len(set(result.columns)) < len(result.columns):
+        document |= {"columns": result.columns, "rows": [[*map(_exact, row)] for row in result.rows]}
+        output.note(
+            'Warning: some columns share a name, so "results" holds only the last of them. '
+            'Use "columns" and "rows" to get every column.'
+        )
+    return document

@@ -1,0 +1,1 @@
+"""Start, stop, back up and recover a whole system."""

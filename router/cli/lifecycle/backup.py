@@ -1,0 +1,148 @@
+"""`raylite backup` and `raylite restore`: a copy of cold storage elsewhere, and another system that begins with one."""
+
+from __future__ import annotations
+
+import asyncio
+import tempfile
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+from raylite.actors.cluster import ray_calls
+from raylite.actors.cluster.primaries import for_each_primary
+from raylite.actors.cold import marker, names
+from raylite.actors.cold.backup import VerifiedBackup, copy_store, verify_backup
+from raylite.actors.cold.folder import open_store
+from raylite.actors.cold.store import Store
+from raylite.actors.features.extensions import READER_EXTENSIONS
+from raylite.actors.platform.paths import data_directory
+from raylite.actors.ports.listing import list_databases
+from raylite.actors.ports.rpc import Call, remote
+from raylite.actors.primary.primary import Primary
+from raylite.actors.startup import cold_location, data_format
+from raylite.actors.startup.data_directory import DataDirectory
+from raylite.policies import limits
+from raylite.policies.catalogue import DatabaseEntry
+from raylite.policies.errors import Error, NotAllowed
+from raylite.policies.system import REGISTRY, REGISTRY_DATABASE, checked_retention
+from raylite.router.cli.lifecycle import cluster
+from raylite.router.cli.printing.progress import moving
+from raylite.router.client import api
+from raylite.router.client.moments import as_text
+from raylite.router.execution.background import background
+from raylite.router.features.files.transfer.common import Step
+
+_UPLOAD_SECONDS = 5 * limits.COLD_FLUSH_SECONDS
+"""Time for the uploads of all awake databases. Without it, each group of a host's guests could time out in turn."""
+
+
+class BackedUp(msgspec.Struct, frozen=True):
+    """A database as the backup alone gives it back. problem: in words, "" if it is whole.
+
+    bookmark, time: of its newest entry, "" if it has none: nobody has used it yet.
+    """
+
+    name: str
+    bookmark: str
+    time: str
+    megabytes: float
+    problem: str
+
+
+def back_up(place: str, data_dir: Path | None) -> list[BackedUp]:
+    """Brings the copy of cold storage at `place` up to now, then restores each database from it alone."""
+    settings = api.settings()
+    if not settings.cold:
+        raise NotAllowed(
+            "making a backup while cold storage is disabled",
+            "To enable cold storage, run `raylite down`, then `raylite up --cold` with a folder or URL.",
+        )
+    source, target = open_store(settings.cold), _other(place, settings.cold)
+    marker.check(source, settings.system_id)
+    with moving("Backing up") as tell:
+        tell(Step("uploading the latest writes", 0, 0))
+        entries = background.run(list_databases(ray_calls.call))
+        registry_id = marker.read(source).registry_id
+        late = background.run(upload(ray_calls.call, entries, registry_id))
+        copy_store(source, target, lambda done, size: tell(Step("copying objects", done, size)))
+        found: list[BackedUp] = []
+        with tempfile.TemporaryDirectory(prefix="backup-", dir=data_directory(data_dir)) as folder:
+            for name, one in [
+                (REGISTRY_DATABASE, registry_id),
+                *((one.name, one.database_id) for one in entries),
+            ]:
+                tell(Step(f"verifying {name}", len(found), len(entries) + 1))
+                is_new = one not in late and not any(at.list(names.folder(one)) for at in (source, target))
+                proven = (
+                    VerifiedBackup(one)
+                    if is_new
+                    else verify_backup(target, one, Path(folder), READER_EXTENSIONS)
+                )
+                found.append(_backed_up(name, proven, late.get(one, "")))
+    return found
+
+
+def _other(place: str, cold: str) -> Store:
+    address = cold_location.absolute(place)
+    if address == cold:
+        raise NotAllowed(
+            f"Using {address} as both the backup and cold storage",
+            "Keep the backup in a different folder or bucket, preferably on other disks.",
+        )
+    return open_store(address)
+
+
+async def upload(call: Call, entries: Sequence[DatabaseEntry], registry_id: str) -> dict[str, str]:
+    """Upload the confirmed writes of the awake databases and the catalogue. Return the problems, by database id."""
+    seconds = 2 * limits.COLD_FLUSH_SECONDS
+    awake = [one for one in entries if not one.asleep]
+    failures = {one.database_id: f"no response within {_UPLOAD_SECONDS:g} s" for one in awake}
+
+    async def flush(primary: Primary, database_id: str) -> None:
+        try:
+            await primary.flush()
+        except Error as error:
+            failures[database_id] = error.summary
+        else:
+            failures.pop(database_id, None)
+
+    with suppress(TimeoutError):
+        async with asyncio.timeout(_UPLOAD_SECONDS):
+            await for_each_primary(call, awake, lambda primary, one: flush(primary, one.database_id), seconds)
+    if failures:  # a database that has hibernated meanwhile has uploaded its writes
+        with suppress(Error):
+            still_awake = {one.database_id for one in await list_databases(call, awake=True)}
+            failures = {one: reason for one, reason in failures.items() if one in still_awake}
+    await flush(remote(Primary, call, REGISTRY, seconds), registry_id)
+    return {one: f"the latest writes may be missing from the backup: {why}" for one, why in failures.items()}
+
+
+def _backed_up(name: str, one: VerifiedBackup, late: str) -> BackedUp:
+    problem = "; ".join([*one.problems, *([late] if late else [])])
+    time = as_text(one.time_us) if one.time_us else ""
+    return BackedUp(name, one.bookmark, time, round(one.bytes / 1e6, 1), problem)
+
+
+def restore(
+    place: str, data_dir: Path | None, regions: str, cold: str, *, wan: bool, retention: float = 0.0
+) -> cluster.Recovered:
+    """Copies the backup at `place` into the cold storage of an empty data directory, and starts a system on that."""
+    checked_retention(retention)  # before the long copy
+    path = data_directory(data_dir)
+    for store in (cold, place):
+        data_format.check(path, store)
+    if cluster.running(path) is not None:
+        raise NotAllowed(
+            f"Restoring into the data directory of a running system ({path})",
+            "Use --data to give an empty directory.",
+        )
+    directory = DataDirectory(path)
+    own, held = cold_location.choose_address(directory, cold), directory.contents()
+    if held.record is None and not held.journals:  # else `recover` goes on, or says why it does not
+        source = _other(place, own)
+        marker.read(source)
+        with moving("Restoring the backup") as tell:
+            copy_store(source, open_store(own), lambda done, size: tell(Step("copying objects", done, size)))
+    return cluster.recover(data_dir, regions, cold, "", wan=wan, retention=retention)

@@ -1,0 +1,502 @@
+"""`raylite up`, `raylite down` and `raylite recover`: a Ray head node of one's own, and the end of exactly that."""
+
+from __future__ import annotations
+
+import os
+import random
+import secrets
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+import warnings
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from itertools import islice
+from pathlib import Path
+from typing import TypeVar
+
+import msgspec
+
+from raylite.actors.cluster import cold_check, final_upload, nodes, processes, ray_node, ray_private, system
+from raylite.actors.cluster.final_upload import Outcome, Report
+from raylite.actors.cluster.system import NODE_ENVIRONMENT, OBJECT_STORE_BYTES, ClusterFile
+from raylite.actors.platform.machine import socket_temp_directory
+from raylite.actors.platform.paths import data_directory
+from raylite.actors.startup import cold_location, data_format
+from raylite.actors.startup.data_directory import DataDirectory
+from raylite.policies import limits
+from raylite.policies.config import check_running_config, checked_config
+from raylite.policies.errors import Error, NotAllowed, Unreachable
+from raylite.policies.rebuilt import RebuiltDatabase, Recovery
+from raylite.policies.regions import DEFAULT, Regions, parse
+from raylite.policies.system import Settings, checked_hibernation, checked_retention
+from raylite.router.cli.printing import output
+from raylite.router.cli.printing.escaping import escape
+from raylite.router.cli.printing.progress import steps
+from raylite.router.client.moments import as_text
+
+T = TypeVar("T")
+Start = Callable[[DataDirectory, tuple[str, ...], Regions], T]
+"""Starts a system in its directory, with these virtual regions; in the cluster that this process has joined."""
+
+
+class RecoveredDatabase(msgspec.Struct, frozen=True):
+    """Up to where one was rebuilt, and when that was; time: "" if nothing of it was held; problem: why it was not."""
+
+    name: str
+    id: str
+    bookmark: str
+    time: str
+    problem: str
+
+    @classmethod
+    def of(cls, one: RebuiltDatabase) -> RecoveredDatabase:
+        """What the registry says of one."""
+        how = one.rebuilt
+        time = as_text(how.time_us) if how.time_us else ""
+        return cls(one.name, one.database_id, how.bookmark, time, how.problem)
+
+    def __str__(self) -> str:
+        if self.problem:
+            return f"{self.name} ({self.id}): not recovered: {self.problem}"
+        when = self.time or "the database is empty, because none of its writes were found"
+        return f"{self.name} ({self.id}): recovered up to bookmark {self.bookmark} ({when})"
+
+
+class Recovered(msgspec.Struct, frozen=True):
+    """What a recovery did. unnamed: ids of databases that cold storage has and the rebuilt catalogue does not name."""
+
+    address: str
+    data: str
+    databases: list[RecoveredDatabase]
+    unnamed: list[str]
+
+
+class _StartOptions(msgspec.Struct, frozen=True):
+    """The options of `up`. One that the user did not give is empty, zero or, for `hibernate_seconds`, None."""
+
+    regions: str
+    cold: str
+    hibernate_seconds: float | None
+    retention_seconds: float
+    wan: bool
+    overrides: Mapping[str, float | str] | None
+
+    def check(self, running: Settings) -> None:
+        """Raise `NotAllowed` if a given option differs from the running system, which would ignore the option."""
+        check_running_config(self.overrides, running.config)
+        differs = {
+            "--regions": self.regions and parse(self.regions)[0] != running.virtual,
+            "--cold": self.cold
+            and cold_location.absolute(self.cold) != (running.cold or cold_location.COLD_OFF),
+            "--hibernate": self.hibernate_seconds is not None
+            and self.hibernate_seconds != running.hibernate_seconds,
+            "--retention": self.retention_seconds and self.retention_seconds != running.retention_seconds,
+            "--wan": self.wan and not running.wan,
+        }
+        if changed := [option for option, is_different in differs.items() if is_different]:
+            raise NotAllowed(
+                f"changing {' and '.join(changed)} while raylite is running",
+                "Stop raylite, then start it with the new options.",
+            )
+
+
+def up(
+    data_dir: Path | None,
+    regions: str,
+    cold: str,
+    hibernate: float | None,
+    retention: float,
+    *,
+    wan: bool,
+    overrides: Mapping[str, float | str] | None = None,
+) -> dict[str, object]:
+    """Starts a cluster for a data directory, or says that it runs; within RAY_ADDRESS only adds raylite's actors."""
+    seconds = checked_hibernation(limits.HIBERNATE_SECONDS if hibernate is None else hibernate)
+    kept = checked_retention(retention)
+    options = _StartOptions(regions, cold, hibernate, kept, wan, overrides)
+    path = data_directory(data_dir)
+    data_format.check(path, cold_location.absolute(cold))
+    recorded = running(path)
+    if recorded is not None and (recorded.pids or "RAY_ADDRESS" not in os.environ):
+        _report_cold_access(_check_running(recorded, options), cold)
+        return _facts(path, recorded, started=False)
+    if "RAY_ADDRESS" not in os.environ:  # fail before a head node is started
+        checked_config(overrides, DataDirectory(path).read_config())
+
+    def start(directory: DataDirectory, virtual: tuple[str, ...], places: Regions) -> tuple[bool, list[str]]:
+        settings = system.running_settings()  # None if that cluster was restarted
+        is_new = settings is None
+        if settings is not None:
+            options.check(settings)
+        else:
+            settings = system.start_system(
+                directory,
+                virtual,
+                places,
+                wan=wan,
+                cold=cold,
+                hibernate_seconds=seconds,
+                retention_seconds=kept,
+                overrides=overrides,
+                take_autoscaled=True,
+            )
+        # A head node that this command started shares its environment, so only other clusters need the check.
+        return is_new, cold_check.problems(settings) if "RAY_ADDRESS" in os.environ else []
+
+    _, (is_new, problems) = _started(path, regions, "Starting raylite", start)
+    _report_cold_access(problems, cold)
+    return _facts(path, system.read_cluster_file(path), started=is_new)
+
+
+def _report_cold_access(problems: list[str], given: str) -> None:
+    """Fail if nodes cannot use the cold storage that `--cold` named. Without the option, only print a warning."""
+    if not problems:
+        return
+    text = (
+        f"raylite is running, but some nodes cannot use cold storage ({'; '.join(problems)}). Their primaries upload "
+        "nothing. Give every storage node access to the location of --cold, then repeat the command to check again."
+    )
+    if given:
+        raise Error(text)
+    output.note(escape(f"Warning: {text}"))
+
+
+def _check_running(cluster: ClusterFile, options: _StartOptions) -> list[str]:
+    """Check a running cluster, and describe the nodes that cannot use the cold storage that `--cold` named.
+
+    Raises `UnsupportedVersion` if the cluster has another version, and `NotAllowed` if it has other settings.
+    """
+    try:
+        system.join(cluster)
+        settings = system.running_settings()
+        if settings is not None:
+            options.check(settings)
+            return cold_check.problems(settings) if options.cold else []
+    finally:
+        system.leave()
+    if options.overrides:
+        raise NotAllowed(
+            "changing settings while the Ray cluster is running",
+            "Run `raylite down`, then repeat the command.",
+        )
+    return []
+
+
+def _facts(path: Path, found: ClusterFile | None, *, started: bool) -> dict[str, object]:
+    """What whoever has started it wants to know."""
+    assert found is not None, "it was recorded"
+    facts: dict[str, object] = {"address": found.address, "data": str(path), "started": started}
+    if found.dashboard:
+        facts |= {"dashboard": found.dashboard, "token": found.token}
+    return facts
+
+
+def recover(
+    data_dir: Path | None, regions: str, cold: str, discarded: str, *, wan: bool, retention: float = 0.0
+) -> Recovered:
+    """As `up`, of a system that is rebuilt from cold storage alone; says up to where, also of one that runs by now."""
+    path, kept = data_directory(data_dir), checked_retention(retention)
+
+    def start(
+        directory: DataDirectory, virtual: tuple[str, ...], places: Regions
+    ) -> tuple[Recovery, list[str]]:
+        settings = system.running_settings() or system.recover_system(
+            directory, virtual, places, wan=wan, cold=cold, discarded=discarded, retention_seconds=kept
+        )
+        return system.recovered(settings)
+
+    data_format.check(path, cold_location.absolute(cold))
+    recorded = running(path)
+    if recorded is None:
+        address, (found, unnamed) = _started(path, regions, "Recovering from cold storage", start)
+    else:
+        joined = recorded
+        address, (found, unnamed) = _within(
+            path, lambda: joined, lambda directory: start(directory, (), Regions())
+        )
+    if not found.databases:
+        raise NotAllowed(
+            "Recovering a system that is already running",
+            "To rebuild one database, run `raylite recover NAME`. "
+            "To rebuild all databases from cold storage, stop the system and use an empty data directory.",
+        )
+    return Recovered(address, str(path), [RecoveredDatabase.of(one) for one in found.databases], unnamed)
+
+
+def down(data_dir: Path | None) -> dict[str, object]:
+    """Upload all acknowledged writes to cold storage, then stop the processes that `up` started, and no others.
+
+    A Ray cluster that `up` only joined keeps running, and so do raylite's actors in it.
+
+    Raises:
+        Error: The upload failed. The processes were stopped all the same.
+        Unreachable: A program runs the system in an embedded node.
+    """
+    path = data_directory(data_dir)
+    recorded = system.read_cluster_file(path)
+    with steps("Stopping raylite") as step, ExitStack() as cleanup:
+        if recorded is not None and not recorded.pids:
+            directory = DataDirectory(path)
+            directory.lock()
+            cleanup.callback(directory.unlock)
+        step("uploading to cold storage")
+        report = _upload(recorded)
+        ended: list[int] = []
+        if recorded is not None and (recorded.pids or not recorded.is_joinable):
+            step("stopping the Ray head node and its processes")
+            ended = _stop_and_forget(path, recorded)
+    if report.outcome is Outcome.OTHER_VERSION and ended:  # the usual first step of an upgrade
+        print(f"Warning: {report}", file=sys.stderr)
+    elif report.reason:
+        raise Error(f"{'raylite was stopped' if ended else 'Nothing was stopped'}. {report}")
+    return {"data": str(path), "ended": ended, "upload": report.outcome.value}
+
+
+def _upload(recorded: ClusterFile | None) -> Report:
+    """Upload from the head node that `up` started, else from RAY_ADDRESS, else from the cluster that `up` joined."""
+    if recorded is not None and not recorded.starting and recorded.live_processes():
+        if not recorded.is_joinable:
+            return Report(Outcome.FAILED, f"Ray does not respond at {recorded.address}")
+        return final_upload.run(recorded, closing=True)
+    address = os.environ.get("RAY_ADDRESS")
+    if address and address != "local":  # "local" would start a new cluster
+        return final_upload.run(ClusterFile(address, "", ()), closing=False)
+    if recorded is not None and not recorded.pids and recorded.is_joinable:
+        return final_upload.run(recorded, closing=False)
+    return Report(Outcome.NOT_RUNNING)
+
+
+def running(path: Path) -> system.ClusterFile | None:
+    """The cluster that is recorded for a data directory, which is made, if it lives."""
+    DataDirectory(path).make()
+    recorded = system.read_cluster_file(path)
+    return recorded if recorded is not None and recorded.is_joinable else None
+
+
+def _started(path: Path, regions: str, what: str, start: Start[T]) -> tuple[str, T]:
+    """Has a cluster for a data directory, which RAY_ADDRESS may name, and starts raylite's actors in it.
+
+    Returns where others can join it, and what `start` does. A cluster that was started here ends after an error, or
+    when the next start finds what is left of it.
+    """
+    existing = os.environ.get("RAY_ADDRESS")
+    names, places = parse(regions.split(",") if regions else DEFAULT)
+    with _warnings_printed(), steps(what) as step, ExitStack() as undo:
+
+        def enter() -> ClusterFile:
+            _stop_left_over(path)
+            if existing is not None:
+                step(f"connecting to the Ray cluster at {existing}")
+                return ClusterFile(existing, "", ())
+            step("starting a Ray head node")
+            DataDirectory(path).await_journals()  # a cluster that holds them keeps its cluster.json
+            found = start_head(path)
+            undo.callback(_stop_and_forget, path, found)
+            system.write_cluster_file(path, msgspec.structs.replace(found, starting=True))
+            return found
+
+        def work(directory: DataDirectory) -> T:
+            step("starting the followers, the registry and the routing actor")
+            if existing is None:
+                return start(directory, names, places)
+            with nodes.cluster_lock("the start of the system", limits.BOOTSTRAP_SECONDS):
+                return start(directory, names if regions else (), places)
+
+        done = _within(path, enter, work)
+        undo.pop_all()
+    return done
+
+
+@contextmanager
+def _warnings_printed() -> Iterator[None]:
+    """Print the warnings of the block at its end, without Python's source locations."""
+    with warnings.catch_warnings(record=True) as caught:
+        try:
+            yield
+        finally:
+            for one in caught:
+                output.note(escape(f"Warning: {one.message}"))
+
+
+def _stop_left_over(path: Path) -> None:
+    """Stop what remains of an interrupted start or of a head node that died. Refuse if the head node runs."""
+    recorded = system.read_cluster_file(path)
+    if recorded is None:
+        return
+    if not recorded.starting and set(recorded.pids).intersection(recorded.live_processes()):
+        recorded.check_stopped(path)
+    stop_head(recorded)
+
+
+def _stop_and_forget(path: Path, cluster: ClusterFile) -> list[int]:
+    ended = stop_head(cluster)
+    system.forget_cluster_file(path, cluster)
+    return ended
+
+
+def _within(
+    path: Path, enter: Callable[[], ClusterFile], work: Callable[[DataDirectory], T]
+) -> tuple[str, T]:
+    """Does `work` as the owner of a data directory, in the cluster that `enter` gives; records how to join that.
+
+    Returns where others can join it, which is not what was given if that was "auto".
+    """
+    directory = DataDirectory(path)
+    directory.lock()
+    try:
+        found = enter()
+        system.join(found)
+        done = work(directory)
+        address = nodes.address()
+        system.write_cluster_file(path, msgspec.structs.replace(found, address=address))
+    finally:
+        system.leave()
+        directory.unlock()
+    return address, done
+
+
+TEMP_PREFIX = "raylite-"
+STOP_SECONDS = 15.0
+POLL_SECONDS = 0.1
+_PORTS = range(20_000, 32_768)
+"""Above the ports of Ray's workers, and below those that Linux assigns to outgoing connections and to port 0."""
+_PORT_PROBES = 200
+_RAY_SOCKET_BYTES = 87
+"""The longest path of a socket of Ray's within the temporary directory: `raylite-*/session_*/sockets/NAME`."""
+
+
+def start_head(data_dir: Path) -> ClusterFile:
+    """Starts `ray start --head --block` in a session of its own; raises `Unreachable` if it does not come up.
+
+    It gets its own temporary directory, token and free ports, so that any other Ray cluster here is left alone.
+    """
+    host = ray_node.node_ip()
+    token = secrets.token_hex(32)
+    temp_dir = tempfile.mkdtemp(prefix=TEMP_PREFIX, dir=socket_temp_directory(_RAY_SOCKET_BYTES))
+    ports = free_ports(7, host)
+    command = [
+        *ray_node.RAY_COMMAND, "start", "--head", "--block",
+        f"--node-ip-address={host}", f"--port={ports[0]}", f"--dashboard-port={ports[1]}",
+        f"--ray-client-server-port={ports[2]}", f"--dashboard-agent-listen-port={ports[3]}",
+        # With fixed ports, the raylet does not wait for its agents. See `ray_node._without_port_wait`.
+        f"--dashboard-agent-grpc-port={ports[4]}", f"--metrics-export-port={ports[5]}",
+        f"--runtime-env-agent-port={ports[6]}",
+        f"--temp-dir={temp_dir}", f"--object-store-memory={OBJECT_STORE_BYTES}", "--disable-usage-stats",
+    ]  # fmt: skip
+    environment = NODE_ENVIRONMENT | os.environ | {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": token}
+    environment |= ray_node.environment(host)
+    with open(data_dir / "ray.log", "wb") as log:
+        process = subprocess.Popen(
+            command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment, start_new_session=True
+        )
+    address, dashboard = ray_node.joinable(f"{host}:{ports[0]}"), f"http://{ray_node.LOOPBACK}:{ports[1]}"
+    cluster = ClusterFile(
+        address, token, (process.pid,), temp_dir, dashboard=dashboard, python_prefix=sys.prefix
+    )
+    with ExitStack() as undo:
+        undo.callback(stop_head, cluster)
+        _wait_until_up(process, temp_dir, data_dir / "ray.log")
+        undo.pop_all()
+    return cluster
+
+
+def stop_head(cluster: ClusterFile) -> list[int]:
+    """Ends the processes that `start_head` started and all that they started; returns the ids that were ended.
+
+    Their temporary directory goes with them, once nobody uses it.
+    """
+    chosen = cluster.live_processes()
+    family = sorted({one for pid in chosen for one in (pid, *descendants(pid))})
+    # A running `ray start` stops its children in order. Orphans need a signal each.
+    for pid in set(chosen).intersection(cluster.pids) or chosen:
+        _signal(pid, signal.SIGTERM)
+    if not wait_until_gone(family, STOP_SECONDS):
+        for pid in family:
+            _signal(pid, signal.SIGKILL)
+        if not wait_until_gone(family, STOP_SECONDS):
+            left = ", ".join(str(pid) for pid in family if processes.find(pid))
+            raise Error(
+                f"Processes {left} did not exit after SIGKILL. Data is kept. Run `raylite down` again."
+            )
+    remove_left_over(cluster.temp_dir, STOP_SECONDS)
+    return family
+
+
+def remove_left_over(temp_dir: str, seconds: float = 0.0) -> None:
+    """Removes a directory that `start_head` made, unless processes use it that do not end within `seconds`."""
+    path = Path(temp_dir)
+    if not path.name.startswith(TEMP_PREFIX):
+        return
+    users = [one.pid for one in processes.running() if processes.uses(one.pid, temp_dir)]
+    if not users or wait_until_gone(users, seconds):
+        shutil.rmtree(path, ignore_errors=True)
+
+
+def free_ports(count: int, host: str = ray_node.LOOPBACK) -> list[int]:
+    """Return different ports that are free on both `host` and loopback.
+
+    Ray binds some of them only seconds later. A port that the kernel had chosen could be assigned again meanwhile.
+    """
+    candidates = random.SystemRandom().sample(_PORTS, _PORT_PROBES)
+    ports = list(islice((port for port in candidates if _is_free(host, port)), count))
+    if len(ports) < count:
+        raise Error(f"There are too few free ports from {_PORTS[0]} to {_PORTS[-1]} on {host}.")
+    return ports
+
+
+def _is_free(host: str, port: int) -> bool:
+    try:
+        for address in {host, ray_node.LOOPBACK}:
+            with socket.socket() as probe:
+                probe.bind((address, port))
+    except OSError:
+        return False
+    return True
+
+
+def descendants(pid: int) -> Iterator[int]:
+    """The ids of the processes that this one started, and of those that they started."""
+    parents = {one.pid: one.parent for one in processes.running()}
+    for child, parent in parents.items():
+        ancestor: int | None = parent
+        while ancestor is not None and ancestor != pid:
+            ancestor = parents.get(ancestor)
+        if ancestor == pid:
+            yield child
+
+
+def _wait_until_up(process: subprocess.Popen[bytes], temp_dir: str, log: Path) -> None:
+    deadline = time.monotonic() + limits.PROCESS_START_SECONDS
+    advice = f"See {log} for Ray's output, then run the command again."
+    while time.monotonic() < deadline:
+        if process.poll() is not None:
+            lines = log.read_text(errors="replace").strip().splitlines()[-3:]
+            reason = f"Ray exited with status {process.returncode} during startup: {' '.join(lines)}"
+            raise Unreachable("the new Ray head node", reason, advice)
+        if ray_private.has_started(temp_dir):  # the head's port opens long before a driver can join
+            return
+        time.sleep(POLL_SECONDS)
+    reason = f"Ray did not start within {limits.PROCESS_START_SECONDS:g} s"
+    raise Unreachable("the new Ray head node", reason, advice)
+
+
+def wait_until_gone(pids: list[int], seconds: float) -> bool:
+    """Whether all these processes have ended within that time."""
+    deadline = time.monotonic() + seconds
+    while time.monotonic() < deadline:
+        if not any(processes.find(pid) for pid in pids):
+            return True
+        time.sleep(POLL_SECONDS)  # they are no children of this process, which could be waited for
+    return False
+
+
+def _signal(pid: int, number: signal.Signals) -> None:
+    try:
+        os.kill(pid, number)
+    except ProcessLookupError:
+        return

@@ -1,0 +1,1 @@
+"""`raylite migrations`: apply numbered SQL files to one database or to many."""

@@ -1,0 +1,66 @@
+"""Applies migrations to every database that matches a pattern.
+
+A rollout has no state of its own. Each migration commits together with its row in the migrations table, and the
+table's unique index rejects a second copy. A rollout can therefore be killed, repeated or run twice at the same time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+
+from raylite.policies.catalogue import DatabaseEntry
+from raylite.policies.errors import DatabaseNotFound, Error
+from raylite.router.admin.matching import map_databases, matches, with_retries
+from raylite.router.cli.migrations import migrations
+from raylite.router.cli.migrations.migrations import Migration
+from raylite.router.client import api
+
+
+@dataclass(slots=True)
+class Outcome:
+    """The result for one database.
+
+    Attributes:
+        database: The database's name.
+        applied: The migrations that this rollout applied.
+        pending: The migrations that the database is still known to lack. After an error, the first one has failed.
+        warnings: One message for each skipped file.
+        changed: The applied migrations whose files have changed since.
+        error: The error that stopped the work on this database.
+        deleted: Whether the database was deleted during the rollout, which is not a failure.
+    """
+
+    database: str
+    applied: list[str] = field(default_factory=list)
+    pending: list[str] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
+    changed: list[str] = field(default_factory=list)
+    error: Error | None = None
+    deleted: bool = False
+
+
+def roll_out(
+    pattern: str, staged: Sequence[Migration], parallel: int, *, apply: bool
+) -> AsyncGenerator[Outcome]:
+    """Yield the outcome for each matching database. Without `apply`, only find the pending migrations."""
+    return map_databases(matches(pattern), partial(_migrate, staged=staged, apply=apply), parallel)
+
+
+async def _migrate(entry: DatabaseEntry, staged: Sequence[Migration], *, apply: bool) -> Outcome:
+    outcome = Outcome(entry.name)
+    try:
+        database = await api.open_entry(entry)
+        missing, outcome.warnings = await with_retries(partial(migrations.pending_among, database, staged))
+        outcome.changed = await with_retries(partial(migrations.changed_among, database, staged))
+        outcome.pending = [one.name for one in missing]
+        for migration in missing if apply else ():
+            if await with_retries(partial(migrations.apply_staged, database, migration)):
+                outcome.applied.append(migration.name)
+            outcome.pending.remove(migration.name)
+    except DatabaseNotFound:
+        outcome.deleted = True
+    except Error as error:
+        outcome.error = error
+    return outcome

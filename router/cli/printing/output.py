@@ -1,0 +1,103 @@
+"""What the command line prints: tables for people, JSON for scripts."""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Mapping, Sequence
+from typing import Final, cast
+
+import msgspec
+from rich.text import Text
+
+from raylite.policies.errors import Error
+from raylite.router.cli.printing.escaping import escape, escape_json, escape_message
+from raylite.router.cli.printing.progress import console, problems
+from raylite.router.cli.printing.rendering import render
+from raylite.router.client.moments import bookmark_in, describe
+
+_LABELS: Final = {
+    "asleep": "hibernating",
+    "ended": "stopped",
+    "follower": "new follower",
+    "megabytes": "size (MB)",
+    "oldest": "earliest restore point",
+    "oldest_time": "earliest restore time",
+    "size": "file size (bytes)",
+    "size_after": "database size (bytes)",
+    "undo": "undo bookmark",
+    "upload": "upload to cold storage",
+}
+"""What people see instead of the JSON keys that do not explain themselves."""
+
+
+def problem(error: Error) -> None:
+    """An error, on standard error."""
+    problems.print(
+        Text(type(error).__name__, "bold red") + Text(f": {escape_message(str(error))}", ""), soft_wrap=True
+    )
+
+
+def note(text: str) -> None:
+    """Print a remark on standard error."""
+    problems.print(text, soft_wrap=True)
+
+
+def understood_time(moment: str | None) -> None:
+    """Print a given time in UTC, so that the user notices a missing zone."""
+    if moment is not None and bookmark_in(moment) is None:
+        note(f"Using the time {describe(moment)} (UTC).")
+
+
+def show(facts: dict[str, object], *, as_json: bool) -> None:
+    """A few named facts."""
+    if as_json:
+        print_json(facts)
+        return
+    for name, value in facts.items():
+        console.print(f"{label(name)}: {escape(in_words(value))}", soft_wrap=True)
+
+
+def label(key: str) -> str:
+    """Return the heading that people see for a JSON key."""
+    return _LABELS.get(key, key.replace("_", " "))
+
+
+def in_words(value: object) -> str:
+    """Return a fact as people see it."""
+    match value:
+        case None:
+            return ""
+        case bool():
+            return "yes" if value else "no"
+        case list() | tuple():
+            return ", ".join(map(str, cast("Sequence[object]", value))) or "none"
+        case _:
+            return str(value)
+
+
+def names(what: str, found: Sequence[str], *, as_json: bool) -> None:
+    """Names under a heading, one a line."""
+    if as_json:
+        print_json({what: list(found)})
+        return
+    console.print(f"{label(what)}: {'' if found else 'none'}")
+    for one in found:
+        console.print(f"  {escape(one)}")
+
+
+def table(rows: Sequence[Mapping[str, object]], *, as_json: bool, empty: str = "") -> None:
+    """Print rows that all have the same columns. Without rows, people see the sentence `empty` instead of a table."""
+    if as_json:
+        print_json(rows)
+    elif rows:
+        render(
+            [label(key) for key in rows[0]], ([*map(in_words, row.values())] for row in rows), console.file
+        )
+    else:
+        console.print(empty)
+
+
+def print_json(value: object) -> None:
+    """Print an indented JSON document. Blobs are in base64."""
+    encoded = msgspec.json.encode(value, enc_hook=lambda blob: base64.b64encode(blob).decode())
+    print(escape_json(msgspec.json.format(encoded, indent=2).decode()), file=console.file)

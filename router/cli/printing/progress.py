@@ -1,0 +1,92 @@
+"""The consoles of standard output and standard error, and progress displays, which appear only in a terminal.
+
+Standard output is for what a command prints, and nothing else: Ray prints to it what happens in the cluster.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Generator
+from contextlib import contextmanager, redirect_stdout
+from typing import TYPE_CHECKING, Any, Final
+
+from rich.console import Console, ConsoleDimensions
+from rich.progress import (
+    BarColumn,
+    DownloadColumn,
+    Progress,
+    SpinnerColumn,
+    TextColumn,
+    TimeElapsedColumn,
+)
+
+from raylite.router.cli.printing.escaping import escape, escape_message
+
+if TYPE_CHECKING:
+    from rich.text import Text
+
+    from raylite.router.features.files.transfer.common import Step
+
+_PIPE_WIDTH: Final = 1 << 20
+
+
+class _DataConsole(Console):
+    """A console that prints strings as plain text, and neither wraps nor shortens them in a pipe.
+
+    A `Text` bypasses the escaping, so escape its content when you create it.
+    """
+
+    def __init__(self, *, stderr: bool) -> None:
+        super().__init__(stderr=stderr, markup=False, emoji=False, highlight=False)
+
+    def render_str(self, text: str, **options: Any) -> Text:
+        return super().render_str(escape_message(text), **options)
+
+    @property  # type: ignore[misc] # the size is never set
+    def size(self) -> ConsoleDimensions:
+        size = super().size
+        return size if self.is_terminal else size._replace(width=_PIPE_WIDTH)
+
+
+console: Final = _DataConsole(stderr=False)
+problems: Final = _DataConsole(stderr=True)
+
+
+@contextmanager
+def steps(title: str) -> Generator[Callable[[str], None]]:
+    """A line that says which step is under way and for how long; the given function names the next step."""
+    columns = (SpinnerColumn(), TextColumn("{task.description}", markup=False), TimeElapsedColumn())
+    with Progress(*columns, console=problems, transient=True, disable=not problems.is_terminal) as progress:
+        task = progress.add_task(escape(title), total=None)
+        yield lambda step: progress.update(task, description=escape(f"{title}: {step}"))
+
+
+@contextmanager
+def moving(title: str) -> Generator[Callable[[Step], None]]:
+    """A bar in bytes for each step of an export or import, by its name; the given function says how far it is."""
+    columns = (
+        SpinnerColumn(),
+        TextColumn("{task.description}", markup=False),
+        BarColumn(),
+        DownloadColumn(),
+        TimeElapsedColumn(),
+    )
+    with Progress(*columns, console=problems, transient=True, disable=not problems.is_terminal) as progress:
+        task = progress.add_task(escape(title), total=None)
+
+        def tell(step: Step) -> None:
+            name = escape(f"{title}: {step.name}")
+            progress.update(task, description=name, completed=step.done, total=step.total or None)
+
+        yield tell
+
+
+@contextmanager
+def kept_from_others() -> Generator[None]:
+    """Whatever else prints in this process meanwhile does so on standard error."""
+    console.file = sys.stdout
+    try:
+        with redirect_stdout(sys.stderr):
+            yield
+    finally:
+        console.file = None  # type: ignore[assignment] # rich's way to say: standard output, whatever that is then

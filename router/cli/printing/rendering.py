@@ -1,0 +1,304 @@
+"""Print query results as a table or in a plain format. `raylite execute` and the shell share this renderer.
+
+No mode shortens a value or drops a column. Rows are printed as they arrive, so a large result needs little memory.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+import math
+import re
+import shutil
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from functools import partial
+from itertools import chain, zip_longest
+from typing import IO, Final
+
+from rich.cells import cell_len
+
+from raylite.policies.query import Value
+from raylite.router.cli.printing.escaping import escape, escape_json
+
+Row = Sequence[Value]
+
+SAMPLE_ROWS: Final = 1000
+SAMPLE_CHARACTERS: Final = 1 << 22
+"""A table's column widths are measured on its first rows, up to these two limits."""
+_PADDED_WIDTH: Final = 80
+"""In a pipe, a longer value overflows its column. Otherwise one huge value would pad every row to its size."""
+_FOLDED_WIDTH: Final = 12
+"""A terminal that cannot give each folded column this width gets one field per line."""
+_GAP: Final = " | "
+_NULL: Final = "NULL"
+
+
+@dataclass(frozen=True)
+class _Layout:
+    columns: Sequence[str]
+    headers: bool
+    width: int | None
+    """The width of the terminal, or None for a pipe or file."""
+    null: str | None
+    separator: str
+
+    def cells(self, row: Row) -> list[str]:
+        if self.null is None:
+            return [display(value) for value in row]
+        return [self.null if value is None else display(value) for value in row]
+
+    def plain(self, value: Value) -> str:
+        if isinstance(value, str):
+            return value if self.width is None else escape(value)
+        return (self.null or "") if value is None else display(value)
+
+
+def render(
+    columns: Sequence[str],
+    rows: Iterable[Row],
+    file: IO[str],
+    mode: str = "table",
+    *,
+    headers: bool = True,
+    null: str | None = None,
+    separator: str = "|",
+    width: int | None = None,
+) -> int:
+    """Print the result of one statement.
+
+    `table`, `line` and `markdown` are for reading: they show NULL and escape control characters. `csv`, `tsv` and
+    `list` are for programs: they keep every character, unless the file is a terminal. The JSON modes are always exact.
+
+    Args:
+        columns: The column names, which may repeat. A statement without columns prints nothing.
+        rows: The rows by position. The iterable is consumed once.
+        file: Where to print.
+        mode: A key of `MODES`.
+        headers: Whether `table`, `list`, `csv` and `tsv` start with the column names.
+        null: The text for NULL, instead of the mode's own. The JSON modes ignore it.
+        separator: The text between the values in the mode `list`.
+        width: The width of the terminal. By default it is measured if the file is a terminal.
+
+    Returns:
+        The number of rows printed.
+    """
+    if not columns:
+        return 0
+    if width is None and file.isatty():
+        width = shutil.get_terminal_size().columns
+    count = 0
+
+    def counting() -> Iterator[Row]:
+        nonlocal count
+        for row in rows:
+            count += 1
+            yield row
+
+    try:
+        for line in _RENDERERS[mode](_Layout(columns, headers, width, null, separator), counting()):
+            file.write(f"{line}\n")
+    finally:
+        file.flush()
+    return count
+
+
+def display(value: Value) -> str:
+    """Return a value for reading, on one line. The text "NULL" is quoted to distinguish it from NULL."""
+    if isinstance(value, str):
+        return f"'{_NULL}'" if value == _NULL else escape(value)
+    if value is None:
+        return _NULL
+    return f"X'{value.hex().upper()}'" if isinstance(value, bytes) else str(value)
+
+
+def _table(layout: _Layout, rows: Iterator[Row]) -> Iterator[str]:
+    names = [escape(name) for name in layout.columns]
+    sample = _sample(rows)
+    texts = [layout.cells(row) for row in sample]
+    measured = [names, *texts] if layout.headers or not texts else texts
+    widths = [max(1, *map(_width, column)) for column in zip(*measured, strict=True)]
+    if layout.width is None:
+        widths = [min(width, _PADDED_WIDTH) for width in widths]
+    elif fitted := _fit(widths, layout.width):
+        widths = fitted
+    elif sample:
+        yield from _line(layout, chain(sample, rows))
+        return
+    is_numeric = [_holds_numbers(row[index] for row in sample) for index in range(len(names))]
+    if layout.headers:
+        yield from _table_row(names, widths, is_numeric, layout.width)
+        yield "-+-".join("-" * width for width in widths)
+    for cells in chain(texts, map(layout.cells, rows)):
+        yield from _table_row(cells, widths, is_numeric, layout.width)
+
+
+def _sample(rows: Iterator[Row]) -> list[Row]:
+    sample: list[Row] = []
+    characters = 0
+    for row in rows:
+        sample.append(row)
+        characters += sum(len(value) for value in row if isinstance(value, str | bytes))
+        if len(sample) >= SAMPLE_ROWS or characters >= SAMPLE_CHARACTERS:
+            break
+    return sample
+
+
+def _holds_numbers(values: Iterable[Value]) -> bool:
+    present = [value for value in values if value is not None]
+    return bool(present) and all(isinstance(value, int | float) for value in present)
+
+
+def _fit(widths: list[int], terminal: int) -> list[int] | None:
+    """Narrow the widest columns until the table fits. Return None if they would become too narrow."""
+    available = terminal - len(_GAP) * (len(widths) - 1)
+    for limit in range(max(available, _FOLDED_WIDTH), _FOLDED_WIDTH - 1, -1):
+        narrowed = [min(width, limit) for width in widths]
+        if sum(narrowed) <= available:
+            return narrowed
+    return None
+
+
+def _table_row(
+    cells: Sequence[str], widths: Sequence[int], is_numeric: Sequence[bool], terminal: int | None
+) -> Iterator[str]:
+    """Yield one line, or several if the line is too long for the terminal."""
+    line = _aligned(cells, widths, is_numeric)
+    if terminal is None or _width(line) <= terminal:
+        yield line
+        return
+    for parts in zip_longest(*map(_fold, cells, widths), fillvalue=""):
+        yield _aligned(parts, widths, is_numeric)
+
+
+def _aligned(cells: Sequence[str], widths: Sequence[int], is_numeric: Sequence[bool]) -> str:
+    padded = []
+    for text, width, to_right in zip(cells, widths, is_numeric, strict=True):
+        padding = " " * (width - _width(text))
+        padded.append(padding + text if to_right else text + padding)
+    if not is_numeric[-1]:
+        padded[-1] = cells[-1]
+    return _GAP.join(padded)
+
+
+def _fold(text: str, width: int) -> Iterator[str]:
+    """Split a text into lines, after a space where possible. No character is dropped."""
+    start = 0
+    while start < len(text):
+        part = text[start : start + width]
+        while len(part) > 1 and _width(part) > width:
+            part = part[:-1]
+        if start + len(part) < len(text) and " " in part:
+            part = part[: part.rindex(" ") + 1]
+        yield part
+        start += len(part)
+
+
+def _width(text: str) -> int:
+    return len(text) if text.isascii() else cell_len(text)
+
+
+def _line(layout: _Layout, rows: Iterator[Row]) -> Iterator[str]:
+    names = [escape(name) for name in layout.columns]
+    widest = min(max(map(_width, names)), _PADDED_WIDTH)
+    labels = [" " * (widest - _width(name)) + name for name in names]
+    for index, row in enumerate(rows):
+        if index:
+            yield ""
+        for label, text in zip(labels, layout.cells(row), strict=True):
+            yield f"{label} = {text}"
+
+
+def _list(layout: _Layout, rows: Iterator[Row]) -> Iterator[str]:
+    for row in chain([layout.columns] if layout.headers else [], rows):
+        yield layout.separator.join(map(layout.plain, row))
+
+
+_MARKDOWN_SYNTAX: Final = re.compile(r"[\\`*\[\]<&|~]|(?<![^\W_])_|_(?![^\W_])")
+
+
+def _markdown(layout: _Layout, rows: Iterator[Row]) -> Iterator[str]:
+    def line(cells: Iterable[str]) -> str:
+        return "| " + _GAP.join(_MARKDOWN_SYNTAX.sub(r"\\\g<0>", text) for text in cells) + " |"
+
+    yield line(map(escape, layout.columns))
+    yield line("---" for _ in layout.columns)
+    for row in rows:
+        yield line(layout.cells(row))
+
+
+def _delimited(delimiter: str, layout: _Layout, rows: Iterator[Row]) -> Iterator[str]:
+    """As in PostgreSQL, NULL is an empty field and the empty text is quoted. Python 3.11's `csv` cannot do that."""
+    needs_quotes = re.compile(f'[{delimiter}"\r\n]').search
+
+    def field(value: Value) -> str:
+        text = layout.plain(value)
+        return '"' + text.replace('"', '""') + '"' if value == "" or needs_quotes(text) else text
+
+    for row in chain([layout.columns] if layout.headers else [], rows):
+        yield delimiter.join(map(field, row))
+
+
+def _json_lines(layout: _Layout, rows: Iterator[Row]) -> Iterator[str]:
+    keys = [f"{json_value(name)}: " for name in _unique(layout.columns)]
+    for row in rows:
+        yield "{" + ", ".join(key + json_value(value) for key, value in zip(keys, row, strict=True)) + "}"
+
+
+def _json(layout: _Layout, rows: Iterator[Row]) -> Iterator[str]:
+    objects = _json_lines(layout, rows)
+    previous = f"[{next(objects, '')}"
+    for one in objects:
+        yield f"{previous},"
+        previous = f" {one}"
+    yield f"{previous}]"
+
+
+_encode: Final = json.JSONEncoder(ensure_ascii=False).encode
+
+
+def json_value(value: Value) -> str:
+    """Return a value as exact JSON that is safe for a terminal. A blob is in base64."""
+    if isinstance(value, str):
+        return escape_json(_encode(value))
+    if isinstance(value, bytes):
+        return f'"{base64.b64encode(value).decode()}"'
+    if isinstance(value, float) and math.isinf(value):
+        return "9e999" if value > 0 else "-9e999"  # as in SQLite's JSON functions
+    return "null" if value is None else str(value)
+
+
+def _unique(names: Sequence[str]) -> list[str]:
+    """Number the repeated names (`id`, `id_2`), because JSON readers keep only one value of a key."""
+    keys: dict[str, None] = {}
+    given = set(names)
+    for name in names:
+        key, number = name, 1
+        while key in keys or (number > 1 and key in given):
+            number += 1
+            key = f"{name}_{number}"
+        keys[key] = None
+    return list(keys)
+
+
+_RENDERERS: Final[dict[str, Callable[[_Layout, Iterator[Row]], Iterator[str]]]] = {
+    "table": _table,
+    "line": _line,
+    "list": _list,
+    "markdown": _markdown,
+    "csv": partial(_delimited, ","),
+    "tsv": partial(_delimited, "\t"),
+    "json": _json,
+    "jsonl": _json_lines,
+}
+MODES: Final = {
+    "table": "Aligned columns. Long values are folded in a terminal, and stay on one line in a pipe.",
+    "line": "One line for each value, and an empty line between rows.",
+    "list": "Values between | characters, without quotes. NULL is an empty field.",
+    "markdown": "A Markdown table.",
+    "csv": 'Comma-separated values. NULL is an empty field, and the empty text is "".',
+    "tsv": "Like csv, with tabs between the fields.",
+    "json": "A JSON array of objects. Blobs are in base64, and repeated column names are numbered (id, id_2).",
+    "jsonl": "Like json, with one object on each line and no array.",
+}
+"""The description of each mode, by name."""

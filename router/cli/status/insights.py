@@ -1,0 +1,89 @@
+"""What a database has been asked most, what that cost, and which of it reads whole tables."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from operator import attrgetter
+from typing import Final
+
+import msgspec
+
+from raylite.actors.cluster.ray_calls import call
+from raylite.actors.ports.rpc import remote
+from raylite.actors.service.service import Service
+from raylite.policies.errors import Error
+from raylite.policies.query import OwnSql
+from raylite.policies.status import StatementTotals
+from raylite.router.cli.printing.wording import MEASURES
+from raylite.router.cli.status.indexes import helping
+from raylite.router.client import api
+from raylite.router.client.database import DatabaseInfo, running_actors
+from raylite.router.client.sync import Database
+from raylite.router.dbapi.parameters import without_values
+from raylite.router.execution.background import background
+
+_SCHEMA: Final = "SELECT name, sql FROM sqlite_schema WHERE sql IS NOT NULL ORDER BY rowid"
+
+
+class Insight(StatementTotals):
+    """A text's tally. scans: what SQLite would read from end to end for it, as its query plan says; index: the
+    statement that makes an index with which it would not, if there is one.
+    """
+
+    text: str = ""
+    scans: tuple[str, ...] = ()
+    index: str = ""
+
+
+def insights(name: str, by: str = MEASURES[0], count: int = 50) -> list[Insight]:
+    """The texts that cost this database most, by that measure."""
+    database = api.connect(name)
+    return explained(together(background.run(_tallies(database.info())), by, count), database)
+
+
+async def _tallies(info: DatabaseInfo) -> list[Mapping[str, StatementTotals]]:
+    """Those of all copies that answer."""
+    asked = [remote(Service, call, one).insights() for one in running_actors(info)]
+    found = await asyncio.gather(*asked, return_exceptions=True)
+    return [one for one in found if not isinstance(one, BaseException)]
+
+
+def together(copies: Iterable[Mapping[str, StatementTotals]], by: str, count: int) -> list[Insight]:
+    """The texts that come first by that measure, of all copies together."""
+    found: defaultdict[str, Insight] = defaultdict(Insight)
+    for copy in copies:
+        for text, one in copy.items():
+            if not text.upper().startswith("EXPLAIN"):
+                mine = found[text]
+                mine.text = text
+                mine.slowest_ms = max(mine.slowest_ms, one.slowest_ms)
+                for measure in MEASURES:
+                    if measure != "slowest_ms":
+                        setattr(mine, measure, getattr(mine, measure) + getattr(one, measure))
+    return sorted(found.values(), key=attrgetter(by), reverse=True)[:count]
+
+
+def explained(found: Iterable[Insight], database: Database) -> list[Insight]:
+    """The same, with what each scans, and an index that would help; nothing where SQLite does not say."""
+    plans = [msgspec.structs.replace(one, scans=_scans(one.text, database)) for one in found]
+    scanning = [one for one in plans if one.scans]
+    if scanning:
+        schema = [(str(name), str(sql)) for name, sql in database.prepare(OwnSql(_SCHEMA)).raw()]
+        for one, index in zip(scanning, helping([one.text for one in scanning], schema), strict=True):
+            one.index = index
+    return plans
+
+
+def _scans(text: str, database: Database) -> tuple[str, ...]:
+    asked = database.prepare(OwnSql(f"EXPLAIN QUERY PLAN {text}")).bind(*without_values(text))
+    with suppress(Error):
+        plan = [str(row[-1]) for row in asked.raw()]
+        return tuple([one for one in plan if " AUTOMATIC " in one or _reads_a_table(one)])
+    return ()
+
+
+def _reads_a_table(step: str) -> bool:
+    return step.startswith("SCAN ") and "CONSTANT ROW" not in step and "VIRTUAL TABLE" not in step

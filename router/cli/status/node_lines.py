@@ -1,0 +1,25 @@
+"""The part of `raylite status` that lists the nodes that raylite holds."""
+
+from __future__ import annotations
+
+from rich.text import Text
+
+from raylite.policies.placement.node_report import HeldNode, NodeReport
+from raylite.router.cli.printing.wording import counted, printable
+
+
+def node_lines(report: NodeReport) -> list[Text]:
+    """Return the held nodes with their warnings, and then the hints. A one-node cluster needs no list."""
+    lines: list[Text] = []
+    if report.unused or len(report.held) > 1 or any(node.warning for node in report.held):
+        total = counted(len(report.held) + report.unused, "node")
+        lines.append(Text(f"raylite holds {len(report.held):,} of {total}:"))
+        for node in report.held:
+            lines.append(Text(f"  {_name(node)}: {node.reason}, {counted(len(node.actors), 'actor')}"))
+            if node.warning:
+                lines.append(Text(f"    {node.warning}", style="yellow"))
+    return [*lines, *map(Text, report.hints)]
+
+
+def _name(node: HeldNode) -> str:
+    return printable(f"{node.id[:8]} ({node.address}, {node.region}{', head' if node.head else ''})")

@@ -1,0 +1,271 @@
+"""Print databases, actors, queries and recoveries."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection, Mapping, Sequence
+from datetime import timedelta
+from types import MappingProxyType
+from typing import Final
+
+import msgspec
+from rich.console import Group, RenderableType
+from rich.filesize import decimal
+from rich.table import Column, Table
+from rich.text import Text
+
+from raylite.actors.cluster.nodes import ActorLocation
+from raylite.policies.bookmark import Bookmark
+from raylite.policies.catalogue import DatabaseEntry
+from raylite.policies.config import format_setting
+from raylite.policies.rebuilt import RebuiltDatabase
+from raylite.policies.status import ActorStatus, QueryInFlight
+from raylite.router.cli.lifecycle.cluster import Recovered, RecoveredDatabase
+from raylite.router.cli.printing.escaping import escape
+from raylite.router.cli.printing.output import in_words, label, print_json, table
+from raylite.router.cli.printing.progress import console
+from raylite.router.cli.printing.wording import (
+    ACTOR_COLUMNS,
+    counted,
+    fault_tolerance,
+    head_loss,
+    not_responding,
+    printable,
+    restart_lines,
+    runs_in,
+)
+from raylite.router.cli.session import SystemStatus
+from raylite.router.cli.status.insights import Insight
+from raylite.router.cli.status.node_lines import node_lines
+from raylite.router.client.database import DatabaseInfo, info_of, running_actors
+
+_SHOWN = 200
+"""The characters of a statement that a terminal shows."""
+_LATER_WRITES_LOST: Final = "Any writes that were acknowledged after the recovered bookmark are lost."
+
+
+def databases(
+    entries: Sequence[DatabaseEntry],
+    *,
+    as_json: bool,
+    detailed: bool = False,
+    empty: str = "There are no databases. Run `raylite create NAME` to create one.",
+) -> None:
+    """Print one row for each database. In JSON, only `detailed` rows say where the database runs."""
+    rows: list[dict[str, object]] = []
+    for one in map(info_of, entries):
+        row: dict[str, object] = {"name": one.name, "id": one.database_id, "primary": one.region}
+        if not as_json:
+            row["replicas"] = [f"{region}*" if region in one.on_demand else region for region in one.replicas]
+            row["runs_in"] = runs_in(one.host, asleep=one.asleep)
+        else:
+            row |= {"replicas": list(one.replicas), "asleep": one.asleep}
+            if detailed:
+                row |= {"placement": one.placement, "host": one.host, "on_demand": list(one.on_demand)}
+        rows.append(row)
+    if as_json or not rows:
+        table(rows, as_json=as_json, empty=empty)
+        return
+    # Names must stay whole, because the next page starts after one.
+    shown = Table(
+        *(Column(label(key), overflow="fold") for key in rows[0]),
+        box=None,
+        pad_edge=False,
+        padding=(0, 1, 0, 0),
+    )
+    for row in rows:
+        shown.add_row(*map(in_words, row.values()))
+    console.print(shown)
+    if any(one.on_demand for one in entries):
+        console.print("* The replica starts at the first session read in its region.")
+
+
+def info(found: DatabaseInfo, starting: Collection[str], *, as_json: bool) -> None:
+    """Print one database and its actors. `starting` has the actors that are not expected to respond yet."""
+    if as_json:
+        print_json(msgspec.to_builtins(found))
+        return
+    size = "".join([f", {decimal(one.database_bytes)}" for one in found.actors if one.database_bytes])
+    console.print(f"{found.name} ({found.database_id}), primary in {found.region}{size}")
+    if found.fork is not None:
+        console.print(
+            f"Forked from {found.fork.parent} at bookmark {found.fork.bookmark}",
+            soft_wrap=True,
+        )
+    if found.placement != "auto":
+        console.print(f"Placement: {found.placement}")
+    if found.asleep:
+        console.print("The database is hibernating. The next query wakes it.")
+        return
+    if found.host:
+        console.print(f"The primary runs in {found.host}.")
+    if found.on_demand:
+        regions = ", ".join(found.on_demand)
+        console.print(f"Replicas that start at the first session read: {regions}")
+    console.print(actors(found.actors))
+    answering = {one.actor for one in found.actors}
+    for one in running_actors(found):
+        if one not in answering:
+            console.print(not_responding(one, starting), style="" if one in starting else "red")
+
+
+def insights(found: Sequence[Insight], *, as_json: bool) -> None:
+    """One line a text, and below it what it scans, and an index that would help."""
+    if as_json:
+        print_json(found)
+        return
+    measures = ("runs", "mean\n(ms)", "slowest\n(ms)", "rows\nread", "rows\nwritten")
+    shown = Table(
+        Column("query", overflow="fold"),
+        *[Column(name, justify="right", overflow="fold") for name in measures],
+    )
+    for one in found:
+        text = Text("\n").join(
+            [
+                Text(_statement(one.text)),
+                *[Text(f"Query plan: {escape(scan)}", "yellow") for scan in one.scans],
+                *([Text(f"Suggested index: {escape(one.index)}", "green")] if one.index else []),
+            ]
+        )
+        figures = (f"{one.runs:,}", f"{one.ms / one.runs:.2f}", f"{one.slowest_ms:.2f}")
+        shown.add_row(text, *figures, f"{one.rows_read:,}", f"{one.rows_written:,}")
+    console.print(shown)
+
+
+def queries(found: Sequence[QueryInFlight], *, as_json: bool) -> None:
+    """One line each."""
+    rows = [
+        {
+            "id": f"{one.number:x}" if one.number else "",
+            "seconds": round(one.seconds, 1),
+            "actor": one.actor,
+            "sql": one.sql if as_json else _statement(one.sql),
+        }
+        for one in found
+    ]
+    table(rows, as_json=as_json, empty="No queries are running.")
+
+
+def _statement(sql: str) -> str:
+    """Return a statement on one line. Only a terminal gets a shortened one."""
+    line = printable(sql)
+    return f"{line[:_SHOWN]}..." if console.is_terminal and len(line) > _SHOWN else line
+
+
+def system(found: SystemStatus, *, as_json: bool) -> None:
+    """What is wrong, all actors, and what may be lost."""
+    if as_json:
+        print_json({key: value for key, value in msgspec.to_builtins(found).items() if key != "guests"})
+        return
+    for actor in found.missing:
+        console.print(
+            not_responding(actor, found.starting), style="" if actor in found.starting else "bold red"
+        )
+    console.print(actors(found.actors, found.homes, console.width))
+    if hosts := [one for one in found.actors if one.role == "host"]:
+        guests, capacity = sum(one.databases for one in hosts), sum(one.capacity for one in hosts)
+        console.print(f"Primaries and replicas in hosts: {guests:,} of at most {capacity:,}")
+    if found.hosted:
+        console.print(f"Databases in hosts (not listed above): {found.hosted:,}")
+    if found.asleep:
+        console.print(f"Hibernating databases (not listed above): {found.asleep:,}")
+    for line in node_lines(found.nodes):
+        console.print(line)
+    for drain in found.drains:
+        console.print(Text(f"Node {drain.node[:8]} is {printable(drain.summary)}"))
+    if found.settings:
+        changed = ", ".join(f"{name}={format_setting(value)}" for name, value in found.settings.items())
+        console.print(f"Changed settings: {changed}")
+    for restart in restart_lines(found.restarts, time.time()):
+        console.print(Text(printable(restart), style="yellow"))
+    console.print(fault_tolerance(found.tolerated_nodes))
+    for effect in head_loss(found.head, found.tolerated_nodes):
+        console.print(Text(printable(effect)))
+    if found.crowded:
+        console.print(
+            "Some databases have several followers on one node, although other nodes are available. "
+            "Run `raylite rebalance` to spread the followers."
+        )
+
+
+def replaced(found: Mapping[str, str], *, as_json: bool) -> None:
+    """Which follower came, by database."""
+    rows = [{"database": name, "follower": one} for name, one in found.items()]
+    table(rows, as_json=as_json, empty="No followers needed to be moved.")
+
+
+def recovered(found: Recovered, *, as_json: bool) -> None:
+    """Up to where each database was rebuilt, and what cold storage has besides."""
+    if as_json:
+        print_json(msgspec.to_builtins(found))
+        return
+    for one in found.databases:
+        console.print(str(one), soft_wrap=True)
+    console.print(_LATER_WRITES_LOST)
+    for unnamed in found.unnamed:
+        console.print(
+            f"Database {unnamed} was not recovered, because the recovered catalogue of databases does not list it. "
+            "Its data remains in cold storage.",
+        )
+
+
+def rebuilt(found: RebuiltDatabase, *, as_json: bool) -> None:
+    """Up to where one database was, in a system that runs."""
+    one = RecoveredDatabase.of(found)
+    if as_json:
+        print_json(msgspec.to_builtins(one))
+        return
+    console.print(str(one), soft_wrap=True)
+    console.print(_LATER_WRITES_LOST)
+
+
+def actors(
+    statuses: Sequence[ActorStatus],
+    homes: Mapping[str, ActorLocation] = MappingProxyType({}),
+    width: int = 80,
+) -> RenderableType:
+    """What is wrong, in whole sentences, and all actors, one line each in 80 columns unless names are long.
+
+    `ACTOR_COLUMNS` explains the columns. A wide terminal also shows the node and uptime of each actor in `homes`, and
+    the size of each primary's database.
+    """
+    is_wide = bool(homes) and width >= _WIDE
+    explained = [name.replace(" ", "\n") for name in ACTOR_COLUMNS]
+    names = ("actor", "region", "pid", "state", *explained, *(_MORE if is_wide else ()))
+    table = Table(box=None, pad_edge=False, padding=(0, 1, 0, 0), header_style="bold")
+    for name in names:
+        table.add_column(name, overflow="fold", no_wrap=name != "actor")
+    for one in statuses:
+        state = counted(one.databases, "guest") if one.role == "host" else one.state
+        cells = [
+            one.actor, one.region, str(one.pid), state, _short(one.bookmark),
+            _lag(one.lag_ms), f"{one.wal_bytes / 1e6:.1f}" if one.bookmark or one.wal_bytes else "",
+            f"{one.answering}/{one.needed}" if one.needed else "",
+        ]  # fmt: skip
+        home = homes.get(one.actor)
+        if is_wide:
+            since = timedelta(seconds=round(time.time() - home.since)) if home else ""
+            size = decimal(one.database_bytes) if one.database_bytes else ""
+            cells += [home.node if home else "", str(since), size]
+        table.add_row(*cells)
+    trouble = [f"{one.actor}: {printable(problem)}" for one in statuses for problem in one.problems]
+    return Group(*(Text(line, style="red") for line in trouble), table)
+
+
+_MORE = ("node", "uptime", "size")
+_WIDE = 110
+_PRECISE_LAG_MS = 1000
+"""A longer lag is shown without decimals, so that the table fits 80 columns."""
+
+
+def _lag(milliseconds: float | None) -> str:
+    if milliseconds is None:
+        return ""
+    return f"{milliseconds:.1f}" if milliseconds < _PRECISE_LAG_MS else f"{milliseconds:.0f}"
+
+
+def _short(bookmark: str) -> str:
+    if not bookmark:
+        return ""
+    place = Bookmark.parse(bookmark)
+    return f"{place.epoch}.{place.sequence}"

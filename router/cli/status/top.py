@@ -1,0 +1,205 @@
+"""`raylite top`: what each database does, anew every few seconds, the busiest first."""
+
+from __future__ import annotations
+
+import sys
+import textwrap
+import time
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from itertools import chain
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+from rich.console import Group, RenderableType
+from rich.live import Live
+from rich.table import Table
+from rich.text import Text
+
+from raylite.policies.errors import Error
+from raylite.policies.hosting import HOST_PREFIX
+from raylite.policies.patterns import matches
+from raylite.policies.status import ActorStatus, with_current_lag
+from raylite.policies.system import REGISTRY, database_of
+from raylite.router.cli.printing.progress import console
+from raylite.router.cli.printing.wording import counted, not_responding, printable, tolerance_summary
+from raylite.router.cli.status.keyboard import quit_key
+
+if TYPE_CHECKING:
+    from raylite.router.cli.session import SystemStatus
+
+_FRAME = 7
+"""Lines that are neither a database nor a problem."""
+_NOTE_WIDTH = 80
+"""Notes are wrapped to a fixed width, so that their number of lines does not depend on the terminal."""
+LOAD_COLUMNS: Final = {
+    "database": "The name of the database. "
+    "A row such as `host:enam:0` is the total of all primaries and replicas in that host.",
+    "primary": "The region of the primary, or its host if it runs in one.",
+    "queries per s": "The queries per second on the primary and all replicas, including in-process reads.",
+    "% from replicas": "The share of the queries that replicas served.",
+    "latency (ms)": "The mean time from the arrival of a query at an actor until its response. "
+    "An in-process read counts with the time that SQLite took.",
+    "rows read/s": "The estimated number of rows read per second.",
+    "rows written/s": "The number of rows written per second.",
+    "failed per s": "The queries per second that failed or were rejected.",
+    "max lag (ms)": "The replication lag of the slowest replica. 0 if all replicas have caught up.",
+}
+"""The columns of the table, as `--help` explains them."""
+_HEADERS: Final = (
+    "queries\nper s", "% from\nreplicas", "latency\n(ms)", "rows\nread/s", "rows\nwritten/s", "failed\nper s",
+    "max lag\n(ms)",
+)  # fmt: skip
+
+
+class Rate(msgspec.Struct, frozen=True):
+    """What one copy of a database did within a second. seconds: from arrival to answer, of all its queries together.
+
+    host: the host of a guest, whose own rate includes this one. In that rate, `database` is the name of the host.
+    """
+
+    database: str
+    region: str
+    role: str
+    queries: float
+    seconds: float
+    read: float
+    written: float
+    failed: float
+    lag_ms: float
+    host: str = ""
+
+
+class Load(msgspec.Struct):
+    """What one database did within a second, all copies together. near: by replicas, of all queries; seconds: of a
+    query, in the mean; lag_ms: of the replica that is furthest behind; host: of the primary, if it is a guest."""
+
+    database: str
+    region: str = ""
+    queries: float = 0.0
+    near: float = 0.0
+    seconds: float = 0.0
+    read: float = 0.0
+    written: float = 0.0
+    failed: float = 0.0
+    lag_ms: float = 0.0
+    host: str = ""
+
+
+def rates(
+    before: Iterable[ActorStatus], now: Iterable[ActorStatus], elapsed: float, host: str = ""
+) -> list[Rate]:
+    """Those of all copies and hosts. A process that did not answer before counts from now on."""
+    earlier = {(one.actor, one.pid): one.work for one in before}
+    found: list[Rate] = []
+    for one in now:
+        if one.role in ("primary", "replica", "host") and one.actor != REGISTRY:
+            old, new = earlier.get((one.actor, one.pid), one.work), one.work
+            if (
+                new.queries < old.queries or new.refused < old.refused
+            ):  # a guest restarted in the same process
+                old = new
+            did = (
+                new.queries - old.queries, new.seconds - old.seconds, new.rows_read - old.rows_read,
+                new.rows_written - old.rows_written, new.errors - old.errors + new.refused - old.refused,
+            )  # fmt: skip
+            queries, seconds, read, written, failed = (max(0, count) / elapsed for count in did)
+            name, lag_ms = one.actor if one.role == "host" else database_of(one.actor), one.lag_ms or 0.0
+            found.append(
+                Rate(name, one.region, one.role, queries, seconds, read, written, failed, lag_ms, host)
+            )
+    return found
+
+
+def system_rates(before: SystemStatus, now: SystemStatus, elapsed: float) -> list[Rate]:
+    """Return the rates of the dedicated actors, the hosts and the sampled guests."""
+    everything = chain(now.actors, *now.guests.values())  # a guest's primary may run in a different host
+    current = {(one.actor, one.pid): one for one in with_current_lag(everything)}
+    found = rates(before.actors, (current[one.actor, one.pid] for one in now.actors), elapsed)
+    for host, guests in now.guests.items():
+        found += rates(
+            before.guests.get(host, ()), (current[one.actor, one.pid] for one in guests), elapsed, host
+        )
+    return found
+
+
+def total_queries(found: Iterable[Rate]) -> float:
+    """Return the queries per second of the whole system. A guest's queries count once, as its host's."""
+    return sum(one.queries for one in found if not one.host)
+
+
+def loads(found: Iterable[Rate]) -> list[Load]:
+    """Of the databases, the busiest first."""
+    together: dict[str, Load] = {}
+    for one in found:
+        load = together.setdefault(one.database, Load(one.database))
+        load.queries += one.queries
+        load.seconds += one.seconds
+        load.read += one.read
+        load.written += one.written
+        load.failed += one.failed
+        load.lag_ms = max(load.lag_ms, one.lag_ms)
+        if one.role == "replica":
+            load.near += one.queries
+        else:
+            load.region, load.host = one.region, one.host
+    for load in together.values():
+        if load.queries:
+            load.near, load.seconds = load.near / load.queries, load.seconds / load.queries
+    return sorted(together.values(), key=lambda one: (-one.queries, one.database))
+
+
+def shown(
+    system: SystemStatus, busiest: list[Load], height: int, total: float = 0.0, pattern: str = ""
+) -> RenderableType:
+    """Render the problems, the hosts and as many matching databases as fit. `total` is in queries per second."""
+    trouble = [not_responding(one, system.starting) for one in system.missing]
+    trouble += [f"{one.actor}: {printable(problem)}" for one in system.actors for problem in one.problems]
+    lines = [_line(one, "red") for one in trouble[: height // 3]]
+    table = Table(box=None, pad_edge=False, padding=(0, 1, 0, 0))
+    table.add_column("database", overflow="ellipsis")  # which gives way to the others
+    table.add_column("primary", no_wrap=True)
+    for name in _HEADERS:
+        table.add_column(name, justify="right", no_wrap=True)
+    room = max(1, height - _FRAME - len(lines))
+    hosts = [one for one in busiest if one.database.startswith(HOST_PREFIX)][: room // 2]
+    databases = [
+        one for one in busiest if not one.database.startswith(HOST_PREFIX) and matches(one.database, pattern)
+    ]
+    for one in (*hosts, *databases)[:room]:
+        near = "" if one in hosts else f"{one.near:.0%}"
+        table.add_row(
+            one.database, one.host or one.region, f"{one.queries:.1f}", near, f"{1000 * one.seconds:.2f}",
+            f"{one.read:.0f}", f"{one.written:.0f}", f"{one.failed:.1f}", f"{one.lag_ms:.1f}",
+        )  # fmt: skip
+    inventory = f"{counted(system.databases, 'database')} ({system.asleep:,} hibernating)"
+    head = f"{time.strftime('%X')}  {total:.0f} queries/s, {inventory}"
+    notes = textwrap.wrap(tolerance_summary(system.tolerated_nodes, system.head), _NOTE_WIDTH)
+    return Group(_line(head), *lines, *map(_line, notes), "", table)
+
+
+def _line(text: str, style: str = "") -> Text:
+    return Text(text, style, overflow="ellipsis", no_wrap=True)
+
+
+def watch(ask: Callable[[], SystemStatus], seconds: float, pattern: str = "") -> None:
+    """Redraw the view until the user presses `q` or Ctrl-C. If the output is not a terminal, print it once."""
+    before, began = ask(), time.monotonic()
+    with (
+        suppress(KeyboardInterrupt),
+        quit_key(sys.stdin if console.is_terminal else None) as wait_for_quit,
+        Live(console=console, screen=console.is_terminal, auto_refresh=False) as live,
+    ):
+        while not wait_for_quit(seconds):
+            try:
+                now, at = ask(), time.monotonic()
+            except Error as error:  # the registry is failing over, say
+                if not console.is_terminal:
+                    raise
+                live.update(Text(str(error), "red"), refresh=True)
+                continue
+            found = system_rates(before, now, at - began)
+            live.update(shown(now, loads(found), console.height, total_queries(found), pattern), refresh=True)
+            if not console.is_terminal:
+                return
+            before, began = now, at

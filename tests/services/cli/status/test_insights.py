@@ -1,0 +1,66 @@
+from __future__ import annotations
+
+import re
+
+import pytest
+from tests.services.python_system import PythonSystem
+
+from raylite.policies.status import StatementTotals
+from raylite.router.cli.status.indexes import helping
+from raylite.router.cli.status.insights import explained, together
+
+
+def test_the_texts_that_cost_most_come_first_with_what_they_scan(served: PythonSystem) -> None:
+    served.database("enam").exec("CREATE TABLE big (a INTEGER PRIMARY KEY, b)")
+    whole, single, joined, gone = (
+        "SELECT * FROM big WHERE b = ?",
+        "SELECT * FROM big WHERE a = ?",
+        "SELECT * FROM big x, big y WHERE x.b = y.b AND x.a = :named",
+        "SELECT * FROM dropped",
+    )
+    copies = [
+        {
+            whole: StatementTotals(2, 5.0, 4.0, 20, 0, 1),
+            single: StatementTotals(9, 1.0, 0.5, 9, 0, 9),
+            f"EXPLAIN {whole}": StatementTotals(1, 99.0),
+        },
+        {
+            whole: StatementTotals(1, 3.0, 3.0, 10, 0, 1),
+            joined: StatementTotals(1, 7.5, 7.5),
+            gone: StatementTotals(1, 0.1, 0.1),
+        },
+    ]
+    found = explained(together(copies, "ms", 4), served.database("enam"))
+    assert [one.text for one in found] == [whole, joined, single, gone]
+    assert (found[0].runs, found[0].ms, found[0].slowest_ms, found[0].rows_read) == (3, 8.0, 4.0, 30)
+    assert [one.scans for one in found] == [("SCAN big",), ("SCAN y",), (), ()]
+    assert found[0].index == 'CREATE INDEX "big_b" ON "big" ("b")'
+    served.database("enam").exec(found[0].index)
+    assert (explained(found[:1], served.database("enam"))[0].scans, found[2].index) == ((), "")
+    assert [one.text for one in together(copies, "runs", 1)] == [single]
+
+
+SCHEMA = [
+    ("orders", 'CREATE TABLE orders (id INTEGER PRIMARY KEY, customer, placed, "qty of" INT)'),
+    ("customers", "CREATE TABLE customers (name TEXT PRIMARY KEY, region)"),
+    ("mine", "CREATE VIEW mine AS SELECT * FROM orders"),
+    ("texts", "CREATE VIRTUAL TABLE texts USING fts5(body)"),
+    ("texts_data", "CREATE TABLE 'texts_data'(id INTEGER PRIMARY KEY, block BLOB)"),
+]
+
+
+@pytest.mark.parametrize(
+    ("text", "columns"),
+    [
+        ("SELECT * FROM orders WHERE customer = ? AND placed > ?", ["customer", "placed"]),
+        ("SELECT * FROM orders WHERE customer = ? ORDER BY placed DESC LIMIT 5", ["customer", "placed"]),
+        ('SELECT * FROM mine ORDER BY "qty of"', ["qty of"]),
+        ('UPDATE orders SET "qty of" = 1 WHERE customer IS :one', ["customer"]),
+        ("SELECT * FROM orders WHERE id = ?", []),
+        ("SELECT * FROM orders", []),
+        ("SELECT count(*) FROM nothing WHERE a = 1", []),
+    ],
+)
+def test_an_index_is_named_only_if_sqlite_would_use_it(text: str, columns: list[str]) -> None:
+    (found,) = helping([text], SCHEMA)
+    assert re.findall(r'"([^"]+)"', found)[2:] == columns

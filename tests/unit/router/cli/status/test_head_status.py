@@ -1,0 +1,85 @@
+"""What `raylite status` says about Ray's head node and about restarts."""
+
+from __future__ import annotations
+
+import json
+import time
+
+import pytest
+
+from raylite.policies import limits
+from raylite.policies.head import RECONNECT_SETTING, RECONNECT_VARIABLE, head_status, reconnect_seconds
+from raylite.policies.restarts import Cause, Restart, recent, with_restart
+from raylite.router.cli.printing.progress import kept_from_others
+from raylite.router.cli.printing.wording import head_loss, restart_lines, tolerance_summary
+from raylite.router.cli.session import SystemStatus
+from raylite.router.cli.status import reports
+
+LAPTOP = head_status("memory", ["registry", "follower:0"], [])
+
+
+@pytest.mark.parametrize(
+    ("variable", "configured", "expected"),
+    [(None, None, 60), ("600", None, 600), (None, 600, 60), ("600", 90, 90), ("soon", None, 60)],
+)
+def test_shortest_timeout_of_a_process_counts(variable, configured, expected):
+    environment = {RECONNECT_VARIABLE: variable} if variable else {}
+    assert reconnect_seconds(environment, {RECONNECT_SETTING: configured} if configured else {}) == expected
+
+
+def test_laptop_is_healthy_although_its_head_is_a_single_point_of_failure(capsys):
+    status = SystemStatus((), (), 0, head=LAPTOP, restarts=(Restart("registry", Cause.CRASH, time.time()),))
+    assert status.is_well
+    with kept_from_others():
+        reports.system(status, as_json=False)
+    shown = capsys.readouterr().out
+    assert "single point of failure" in shown
+    assert " ago: crash" in shown
+    assert "head" not in tolerance_summary(0, LAPTOP)
+
+
+def test_cluster_without_gcs_fault_tolerance_lasts_as_long_as_its_shortest_worker():
+    (line,) = head_loss(head_status("memory", ["follower:0", "replica:shop:a"], [86_400, 60]), 1)
+    assert "single point of failure: GCS fault tolerance is off" in line
+    assert "for 60 s" in line
+    assert "raylite up" in line
+
+
+def test_cluster_with_gcs_fault_tolerance_names_what_stops_with_the_head():
+    summary, actors = head_loss(head_status("redis", ["primary:shop", "follower:0"], [86_400]), 0)
+    assert "is on (redis). Awake databases keep serving for 24 h" in summary
+    assert "lose its quorum" in summary
+    assert actors == "These actors stop with the head: primary:shop."
+
+
+def test_unknown_storage_does_not_count_as_fault_tolerance():
+    assert "was not detected" in head_loss(head_status("", [], [60]), 1)[0]
+
+
+def test_json_has_the_head_and_the_restarts(capsys):
+    status = SystemStatus((), (), 0, head=LAPTOP, restarts=(Restart("registry", Cause.MEMORY, 5.0),))
+    with kept_from_others():
+        reports.system(status, as_json=True)
+    found = json.loads(capsys.readouterr().out)
+    assert found["head"]["gcs_fault_tolerance"] is False
+    assert found["restarts"] == [{"actor": "registry", "cause": "out of memory", "time": 5.0, "count": 1}]
+
+
+def test_crash_loop_does_not_hide_other_restarts():
+    history = (Restart("follower:0", Cause.MEMORY, 0.0),)
+    for second in range(2 * limits.KEPT_RESTARTS):
+        history = with_restart(history, Restart("primary:shop", Cause.CRASH, second))
+    assert restart_lines(history, 200.0) == [
+        "primary:shop restarted 1 s ago: crash (200 times)",
+        "follower:0 restarted 3 min ago: out of memory",
+        "Ray killed actors because a node ran out of memory. See docs/operations/memory.md.",
+    ]
+
+
+def test_history_is_limited_in_length_and_age():
+    history = ()
+    for number in range(limits.KEPT_RESTARTS + 1):
+        history = with_restart(history, Restart(f"primary:{number}", Cause.NODE_LOST, number))
+    assert len(history) == limits.KEPT_RESTARTS
+    assert restart_lines(history, 200.0)[-1] == "`raylite status --json` lists 90 more restarts."
+    assert recent(history, limits.KEPT_RESTARTS + limits.RESTART_HISTORY_SECONDS) == history[:1]
