@@ -27,7 +27,7 @@ CREATE TABLE cities (
 );
 CREATE INDEX cities_by_country ON cities (country, population);
 """
-"""A script that makes the two tables; it fails where they exist."""
+"""The script that creates the two tables. It fails if they exist."""
 
 INSERT_COUNTRY = "INSERT INTO countries VALUES (?, ?, ?, ?, ?, ?)"
 INSERT_CITY = "INSERT INTO cities VALUES (?, ?, ?, ?, ?, ?, ?)"
@@ -39,7 +39,7 @@ City = tuple[int, str, str, float, float, int, str]
 
 
 def countries() -> list[Country]:
-    """All 252 countries, by code; insert them before the cities, which refer to them."""
+    """Return all 252 countries, ordered by code. Insert them before the cities, which refer to them."""
     return [
         (code, name, capital or None, continent, int(population), int(area_km2))
         for code, name, capital, continent, population, area_km2 in _rows("countries.csv")
@@ -47,7 +47,7 @@ def countries() -> list[Country]:
 
 
 def cities() -> list[City]:
-    """5,000 cities, most populous first."""
+    """Return 5,000 cities, most populous first."""
     return [
         (int(number), name, country, float(latitude), float(longitude), int(population), timezone)
         for number, name, country, latitude, longitude, population, timezone in _rows("cities.csv")
@@ -55,7 +55,7 @@ def cities() -> list[City]:
 
 
 def _rows(name: str) -> Iterator[list[str]]:
-    """The rows of a shipped CSV file, without its header."""
+    """Return the rows of a bundled CSV file, without its header."""
     text = files("raylite.router.cli").joinpath("data", name).read_text(encoding="utf-8")
     rows = csv.reader(StringIO(text))
     next(rows)

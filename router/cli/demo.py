@@ -1,8 +1,8 @@
-"""`raylite demo`: the main job in one command, and a proof of what it promises.
+"""`raylite demo`: run a multi-region workload and check raylite's consistency guarantees.
 
-Clients in every region at once: each writes in its own region, reads its own write from its nearest replica, and hands
-the key to a client in another region, which reads it there at once: first in a fresh unconstrained session, then with
-the bookmark that was handed on. Then every copy is compared with every other.
+Clients run in every region at once. Each writes a row and reads it back from its nearest replica. A client in another
+region reads the row immediately, first in a new unconstrained session and then with the writer's bookmark. At the end,
+the primary and all replicas are compared.
 """
 
 from __future__ import annotations
@@ -50,13 +50,13 @@ READ = "SELECT count(*) AS seen FROM handoffs WHERE region = ? AND client = ? AN
 
 
 class Client:
-    """One client in one region, with a partner in another."""
+    """A demo client that writes in one region and reads each write in that region and in another."""
 
     def __init__(self, number: int, here: AsyncDatabase, there: AsyncDatabase, tally: Tally) -> None:
         self.number, self.here, self.there, self.tally = number, here, there, tally
 
     async def run(self, until: float) -> None:
-        """Writes, reads and hands on until the clock shows `until`."""
+        """Write rows and read them back in both regions until the monotonic time `until`."""
         for n in itertools.count():
             if time.monotonic() >= until:
                 return
@@ -100,7 +100,7 @@ def run(
     data_dir: Path | None,
     as_json: bool,
 ) -> int:
-    """Runs the demo; 0 if every promise was kept and replicas did their part, else 1."""
+    """Run the demo. Return 0 if every guarantee held and replicas served their share of the reads, and otherwise 1."""
     console = progress.problems if as_json else progress.console
     with tempfile.TemporaryDirectory(prefix="raylite-demo-") as folder:
         with steps("raylite demo") as step:
@@ -148,7 +148,7 @@ async def _run(
 
 
 async def _create() -> str:
-    """A new database for this run: a directory that is kept has those of earlier ones."""
+    """Create a new database for this run, because a reused data directory has the databases of earlier runs."""
     for name in itertools.chain(["demo"], (f"demo-{number}" for number in itertools.count(2))):
         with contextlib.suppress(DatabaseExists):
             return (await api.create_database(name)).name
@@ -166,7 +166,7 @@ async def _load(database: AsyncDatabase, file: Path | None) -> int:
 
 
 async def _await_replicas(database: AsyncDatabase, regions: set[str]) -> None:
-    """Gives replicas time to start, as on a busy machine. Those that are missing then are missed by the checks."""
+    """Wait for the replicas, which start slowly on a busy machine. The later checks report any that are missing."""
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(REPLICAS_SECONDS):
             while True:
@@ -177,7 +177,7 @@ async def _await_replicas(database: AsyncDatabase, regions: set[str]) -> None:
 
 
 async def _run_clients(console: Console, databases: Sequence[AsyncDatabase], seconds: float) -> Tally:
-    """Runs all clients at once; each hands on to the next region."""
+    """Run all clients concurrently. Each client's writes are also read in the next region."""
     tally = Tally(tuple(one.region for one in databases))
     following = [*databases[1:], databases[0]]
     pairs = [pair for pair in zip(databases, following, strict=True) for _ in range(CLIENTS_PER_REGION)]
@@ -193,7 +193,10 @@ async def _run_clients(console: Console, databases: Sequence[AsyncDatabase], sec
 
 
 async def _check_copies(actors: Sequence[str]) -> list[FileCheck]:
-    """Every copy at one bookmark: nobody writes any more, so all of them get there; a copy that cannot is left out."""
+    """Check the primary and the replicas at one bookmark, and leave out any that cannot reach it.
+
+    Writes have stopped, so every healthy replica catches up.
+    """
     copies: list[FileCheck] = []
     async with asyncio.timeout(CHECK_SECONDS):
         while True:
@@ -207,7 +210,7 @@ async def _check_copies(actors: Sequence[str]) -> list[FileCheck]:
 
 
 def _differences(copies: Sequence[FileCheck], expected: int) -> list[str]:
-    """What is wrong with the copies: one is away, damaged, or unlike the others."""
+    """Return a message for each primary or replica that is missing, corrupt or different from the others."""
     found = [f"{one.actor} is corrupt: {'; '.join(one.problems)}" for one in copies if one.problems]
     if len(copies) != expected:
         found.append(f"Only {len(copies)} of the {expected} copies of the database could be checked.")
@@ -225,21 +228,21 @@ def _conclusion(tally: Tally, copies: Sequence[FileCheck]) -> str:
 
 
 def live(tally: Tally) -> RenderableType:
-    """The counts so far."""
+    """Render the counts of the running demo."""
     return Group(_promises(tally), _regions(tally))
 
 
 def report(
     console: Console, tally: Tally, statuses: Sequence[ActorStatus], copies: Sequence[FileCheck]
 ) -> None:
-    """Everything that was seen, then the copies."""
+    """Print the results of the run, and then the checks of the primary and the replicas."""
     console.print(_promises(tally), _regions(tally), _lags(statuses), _copies(copies))
 
 
 def as_text(
     tally: Tally, statuses: Sequence[ActorStatus], copies: Sequence[FileCheck], failings: Sequence[str]
 ) -> str:
-    """The same for scripts."""
+    """Return the demo's report as JSON."""
     facts = {
         "holds": not failings,
         "failings": failings,
@@ -313,7 +316,7 @@ def _copies(copies: Sequence[FileCheck]) -> Table:
 
 
 class Tally:
-    """Counts of one run. Latencies in milliseconds, by the caller's region; queries by region and server."""
+    """The counts of one demo run. Latencies are in milliseconds by client region, and queries by region and server."""
 
     def __init__(self, regions: tuple[str, ...]) -> None:
         self.regions = regions
@@ -324,7 +327,7 @@ class Tally:
         self.errors: Counter[str] = Counter()
 
     def failings(self, *, wan: bool) -> list[str]:
-        """Promises that were broken, and what the run did not show: then it proves nothing."""
+        """Return a message for each violated guarantee, and for each guarantee that the run failed to exercise."""
         found = [
             f"{counted(count, 'query', 'queries')} failed: {error}" for error, count in self.errors.items()
         ]
@@ -348,6 +351,6 @@ class Tally:
         return found
 
     def served(self, region: str, meta: Meta) -> None:
-        """Count a query by who answered it."""
+        """Count a query under the primary or replica that served it."""
         server = "primary" if meta.served_by_primary else f"replica {meta.served_by_region}"
         self.queries[region, server] += 1

@@ -47,10 +47,10 @@ EXIT_STATUSES: Final = {
 
 
 class RootGroup(Group):
-    """Turns raylite's errors into a line on standard error and an exit status."""
+    """The top-level command, which turns raylite's errors into a line on standard error and an exit status."""
 
     def invoke(self, ctx: click.Context) -> object:
-        """Runs a command."""
+        """Run a command and report its errors."""
         try:
             with uv_run.unneeded():
                 return super().invoke(ctx)

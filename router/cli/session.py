@@ -1,4 +1,4 @@
-"""What commands ask of a running system."""
+"""The operations that commands run on a running system."""
 
 from __future__ import annotations
 
@@ -45,11 +45,22 @@ from raylite.router.features.files.transfer.common import ProgressCallback
 
 
 class SystemStatus(msgspec.Struct, frozen=True):
-    """All actors of a system. tolerated_nodes: how many nodes may be lost, whichever, without losing a quorum; asleep:
-    databases that have no actors now; homes: where actors are, by name; crowded: see `Overview`; settings:
-    those that differ from their defaults; hosted: see `Overview`; guests: the guests that `CliSession.activity` chose,
-    by host; starting: the replicas among `missing` whose process has not started; drains: see `Overview`;
-    head: None without Ray; restarts: the recent ones, newest first. Neither affects `is_well`."""
+    """The status of a system and of all its actors.
+
+    Attributes:
+        missing: The actors that did not respond.
+        tolerated_nodes: How many arbitrary nodes can be lost without losing a quorum.
+        asleep: The number of hibernating databases.
+        homes: The location of each actor, by name.
+        crowded: See `Overview`.
+        settings: The settings that differ from their defaults.
+        hosted: See `Overview`.
+        guests: The guests that `CliSession.activity` sampled, by host.
+        starting: The replicas among `missing` whose process has not started.
+        drains: See `Overview`.
+        head: The status of Ray's head node, or None without Ray. It does not affect `is_well`.
+        restarts: The recent restarts of actors, newest first. They do not affect `is_well`.
+    """
 
     actors: tuple[ActorStatus, ...]
     missing: tuple[str, ...]
@@ -74,7 +85,7 @@ class SystemStatus(msgspec.Struct, frozen=True):
 
     @property
     def is_well(self) -> bool:
-        """Whether all answer, and none has a problem."""
+        """Whether every actor responded and none reported a problem."""
         return not self.missing and not any(one.problems for one in self.actors)
 
 
@@ -83,12 +94,12 @@ def _starting(missing: Iterable[str], homes: Collection[str]) -> tuple[str, ...]
 
 
 class CliSession:
-    """A process' membership in the system of one data directory, for the time of one command."""
+    """A connection to the running system of one data directory, for the duration of one command."""
 
     @classmethod
     @contextmanager
     def joined(cls, data_dir: Path | None) -> Generator[CliSession]:
-        """Joins the system that runs for this directory; raises `Unreachable` if none does."""
+        """Join the running system of this data directory. Raise `Unreachable` if none is running."""
         with kept_from_others():
             with steps("Connecting to raylite"):
                 api.join_running(data_dir)
@@ -98,30 +109,30 @@ class CliSession:
                 api.shutdown()
 
     def system(self) -> SystemStatus:
-        """How all actors are."""
+        """Return the status of the system and of all its actors."""
         return background.run(self._system())
 
     def activity(self, pattern: str = "", names: Collection[str] = ()) -> SystemStatus:
-        """As `system`, with each host's busiest matching guests and the guests of the named databases."""
+        """Return the system's status, with each host's busiest matching guests and the guests of the named databases."""
         return background.run(self._activity(pattern, tuple(names)))
 
     def queries(self) -> list[QueryInFlight]:
-        """What all copies have been asked and have not answered, the longest first; each query once."""
+        """Return the running queries of all primaries and replicas, longest-running first. Each is listed once."""
         return background.run(self._queries())
 
     def cancel(self, number: int) -> QueryInFlight:
-        """Ends a query, and returns what it was; raises `QueryNotFound`."""
+        """Cancel a query and return its description. Raise `QueryNotFound` if it is not running."""
         return background.run(self._cancel(number))
 
     def create(self, name: str, location: str, replication: str, placement: str = "auto") -> DatabaseEntry:
-        """Makes a database."""
+        """Check the replica regions, and create a database."""
         for region in Replication.parse(replication).regions:
             background.run(check_region(api.settings(), region))
         work = api.create_database(name, location_hint=location, replication=replication, placement=placement)
         return background.run(work)
 
     def databases(self) -> list[DatabaseEntry]:
-        """All databases."""
+        """Return the catalogue entries of all databases."""
         return background.run(list_databases(ray_calls.call))
 
     def page(self, pattern: str, limit: int | None, after: str = "", *, awake: bool = False) -> DatabasePage:
@@ -134,11 +145,11 @@ class CliSession:
         background.run(background.run(api.connect_async(name)).set_placement(placement))
 
     def undelete(self, name: str, new_name: str) -> DatabaseEntry:
-        """Brings a deleted database back."""
+        """Bring back a deleted database from cold storage."""
         return api.undelete_database(name, new_name)
 
     def delete(self, name: str) -> None:
-        """Removes a database."""
+        """Delete a database."""
         try:
             api.delete_database(name)
         except DatabaseNotFound as error:
@@ -146,7 +157,7 @@ class CliSession:
             raise
 
     def info(self, name: str) -> DatabaseInfo:
-        """One database and its actors."""
+        """Return the details of a database and the status of its actors."""
         return api.connect(name).info()
 
     def starting(self, info: DatabaseInfo) -> tuple[str, ...]:
@@ -178,42 +189,42 @@ class CliSession:
         return database
 
     def restore(self, name: str, moment: str) -> Restored:
-        """Makes the database what it was."""
+        """Restore a database to a timestamp or bookmark."""
         database = api.connect(name)
         with steps(f"Restoring {name}"):
             return database.restore(moment)
 
     def fork(self, name: str, new: str, moment: str | None) -> DatabaseInfo:
-        """Makes a database that begins as another one was."""
+        """Create a database from the current or an earlier state of another one."""
         database = api.connect(name)
         with steps(f"Forking {name}"):
             made = database.fork(new, moment)
-            made.prepare("SELECT 1").all()  # it answers from here on
+            made.prepare("SELECT 1").all()  # wait until the new database serves queries
             return made.info()
 
     def verify(self, name: str) -> Verified:
-        """Compares a database with what cold storage gives of it."""
+        """Compare a live database with its restore from cold storage."""
         database = api.connect(name)
         with steps(f"Verifying {name}"):
             return database.verify()
 
     def replace_follower(self, follower: str, other: str) -> dict[str, str]:
-        """Puts another follower in its place everywhere; which one took it, by database."""
+        """Replace a follower in all databases. Return the replacement, by database."""
         with steps(f"Replacing {follower}") as step:
             return replace_follower(follower, other, lambda done, of: step(f"{done} of {of} databases"))
 
     def rebalance(self) -> dict[str, str]:
-        """Moves followers that share a node; who came, by database."""
+        """Move followers that share a node. Return the new followers, by database."""
         with steps("Moving followers") as step:
             return rebalance(lambda done, of: step(f"{done} of {of} moves"))
 
     def recover(self, name: str, gone: Sequence[str]) -> RebuiltDatabase:
-        """Rebuilds a database that has lost its quorum."""
+        """Rebuild a database that has lost its quorum."""
         with steps(f"Recovering {name}"):
             return recover(name, gone)
 
     def time_travel_info(self, name: str, timestamp: str | None) -> dict[str, object]:
-        """The bookmark of now or of a time, and the oldest state that is kept."""
+        """Return the bookmark of the current state or of a timestamp, and the oldest state that can be restored."""
         database = api.connect(name)
         with steps(f"Looking up restore points of {name}"):
             span = database.span()
@@ -221,11 +232,11 @@ class CliSession:
         return {"bookmark": bookmark, "oldest": span.oldest, "oldest_time": as_text(span.oldest_us)}
 
     def pending_migrations(self, name: str, folder: Path) -> list[migrations.Migration]:
-        """The migrations of a folder that a database does not have."""
+        """Return the migrations in a folder that a database has not applied."""
         return background.run(self._pending_migrations(name, folder))
 
     def apply_migrations(self, name: str, folder: Path) -> list[str]:
-        """Applies them in order; the names of those that this call applied."""
+        """Apply the pending migrations in order, and return the names of those that this call applied."""
         applied: list[str] = []
         seconds = RANGES["max_query_seconds"].maximum  # only a backstop: a migration has its own timeout
         try:
@@ -253,7 +264,7 @@ class CliSession:
         asked = [remote(Service, ray_calls.call, one, limits.STATUS_SECONDS).queries() for one in copies]
         answers = await asyncio.gather(*asked, return_exceptions=True)
         found = [one for answer in answers if not isinstance(answer, BaseException) for one in answer]
-        # Who forwards a query has had it for longer than who runs it.
+        # A forwarded query is listed twice. Keep the entry of the actor that runs it, which is the younger one.
         runs = {one.number or id(one): one for one in sorted(found, key=attrgetter("seconds"), reverse=True)}
         return [*runs.values()]
 

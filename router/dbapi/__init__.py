@@ -1,1 +1,1 @@
-"""PEP 249 over raylite; users import it as `raylite.dbapi` (docs/guides/python-tools.md)."""
+"""The PEP 249 driver, which users import as `raylite.dbapi` (docs/guides/python-tools.md)."""

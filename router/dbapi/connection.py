@@ -749,7 +749,7 @@ class Connection:
         try:
             with self._noting():
                 end(transaction)
-        except BaseException as error:  # an interrupt, too
+        except BaseException as error:  # includes KeyboardInterrupt
             self._failed = error
             raise
 

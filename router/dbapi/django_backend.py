@@ -1,4 +1,4 @@
-"""Django's database backend `raylite.django`: SQLite's, over `raylite.dbapi` (docs/guides/python-tools.md)."""
+"""The Django backend `raylite.django`: Django's SQLite backend on `raylite.dbapi` (docs/guides/python-tools.md)."""
 
 # The stubs of Django's backends are incomplete.
 # pyright: basic
@@ -28,7 +28,7 @@ from raylite.router.client import api
 from raylite.router.dbapi.errors import is_gone
 
 _OPTIONS: Final = frozenset(("region", "create", "placement", "consistency", "timeout"))
-"""What OPTIONS may have, as in `raylite.dbapi.connect`."""
+"""The supported keys of OPTIONS, which are arguments of `raylite.dbapi.connect`."""
 
 _REFERRING: Final = """
 WITH RECURSIVE found(name) AS (
@@ -40,12 +40,12 @@ WITH RECURSIVE found(name) AS (
 
 
 class Cursor(dbapi.Cursor):
-    """Takes `%s` and `%(name)s` for parameters, as Django writes them."""
+    """A cursor that accepts Django's placeholders `%s` and `%(name)s`."""
 
     __slots__ = ()
 
     def execute(self, sql: str, parameters: Any = None) -> Self:
-        """See `dbapi.Cursor`; without parameters the text is taken as it is."""
+        """Convert the placeholders and run a statement. Without parameters, the SQL is left unchanged."""
         return (
             super().execute(sql)
             if parameters is None
@@ -53,7 +53,7 @@ class Cursor(dbapi.Cursor):
         )
 
     def executemany(self, sql: str, parameters: Iterable[Any]) -> Self:
-        """See `dbapi.Cursor`."""
+        """Convert the placeholders and run a statement once for each set of parameters."""
         rows = list(parameters)
         return super().executemany(_marked(sql, rows[0] if rows else ()), rows)
 
@@ -65,31 +65,34 @@ def _marked(sql: str, parameters: Any) -> str:
 
 
 class Features(DatabaseFeatures):
-    """What Django may rely on."""
+    """The database features that Django may rely on."""
 
     test_db_allows_multiple_connections = True
 
     @property
     def max_query_params(self) -> int:  # type: ignore[override]  # Django's is one, too
-        """Values that one statement may have."""
+        """The maximum number of parameters in one statement."""
         return limits.PARAMETERS
 
 
 class Operations(DatabaseOperations):
-    """SQLite's SQL for dates, texts and numbers."""
+    """Django's SQLite-specific SQL for dates, strings and numbers."""
 
     def regex_lookup(self, lookup_type: str) -> str:
-        """Python's regular expressions, as Django has them on SQLite; SQLite's own REGEXP has others."""
+        """Return a lookup that uses Python's regular expressions, as Django does on SQLite.
+
+        REGEXP has another syntax.
+        """
         return "django_regexp(%s, %s)" if lookup_type == "regex" else "django_regexp(%s, '(?i)' || %s)"
 
     def _references_graph(self, table_name: str) -> list[str]:
-        """The table, and all whose foreign keys lead to it."""
+        """Return the table and all tables whose foreign keys lead to it."""
         with self.connection.cursor() as cursor:
             found = cursor.execute(_REFERRING, (table_name,)).fetchall()
         return [name for (name,) in found]
 
     def _quote_params_for_last_executed_query(self, params: Any) -> tuple[str, ...]:
-        """Here, and not at the database: it is for people to read."""
+        """Quote parameters without querying the database, because the result is only for people to read."""
         here = sqlite3.connect(":memory:")
         return tuple([here.execute("SELECT quote(?)", (one,)).fetchone()[0] for one in params])
 
@@ -104,7 +107,7 @@ class Introspection(DatabaseIntrospection):
 
 
 class Creation(BaseDatabaseCreation):
-    """Databases for tests, beside the real ones."""
+    """Creates and destroys Django's test databases, in the same system as the real ones."""
 
     def _create_test_db(self, verbosity: int, autoclobber: bool, keepdb: bool = False) -> str:
         name: str = self._get_test_db_name()  # type: ignore[attr-defined]  # its stubs lack it
@@ -118,7 +121,7 @@ class Creation(BaseDatabaseCreation):
         return name
 
     def _may_destroy(self, name: str) -> bool:
-        """Asks whoever runs the tests, if there is such a database, as Django does for others."""
+        """Ask the user before an existing test database is destroyed, as Django's other backends do."""
         try:
             api.connect(name)
         except DatabaseNotFound:
@@ -141,20 +144,20 @@ class Creation(BaseDatabaseCreation):
 
 
 class Client(DatabaseClient):
-    """`manage.py dbshell -- --command "SELECT 1"`: what follows the dashes is for `raylite execute`."""
+    """The client for `manage.py dbshell -- --command "SELECT 1"`. Arguments after `--` go to `raylite execute`."""
 
     executable_name = "raylite"
 
     @classmethod
     def settings_to_cmd_args_env(cls, settings_dict: Any, parameters: Any) -> tuple[list[str], None]:
-        """The command, and nothing for its environment."""
+        """Return the `raylite execute` command line, with no extra environment variables."""
         return ["raylite", "execute", settings_dict["NAME"], *parameters], None
 
 
 class DatabaseWrapper(sqlite.DatabaseWrapper):
-    """A connection of one thread, and so one session.
+    """Django's connection for one thread, which is one raylite session.
 
-    Its first query is asked of the primary: a request sees what any other had been told before it came.
+    Its first query goes to the primary, so a request sees every write that was acknowledged before it arrived.
     """
 
     Database = dbapi
@@ -168,7 +171,7 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
     ops_class = Operations
 
     def get_connection_params(self) -> dict[str, Any]:
-        """What `raylite.dbapi.connect` gets."""
+        """Return the arguments for `raylite.dbapi.connect`."""
         given = super().get_connection_params()
         name = given.pop("database")
         for needless in ("detect_types", "check_same_thread", "uri"):
@@ -182,14 +185,14 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
         return {"name": name, "consistency": FIRST_PRIMARY, **given}
 
     def get_new_connection(self, conn_params: dict[str, Any]) -> dbapi.Connection:
-        """A new session."""
+        """Open a DB-API connection and run the configured initial commands."""
         connection = dbapi.connect(**conn_params)
         for command in filter(None, map(str.strip, self.init_commands)):  # type: ignore[attr-defined]  # its stubs lack it
             connection.execute(command)
         return connection
 
     def create_cursor(self, name: str | None = None) -> Cursor:
-        """A cursor for Django's SQL."""
+        """Return a cursor that accepts Django's placeholders."""
         return Cursor(self.connection)
 
     def _close(self) -> None:
@@ -200,22 +203,22 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
         super()._close()  # type: ignore[misc]  # its stubs lack it
 
     def is_usable(self) -> bool:
-        """Whether it is open, and its database still the one that it was made for, with what was seen of it."""
+        """Return whether the connection is open, and its database still exists and has all the data that it has seen."""
         try:
             self.connection.check_open()
             self.connection.execute("SELECT 1")
         except dbapi.ProgrammingError:
             return False
-        except dbapi.Error as error:  # another connection would be told the same
+        except dbapi.Error as error:  # a new connection would get the same error, unless this one is stale
             return not is_gone(error)
         return True
 
     def close_if_unusable_or_obsolete(self) -> None:
-        """A request begins, or has ended: the next one's first query is asked of the primary, too."""
+        """Also send the next query to the primary. Django calls this at the start and end of each request."""
         super().close_if_unusable_or_obsolete()
         if self.connection is not None:
             self.connection.catch_up()
 
     def is_in_memory_db(self) -> bool:
-        """It is not."""
+        """Return False, because a raylite database is never in memory."""
         return False

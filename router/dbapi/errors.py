@@ -1,4 +1,7 @@
-"""PEP 249's errors, which are `sqlite3`'s as well, and which of them each of raylite's becomes: its `__cause__`."""
+"""The PEP 249 error classes, which inherit from those of `sqlite3`, and the translation of raylite's errors to them.
+
+The original error becomes the `__cause__`.
+"""
 
 from __future__ import annotations
 
@@ -84,7 +87,11 @@ class OutcomeUnknown(OperationalError):
 
 
 def is_gone(error: BaseException) -> bool:
-    """Whether only a new connection can go on: its system was left, its database made anew, or what it saw is lost."""
+    """Return whether an error requires a new connection.
+
+    That is so if the process has left the system, the database was deleted or recreated, or data that the connection
+    has seen was lost.
+    """
     cause = error.__cause__
     left = isinstance(cause, own.NotAllowed) and cause.args == CLOSED_HANDLE
     return left or isinstance(cause, own.BookmarkError | own.DatabaseNotFound)
@@ -100,7 +107,7 @@ _KINDS: Final[tuple[tuple[type[own.Error], type[Error]], ...]] = (
     (own.Invalid, ProgrammingError),
     (own.Corrupt, InternalError),
 )
-"""The first that fits counts; all others are `OperationalError`."""
+"""The DB-API class for each raylite error class. The first match wins, and the default is `OperationalError`."""
 
 _TOO_BIG, _MISMATCH = 18, 20
 _BY_CODE: Final[dict[int, type[Error]]] = {_TOO_BIG: DataError, _MISMATCH: IntegrityError}
@@ -108,7 +115,7 @@ _BY_CODE: Final[dict[int, type[Error]]] = {_TOO_BIG: DataError, _MISMATCH: Integ
 
 
 def translated(error: own.Error) -> Error:
-    """The error of this module that stands for one of raylite's."""
+    """Return the DB-API error that corresponds to a raylite error."""
     if isinstance(error, own.Overloaded):  # programs for SQLite look for this text, and try again
         return OperationalError(f"database is locked: {error}", sqlite3.SQLITE_BUSY)
     code = error.code if isinstance(error, own.StatementError) else 0
@@ -125,18 +132,20 @@ def partly_applied(error: Error) -> Error:
     """Return the error for a script that failed after some of its statements were committed."""
     cause = error.__cause__.summary if isinstance(error.__cause__, own.Error) else error.message
     partly = own.PartlyApplied(type(error).__name__, cause, "The script's earlier commits remain in effect.")
-    text = error.message if isinstance(error, IntegrityError) else str(partly)  # programs parse the former
+    text = (
+        error.message if isinstance(error, IntegrityError) else str(partly)
+    )  # programs parse these messages
     return type(error)(text, error.sqlite_errorcode, may_have_applied=True)
 
 
 def refuse(error: own.Error) -> NoReturn:
-    """Raises what stands for the error."""
+    """Raise the DB-API error that corresponds to a raylite error."""
     raise translated(error) from error
 
 
 @contextmanager
 def translating() -> Generator[None]:
-    """Whatever raylite raises inside comes out as PEP 249 names it."""
+    """Translate any raylite error that the block raises to its DB-API error."""
     try:
         yield
     except own.Error as error:

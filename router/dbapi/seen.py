@@ -28,7 +28,9 @@ class Seen:
     """
 
     def __init__(self) -> None:
-        self._lock = threading.RLock()  # a signal's handler may use another connection in the middle
+        self._lock = (
+            threading.RLock()
+        )  # reentrant, because a signal handler may use another connection meanwhile
         self.bookmark = ""
         self.unsure = 0
 

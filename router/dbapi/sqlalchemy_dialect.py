@@ -1,6 +1,6 @@
-"""SQLAlchemy's dialects for `raylite:///NAME`: SQLite's, over `raylite.dbapi` (docs/guides/python-tools.md).
+"""SQLAlchemy dialects for `raylite:///NAME`: the SQLite dialect on `raylite.dbapi` (docs/guides/python-tools.md).
 
-A transaction begins with its first write, as with Python's own driver for SQLite.
+A transaction begins with its first write, as in Python's `sqlite3`.
 """
 
 from __future__ import annotations
@@ -37,11 +37,11 @@ _OPTIONS: Final[dict[str, Callable[[Any], object]]] = {
     "consistency": str,
     "timeout": float,
 }
-"""What may follow `?` in the URL, as in `raylite.dbapi.connect`."""
+"""The options in the URL's query string, which are arguments of `raylite.dbapi.connect`."""
 
 
 class RayliteDialect(SQLiteDialect):
-    """SQLite's SQL, types and reflection. All connections of an engine see what any of them has seen."""
+    """SQLAlchemy's SQLite dialect for raylite. Each connection of an engine sees what the others have seen."""
 
     driver = "raylite"
     supports_statement_cache = True
@@ -54,16 +54,16 @@ class RayliteDialect(SQLiteDialect):
 
     @classmethod
     def import_dbapi(cls) -> DBAPIModule:
-        """The driver."""
+        """Return the DB-API module."""
         return cast("DBAPIModule", dbapi)
 
     @classmethod
     def get_pool_class(cls, url: URL) -> type[pool.Pool]:
-        """Connections are kept: a new one would have to learn again which texts write."""
+        """Return a pool that keeps connections, because a new one would have to learn again which statements write."""
         return pool.QueuePool
 
     def create_connect_args(self, url: URL) -> ConnectArgsType:
-        """What `connect` gets of `raylite:///NAME?region=weur` (or `raylite://NAME`)."""
+        """Convert `raylite:///NAME?region=weur` or `raylite://NAME` to the arguments of `connect`."""
         options: dict[str, Any] = {
             "name": url.database or url.host, "seen": self._seen, "consistency": FIRST_PRIMARY
         }  # fmt: skip
@@ -78,7 +78,10 @@ class RayliteDialect(SQLiteDialect):
         return [], options
 
     def is_disconnect(self, e: Exception, connection: Any, cursor: Any) -> bool:
-        """Whether the database was made anew, or has lost what was seen: later connections begin with what it is."""
+        """Return whether the database was recreated or has lost data that was seen.
+
+        New connections then start afresh.
+        """
         if not is_gone(e):
             return False
         self._seen.bookmark = ""
@@ -87,11 +90,11 @@ class RayliteDialect(SQLiteDialect):
     # Transactions, as Python's `sqlite3` has them
 
     def get_isolation_level_values(self, dbapi_connection: DBAPIConnection) -> Any:
-        """Each statement by itself, or a transaction that is alone from its first write on."""
+        """Return the two levels: autocommit, and transactions that are serializable from their first write."""
         return ["SERIALIZABLE", "AUTOCOMMIT"]
 
     def get_isolation_level(self, dbapi_connection: DBAPIConnection) -> Any:
-        """The one that the connection has."""
+        """Return the connection's isolation level."""
         return (
             "AUTOCOMMIT"
             if cast("dbapi.Connection", dbapi_connection).isolation_level is None
@@ -99,21 +102,21 @@ class RayliteDialect(SQLiteDialect):
         )
 
     def set_isolation_level(self, dbapi_connection: DBAPIConnection, level: IsolationLevel) -> None:
-        """From here on it has this one."""
+        """Set the connection's isolation level."""
         cast("dbapi.Connection", dbapi_connection).isolation_level = None if level == "AUTOCOMMIT" else ""
 
     def detect_autocommit_setting(self, dbapi_conn: DBAPIConnection) -> bool:
-        """Whether each statement is by itself, so that there is nothing to roll back."""
+        """Return whether each statement commits separately, so that there is nothing to roll back."""
         return cast("dbapi.Connection", dbapi_conn).isolation_level is None
 
     def do_begin(self, dbapi_connection: PoolProxiedConnection) -> None:
-        """What it reads first is the newest state: programs change what they have read in it."""
+        """Make the transaction's first read see the newest state, because programs update what they have read."""
         mine = cast("dbapi.Connection", dbapi_connection.dbapi_connection)
         if mine.isolation_level is not None:
             mine.catch_up()
 
     def do_commit(self, dbapi_connection: PoolProxiedConnection) -> None:
-        """After one that fails SQLAlchemy takes the transaction for ended, and gives the connection to others."""
+        """Commit, and roll back after a failure, because SQLAlchemy then reuses the connection as if it were idle."""
         try:
             dbapi_connection.commit()
         except BaseException:
@@ -127,9 +130,9 @@ class RayliteDialect(SQLiteDialect):
         dbapi_connection.close()
 
     def do_savepoint(self, connection: Connection, name: str) -> None:
-        """Inside of the transaction: before its first write a savepoint would be one itself, and commit by itself.
+        """Create a savepoint inside the transaction, and begin the transaction if it has not written yet.
 
-        So it does where each statement is by itself.
+        Otherwise the savepoint would start its own transaction and commit on release. In autocommit mode it still does.
         """
         mine = cast("dbapi.Connection", connection.connection.dbapi_connection)
         if not mine.in_transaction and mine.isolation_level is not None:
@@ -142,19 +145,19 @@ class RayliteDialect(SQLiteDialect):
         return dbapi.sqlite_version_info
 
     def get_schema_names(self, connection: Connection, **kw: Any) -> list[str]:
-        """The one that there is."""
+        """Return the only schema."""
         return ["main"]
 
     def get_temp_table_names(  # type: ignore[override] # SQLite's differs from the base
         self, connection: Any, sqlite_include_internal: Any = False, **kw: Any
     ) -> list[str]:
-        """None: a temporary table would belong to one copy's connection."""
+        """Return no names, because a temporary table would exist on only one connection of one primary or replica."""
         return []
 
     def get_temp_view_names(  # type: ignore[override] # SQLite's differs from the base
         self, connection: Any, sqlite_include_internal: Any = False, **kw: Any
     ) -> list[str]:
-        """None, likewise."""
+        """Return no names, because temporary views are not supported."""
         return []
 
     def get_table_names(self, *arguments: Any, **options: Any) -> list[str]:
@@ -170,7 +173,7 @@ class RayliteDialect(SQLiteDialect):
     def _get_table_pragma(
         self, connection: Any, pragma: Any, table_name: Any, schema: Any = None
     ) -> Sequence[Any]:
-        """SQLite's own asks for temporary tables as well, which is refused here."""
+        """Run a table PRAGMA. The inherited method also queries temporary tables, which raylite rejects."""
         rows = connection.exec_driver_sql(
             f"SELECT * FROM pragma_{pragma}(?, ?)", (table_name, schema or "main")
         )
@@ -178,8 +181,8 @@ class RayliteDialect(SQLiteDialect):
 
 
 def _awaited(thread: ThreadPoolExecutor | None, work: Callable[..., T], *arguments: Any) -> T:
-    """What the work comes to on that thread, while the event loop of SQLAlchemy's greenlet goes on."""
-    if not util.concurrency.in_greenlet():  # what nobody has closed is collected
+    """Run a function on a thread and return its result, without blocking the event loop of SQLAlchemy's greenlet."""
+    if not util.concurrency.in_greenlet():  # an unclosed connection is being garbage collected
         return work(*arguments)
     running = asyncio.get_running_loop().run_in_executor(thread, partial(work, *arguments))
     return util.await_only(running)
@@ -197,7 +200,10 @@ class _Cursor(dbapi.Cursor):
 
 
 class _Connection(dbapi.Connection):
-    """Whatever it waits for lets others go on. It has a thread: who holds a transaction never waits for one."""
+    """A connection that waits without blocking the event loop.
+
+    Each connection has its own thread, so the holder of a transaction never waits for a free thread.
+    """
 
     __slots__ = ("_thread",)
 
@@ -220,7 +226,7 @@ class _Connection(dbapi.Connection):
         return _awaited(self._thread, super().next_batch, later)
 
     def _end(self, end: Callable[[Transaction], object], since: object = None) -> None:
-        # A rollback waits for nobody, and must not wait for the statement that it ends.
+        # A rollback does not block, and must not queue behind the statement that it interrupts.
         if end is Transaction.rollback:
             super()._end(end, since)
         else:
@@ -233,7 +239,7 @@ class _Connection(dbapi.Connection):
 
 
 class AsyncRayliteDialect(RayliteDialect):
-    """The same for `create_async_engine("raylite+aio:///NAME")`."""
+    """The asynchronous dialect, for `create_async_engine("raylite+aio:///NAME")`."""
 
     driver = "aio"
     is_async = True
@@ -241,7 +247,7 @@ class AsyncRayliteDialect(RayliteDialect):
 
     @classmethod
     def get_pool_class(cls, url: URL) -> type[pool.Pool]:
-        """As there, but those who wait for a connection let others go on."""
+        """Return a pool that keeps connections, and waits for one without blocking the event loop."""
         return pool.AsyncAdaptedQueuePool
 
     def connect(self, *arguments: Any, **options: Any) -> Any:
@@ -249,5 +255,5 @@ class AsyncRayliteDialect(RayliteDialect):
         return _awaited(None, lambda: dbapi.connect(*arguments, factory=_Connection, **options))
 
     def get_driver_connection(self, connection: DBAPIConnection) -> Any:
-        """It is the driver's own."""
+        """Return the connection itself, because no adapter wraps it."""
         return connection

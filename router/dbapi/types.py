@@ -1,4 +1,4 @@
-"""PEP 249's constructors and type objects. Dates and times are texts, which SQLite's own functions understand."""
+"""PEP 249's constructors and type objects. Dates and times are strings that SQLite's date functions accept."""
 
 from __future__ import annotations
 

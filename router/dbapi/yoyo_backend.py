@@ -14,7 +14,7 @@ from raylite import dbapi
 
 
 class RayliteBackend(SQLiteBackend):  # type: ignore[misc]  # yoyo has no types
-    """SQLite's SQL, over `raylite.dbapi`."""
+    """The SQLite backend of yoyo-migrations, on `raylite.dbapi`."""
 
     driver_module = "raylite.dbapi"
 
@@ -27,5 +27,5 @@ class RayliteBackend(SQLiteBackend):  # type: ignore[misc]  # yoyo has no types
         DatabaseBackend.__exit__(self, *raised)
 
     def connect(self, dburi: Any) -> dbapi.Connection:
-        """A connection on which yoyo itself begins and ends transactions."""
+        """Open a connection on which yoyo itself begins and ends transactions."""
         return dbapi.connect(dburi.database or dburi.hostname, isolation_level=None)

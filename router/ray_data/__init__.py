@@ -1,1 +1,1 @@
-"""Queries as Ray Datasets."""
+"""Ray Data integration: read query results as datasets, and write datasets to tables."""

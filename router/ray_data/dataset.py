@@ -1,4 +1,4 @@
-"""A Ray Dataset of a plan: one read task for each part, which asks the copy in its part's region. Needs an extra."""
+"""The Ray Dataset of a read plan: one task for each part, which reads in the part's region. Needs the `data` extra."""
 
 from __future__ import annotations
 
@@ -25,22 +25,22 @@ _TYPES: Final[dict[Kind, Any]] = {
 
 
 class PlannedSource(Datasource):
-    """Reads the parts of a plan, whatever parallelism Ray would choose."""
+    """A datasource with one read task for each part of a plan, whatever parallelism Ray would choose."""
 
     def __init__(self, plan: Plan) -> None:
         super().__init__()  # type: ignore[no-untyped-call] # Ray leaves it untyped
         self._plan = plan
 
     def get_name(self) -> str:
-        """Its name in Ray's progress and dashboard."""
+        """Return the name that Ray's progress bars and dashboard show."""
         return f"raylite {self._plan.database}"
 
     def estimate_inmemory_data_size(self) -> int | None:
-        """Nobody has counted bytes."""
+        """Return None, because the size is unknown."""
         return None
 
     def get_read_tasks(self, parallelism: int, *_: Any, **__: Any) -> list[ReadTask]:
-        """One for each part."""
+        """Return one task for each part of the plan."""
         return [self._task(part) for part in self._plan.parts]
 
     def _task(self, part: Part) -> ReadTask:
@@ -49,7 +49,7 @@ class PlannedSource(Datasource):
 
 
 def dataset(plan: Plan, options: dict[str, Any]) -> ray.data.Dataset:
-    """The dataset; options: of `ray.data.read_datasource`."""
+    """Return the dataset that reads a plan. `options` are passed to `ray.data.read_datasource`."""
     made: ray.data.Dataset = ray.data.read_datasource(  # pyright: ignore[reportUnknownMemberType]
         PlannedSource(plan), override_num_blocks=len(plan.parts), **options
     )
@@ -57,7 +57,7 @@ def dataset(plan: Plan, options: dict[str, Any]) -> ray.data.Dataset:
 
 
 def table(columns: tuple[Column, ...] | None, names: list[Value], rows: list[list[Value]]) -> pa.Table:
-    """Rows in columns of the types that the plan found, else of those that their values have."""
+    """Convert rows to an Arrow table, with the plan's column types if it has any, and otherwise inferred types."""
     found = list(zip(*rows, strict=True)) or [()] * len(names)
     types = [None] * len(names) if columns is None else [_TYPES[one.kind] for one in columns]
     arrays = [pa.array(values, kind) for values, kind in zip(found, types, strict=True)]

@@ -1,8 +1,8 @@
-"""How the rows of one query are cut into parts that are read at one bookmark by many (docs/guides/ray.md).
+"""Split the result of one query into parts that tasks read in parallel at one bookmark (docs/guides/ray.md).
 
-The rule: a column whose values are all numbers or NULL, the first such one unless its name is given, is cut into ranges
-of equal width between its least and its greatest value; rows where it is NULL belong to the first range. The ranges
-are disjoint and leave nothing out, for SQLite compares numbers exactly.
+The partition column is the named one, or else the first whose values are all numbers or NULL. The interval from its
+minimum to its maximum is divided into ranges of equal width. Rows with NULL belong to the first range. The ranges are
+disjoint and cover every row, because SQLite compares numbers exactly.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ from raylite.router.client.sync import Database, Past, Session
 
 Number = int | float
 _AT_ONCE = 400
-"""Columns whose facts one statement tells: SQLite's results have 2,000 at most."""
+"""The number of columns that one statement summarizes, because a SQLite result has at most 2,000 columns."""
 _REAL, _LARGE = 1, 2
-"""That some values are REAL, and that some are integers so large that not every one is a REAL exactly."""
+"""Flags for a column that has REAL values, and for one with integers too large to convert to REAL exactly."""
 _CAST = "Use CAST in the query to give the column a single type."
 
 
 class Kind(enum.StrEnum):
-    """What all values of a column are, besides NULL."""
+    """The common type of a column's values other than NULL."""
 
     NOTHING = "null"
     INTEGER = "integer"
@@ -39,7 +39,7 @@ class Kind(enum.StrEnum):
 
 
 class Column(msgspec.Struct, frozen=True):
-    """A column of the result. low, high: its least and greatest value if all are numbers, None if there are none."""
+    """A result column. `low` and `high` are the minimum and maximum of a numeric column, and otherwise None."""
 
     name: str
     kind: Kind
@@ -48,7 +48,7 @@ class Column(msgspec.Struct, frozen=True):
 
 
 class Part(msgspec.Struct, frozen=True):
-    """One part of the rows. region: whose copy is asked for it, "" for the one that is nearest to who reads."""
+    """The query for one part of the rows. `region` is where to read it, or "" for the region nearest to the reader."""
 
     sql: str
     params: tuple[Value, ...]
@@ -56,10 +56,11 @@ class Part(msgspec.Struct, frozen=True):
 
 
 class Plan(msgspec.Struct, frozen=True):
-    """What is read: `parts` of one database, which together are all rows.
+    """The queries that together read all rows of a result from one database.
 
-    columns: what is in the state at `bookmark`, of which every part is read; None if the one part is all there is, and
-    is read in whatever state its copy shows by then, at least that one.
+    Attributes:
+        columns: The columns of the result at `bookmark`, where every part is read. None if there is only one part,
+            which is read in any state that includes `bookmark`.
     """
 
     database: str
@@ -71,10 +72,14 @@ class Plan(msgspec.Struct, frozen=True):
 def plan(
     database: Database, sql: str, params: Sequence[Value], count: int, column: str, regions: Sequence[str]
 ) -> Plan:
-    """At most `count` parts of what `sql` finds now, for copies in these regions in turn; column: "" for any.
+    """Split the current result of `sql` into at most `count` parts, assigned to `regions` in rotation.
 
-    Above one part the primary reads all rows once, for the columns' types and the least and greatest value.
-    Raises `ParameterError` if the rows cannot be cut so, `NotAllowed` without cold storage if there is a cut.
+    `column` names the partition column, or is "" for the first numeric one. For several parts, the primary scans the
+    whole result once to find the column types and ranges.
+
+    Raises:
+        ParameterError: The result cannot be partitioned.
+        NotAllowed: Several parts are needed, and cold storage is disabled.
     """
     if not 1 <= count <= limits.BATCH_STATEMENTS:
         raise ParameterError(f"parallelism must be between 1 and {limits.BATCH_STATEMENTS:,}, not {count}")
@@ -82,7 +87,7 @@ def plan(
     inner = f"SELECT * FROM (\n{sql.rstrip().rstrip(';')}\n)"
     if count == 1:
         return Plan(database.name, bookmark, (Part(inner, given, regions[0] if regions else ""),))
-    # The primary brings the state into cold storage, where all other copies find it.
+    # The primary uploads this state to cold storage, where the replicas find it.
     columns = _columns(database.at(bookmark), inner, given)
     parts = [
         Part(f"{inner} {condition}".rstrip(), (*given, *bounds), regions[index % len(regions)])
@@ -92,7 +97,7 @@ def plan(
 
 
 def read(plan: Plan, part: Part, database: Database) -> list[list[Value]]:
-    """The names of the columns, then the rows of a part, from the copy that is nearest to that handle's region."""
+    """Return the column names and the rows of a part, from the primary or replica nearest to the handle's region."""
     source: Session | Past = (
         database.with_session(plan.bookmark)
         if plan.columns is None
@@ -108,7 +113,7 @@ def _newest(database: Database) -> str:
 
 
 def _columns(source: Past, inner: str, params: Sequence[Value]) -> tuple[Column, ...]:
-    """The columns of the result, and what is in them."""
+    """Return the columns of the result, with their types and ranges."""
     names = [str(one) for one in source.prepare(f"{inner} LIMIT 0").bind(*params).raw(column_names=True)[0]]
     found: list[Column] = []
     for start in range(0, len(names), _AT_ONCE):
@@ -120,7 +125,7 @@ def _columns(source: Past, inner: str, params: Sequence[Value]) -> tuple[Column,
 
 
 def _facts(name: str) -> str:
-    """Least and greatest type, what there is of _REAL and _LARGE, and the least and greatest number."""
+    """Return SQL for a column's lowest and highest type, its `_REAL` and `_LARGE` flags, and its numeric range."""
     it, exact = quoted(name), 1 << 53
     number = f"CASE WHEN typeof({it}) IN ('integer', 'real') THEN {it} END"
     large = f"max(typeof({it}) = 'integer' AND {it} NOT BETWEEN -{exact} AND {exact})"
@@ -148,7 +153,10 @@ def _column(name: str, facts: Sequence[Value]) -> Column:
 
 
 def _chosen(columns: Sequence[Column], name: str) -> Column:
-    """The column of that name, or the first of numbers; raises `ParameterError`."""
+    """Return the named column, or else the first numeric one.
+
+    Raise `ParameterError` if there is none to partition by.
+    """
     usable = [one for one in columns if one.kind in {Kind.INTEGER, Kind.REAL, Kind.NOTHING}]
     usable = [
         one for one in usable if one.low is None or math.isfinite(float(one.high or 0) - float(one.low))
@@ -167,7 +175,7 @@ def _chosen(columns: Sequence[Column], name: str) -> Column:
 
 
 def conditions(column: Column, count: int) -> list[tuple[str, tuple[Number, ...]]]:
-    """At most `count` conditions of which each row meets exactly one, with their values."""
+    """Return at most `count` SQL conditions with their parameters. Each row meets exactly one of them."""
     it, cuts = quoted(column.name), _cuts(column, count)
     if not cuts:
         return [("", ())]
@@ -180,7 +188,7 @@ def conditions(column: Column, count: int) -> list[tuple[str, tuple[Number, ...]
 
 
 def _cuts(column: Column, count: int) -> list[Number]:
-    """Where the ranges behind the first one begin, rising."""
+    """Return the lower bound of each range after the first, in ascending order."""
     low, high = column.low, column.high
     if low is None or high is None:
         return []

@@ -1,4 +1,4 @@
-"""`raylite.read_sql`: what a query finds as a Ray Dataset, read in parallel from several copies at one bookmark."""
+"""`raylite.read_sql`: a query's result as a Ray Dataset, read in parallel from several replicas at one bookmark."""
 
 from __future__ import annotations
 

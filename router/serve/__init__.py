@@ -1,1 +1,1 @@
-"""Ray Serve on raylite; users import it as `raylite.serve` (docs/guides/ray.md)."""
+"""Ray Serve integration, which users import as `raylite.serve` (docs/guides/ray.md)."""

@@ -1,8 +1,8 @@
-"""Tasks of Ray Serve's asynchronous inference in a database: no broker to run, and none is lost.
+"""A durable task queue for Ray Serve's asynchronous inference, stored in a database instead of a broker.
 
-A task is one row. Who takes it has it until `due`, and puts that off while it works: if its process ends, another one
-takes the task. Each attempt has a number, and only what the last one says of its end counts, but for a success, which
-is one whoever had it. All times are those of the database's primary.
+A task is one row. A worker claims it with a lease that lasts until `due`, and renews the lease while it works. If the
+worker's process exits, another worker claims the task. Attempts are numbered, and only the latest one can record its
+outcome, except that a success of any attempt counts. All times come from the clock of the database's primary.
 """
 
 from __future__ import annotations
@@ -27,15 +27,15 @@ from raylite.router.client.sync import Database
 
 _LOGGER: Final = logging.getLogger("ray.serve")
 _LOOK_SECONDS: Final = (0.05, 0.5)
-"""Between two looks for a task: at first, and at most while there is none."""
+"""The shortest and the longest interval between polls for a task. The interval grows while the queue is empty."""
 _HOLD_SECONDS: Final = 30.0
-"""For so long an attempt has its task without another word."""
+"""How long an attempt keeps its task without renewing the lease."""
 _BACKOFF_SECONDS: Final = 60.0
 """The longest wait before another attempt."""
 _KEPT_SECONDS: Final = 24 * 3600.0
-"""How long a result can be asked for."""
+"""How long the result of a finished task is kept."""
 _TIDY_SECONDS: Final = 600.0
-"""Between two looks for those that nobody will ask for."""
+"""The interval between deletions of expired results."""
 _TABLES: Final = """
 CREATE TABLE IF NOT EXISTS serve_tasks (
   id TEXT PRIMARY KEY, queue TEXT NOT NULL, name TEXT NOT NULL, args TEXT NOT NULL, status TEXT NOT NULL,
@@ -82,7 +82,9 @@ class TaskQueue(TaskProcessorAdapter):
         super().__init__()  # type: ignore[no-untyped-call]  # Ray's
         self._config, self._handlers = config, dict[str, Callable[..., Any]]()
         self._workers: list[threading.Thread] = []
-        self._stopping = threading.Event()  # for those that work now: what is stopped stays so
+        self._stopping = (
+            threading.Event()
+        )  # each set of workers has its own event, so stopped workers stay stopped
 
     def initialize(self, consumer_concurrency: int = 1) -> None:
         """Connect to the database, and create the database and its task table if necessary.
@@ -107,7 +109,7 @@ class TaskQueue(TaskProcessorAdapter):
         """
         self._handlers[name or func.__name__] = func
 
-    # For who has work
+    # Producers
 
     def enqueue_task_sync(
         self, task_name: str, args: Any = None, kwargs: Any = None, **options: Any
@@ -140,7 +142,7 @@ class TaskQueue(TaskProcessorAdapter):
         values = f"VALUES (?, ?, ?, ?, 'PENDING', {_NOW} + ?, {_NOW}) ON CONFLICT DO NOTHING"
         task = (task_id, self._config.queue_name, name, json.dumps(args), delay)
         insert = self._database.prepare(f"{add} {values}").bind(*task)
-        for is_last in (False, False, True):  # its id has it taken in once
+        for is_last in (False, False, True):  # the task's id makes the insert idempotent
             try:
                 insert.run()
                 break
@@ -223,7 +225,7 @@ class TaskQueue(TaskProcessorAdapter):
         """Check that the database responds, without blocking the event loop. See `TaskQueue.health_check_sync`."""
         return await asyncio.to_thread(self.health_check_sync)
 
-    # For who does it
+    # Consumers
 
     def start_consumer(self, **_: Any) -> None:
         """Start the worker threads that run tasks. Ray Serve calls this method. Keyword arguments are ignored."""
@@ -254,19 +256,19 @@ class TaskQueue(TaskProcessorAdapter):
                 if time.monotonic() - tidied_at > _TIDY_SECONDS:
                     tidied_at = time.monotonic()
                     self._forget()
-                # The nearest copy is asked, so that who has nothing to do costs the primary nothing.
+                # Poll the nearest replica, so that idle workers put no load on the primary.
                 is_due = looks.prepare(_NEXT).bind(self._config.queue_name).first() is not None
                 pause = (
                     0.0 if is_due and self._do_one() else min(2 * pause + _LOOK_SECONDS[0], _LOOK_SECONDS[1])
                 )
-            except Exception:  # mostly the database is away: its tasks wait
+            except Exception:  # usually the database is unavailable, and its tasks wait
                 _LOGGER.exception(
                     "Failed to process the task queue in database %s. Retrying.", self._database.name
                 )
                 pause = _LOOK_SECONDS[1]
 
     def _do_one(self) -> bool:
-        """Whether there was a task."""
+        """Claim and run one task. Return whether a task was due."""
         take = f"""
             UPDATE serve_tasks SET status = 'STARTED', attempts = attempts + 1, due = {_NOW} + ?, result = ?
             WHERE id = ({_NEXT}) RETURNING id, name, args, attempts
@@ -305,7 +307,10 @@ class TaskQueue(TaskProcessorAdapter):
         return True
 
     def _taken(self, mine: str) -> dict[str, Any] | None:
-        """The task that was taken with this word, once the database says whether one was; else it would wait."""
+        """Resolve an in-doubt claim: wait for the database, and return the task that has this claim token, if any.
+
+        Otherwise the claimed task would not run until its lease expires.
+        """
         find = f"""
             UPDATE serve_tasks SET due = {_NOW} + ? WHERE queue = ? AND status = 'STARTED' AND result = ?
         """
@@ -318,7 +323,7 @@ class TaskQueue(TaskProcessorAdapter):
         return None
 
     def _hold(self, task: dict[str, Any], ended: threading.Event) -> None:
-        """Keeps others from taking it meanwhile."""
+        """Renew the task's lease until the attempt ends, so that no other worker claims the task."""
         pause = _HOLD_SECONDS / 3
         while not ended.wait(pause):
             try:
@@ -331,11 +336,14 @@ class TaskQueue(TaskProcessorAdapter):
                 )
 
     def _succeed(self, task: dict[str, Any], result: str) -> None:
-        """Notes it, however long the database is away. Another one may have begun by then: it is done all the same."""
+        """Record a success, and retry while the database is unavailable.
+
+        It counts even if a later attempt has begun.
+        """
         while True:
             try:
                 self._end(task, "SUCCESS", result)
-            except Invalid as error:  # it is too large
+            except Invalid as error:  # the result is too large
                 self._fail(task, error)
             except Error:
                 _LOGGER.exception("Failed to store the result of task %s. Retrying.", task["id"])
@@ -348,7 +356,7 @@ class TaskQueue(TaskProcessorAdapter):
         return 1 + (self._config.max_retries or 0)
 
     def _fail(self, task: dict[str, Any], error: BaseException) -> None:
-        text = "".join(traceback.format_exception_only(error)).strip()  # also if it cannot say what it is
+        text = "".join(traceback.format_exception_only(error)).strip()  # works even if `str(error)` raises
         is_unknown, config = task["name"] not in self._handlers, self._config
         if not is_unknown and task["attempts"] < self._attempts:
             seconds = min(2.0 ** (task["attempts"] - 1), _BACKOFF_SECONDS)
@@ -357,13 +365,16 @@ class TaskQueue(TaskProcessorAdapter):
         queue = config.unprocessable_task_queue_name if is_unknown else config.failed_task_queue_name
         try:
             self._end(task, "FAILURE", json.dumps(text), queue=queue or "")
-        except Invalid:  # with what is told of it that would be too large
+        except Invalid:  # the task for the other queue, which includes the error, is too large
             self._end(task, "FAILURE", json.dumps(text))
 
     def _end(
         self, task: dict[str, Any], status: str, result: str | None, seconds: float = 0.0, queue: str = ""
     ) -> None:
-        """Notes what came of this attempt, unless another one has begun, or succeeded. queue: is told of it, too."""
+        """Record the status of an attempt, unless another attempt has begun or succeeded.
+
+        With `queue`, also add a task to that queue that reports the outcome.
+        """
         mine = "WHERE id = ? AND attempts = ? AND status = 'STARTED'"
         if status == "SUCCESS":
             mine = "WHERE id = ? AND attempts >= ? AND status NOT IN ('SUCCESS', 'REVOKED')"
@@ -382,6 +393,6 @@ class TaskQueue(TaskProcessorAdapter):
         self._database.batch([told, ended])
 
     def _forget(self) -> None:
-        """Removes results that are older than they are kept."""
+        """Delete the finished tasks whose results have expired."""
         old = f"status NOT IN ('PENDING', 'STARTED', 'RETRY') AND due < {_NOW} - ?"
         self._database.prepare(f"DELETE FROM serve_tasks WHERE {old}").bind(_KEPT_SECONDS).run()

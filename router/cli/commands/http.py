@@ -119,7 +119,7 @@ def serve(
 
 
 def serve_at(listen: Listen, *, every_node: bool = False) -> list[str]:
-    """The URLs where it is served then; this process must have joined the system."""
+    """Start the HTTP gateways and return their URLs. This process must have joined the system."""
     from raylite.router.execution.background import background
     from raylite.router.gateway import gateway
 
@@ -218,7 +218,7 @@ def revoke(name: str, data_dir: Path | None, as_json: bool) -> None:
 
 
 def _facts(one: Token, names: Mapping[str, str]) -> dict[str, object]:
-    """names: of databases, by id; one that was deleted has none."""
+    """Return a token's details for printing. `names` maps database ids to names, and lacks deleted databases."""
     return {
         "name": one.name,
         "scope": str(one.scope),

@@ -1,4 +1,4 @@
-"""`raylite backup` and `raylite restore`: a copy of cold storage elsewhere, and another system that begins with one."""
+"""`raylite backup` copies cold storage to another location, and `raylite restore` starts a system from that backup."""
 
 from __future__ import annotations
 
@@ -39,9 +39,12 @@ _UPLOAD_SECONDS = 5 * limits.COLD_FLUSH_SECONDS
 
 
 class BackedUp(msgspec.Struct, frozen=True):
-    """A database as the backup alone gives it back. problem: in words, "" if it is whole.
+    """The result of restoring one database from the backup alone.
 
-    bookmark, time: of its newest entry, "" if it has none: nobody has used it yet.
+    Attributes:
+        bookmark: The bookmark of the newest log entry, or "" if the database has never been used.
+        time: The time of that entry, or "".
+        problem: What is wrong with the database in the backup, or "" if it is complete.
     """
 
     name: str
@@ -52,7 +55,7 @@ class BackedUp(msgspec.Struct, frozen=True):
 
 
 def back_up(place: str, data_dir: Path | None) -> list[BackedUp]:
-    """Brings the copy of cold storage at `place` up to now, then restores each database from it alone."""
+    """Update the backup of cold storage at `place`, then verify it by restoring each database from it alone."""
     settings = api.settings()
     if not settings.cold:
         raise NotAllowed(
@@ -95,7 +98,7 @@ def _other(place: str, cold: str) -> Store:
 
 
 async def upload(call: Call, entries: Sequence[DatabaseEntry], registry_id: str) -> dict[str, str]:
-    """Upload the confirmed writes of the awake databases and the catalogue. Return the problems, by database id."""
+    """Upload the committed writes of the awake databases and the catalogue. Return the problems, by database id."""
     seconds = 2 * limits.COLD_FLUSH_SECONDS
     awake = [one for one in entries if not one.asleep]
     failures = {one.database_id: f"no response within {_UPLOAD_SECONDS:g} s" for one in awake}
@@ -128,8 +131,8 @@ def _backed_up(name: str, one: VerifiedBackup, late: str) -> BackedUp:
 def restore(
     place: str, data_dir: Path | None, regions: str, cold: str, *, wan: bool, retention: float = 0.0
 ) -> cluster.Recovered:
-    """Copies the backup at `place` into the cold storage of an empty data directory, and starts a system on that."""
-    checked_retention(retention)  # before the long copy
+    """Copy the backup at `place` into the cold storage of an empty data directory, and start a system from it."""
+    checked_retention(retention)  # validate before the long copy
     path = data_directory(data_dir)
     for store in (cold, place):
         data_format.check(path, store)
@@ -140,7 +143,7 @@ def restore(
         )
     directory = DataDirectory(path)
     own, held = cold_location.choose_address(directory, cold), directory.contents()
-    if held.record is None and not held.journals:  # else `recover` goes on, or says why it does not
+    if held.record is None and not held.journals:  # otherwise `recover` resumes, or reports why it cannot
         source = _other(place, own)
         marker.read(source)
         with moving("Restoring the backup") as tell:

@@ -1,4 +1,4 @@
-"""`raylite up`, `raylite down` and `raylite recover`: a Ray head node of one's own, and the end of exactly that."""
+"""`raylite up`, `down` and `recover`: start a private Ray head node, and stop only the processes that were started."""
 
 from __future__ import annotations
 
@@ -41,11 +41,16 @@ from raylite.router.client.moments import as_text
 
 T = TypeVar("T")
 Start = Callable[[DataDirectory, tuple[str, ...], Regions], T]
-"""Starts a system in its directory, with these virtual regions; in the cluster that this process has joined."""
+"""A function that starts a system in the joined Ray cluster, given its data directory and virtual regions."""
 
 
 class RecoveredDatabase(msgspec.Struct, frozen=True):
-    """Up to where one was rebuilt, and when that was; time: "" if nothing of it was held; problem: why it was not."""
+    """The point up to which one database was recovered.
+
+    Attributes:
+        time: The time of the last recovered write, or "" if no data of the database was found.
+        problem: Why the database was not recovered, or "".
+    """
 
     name: str
     id: str
@@ -55,7 +60,7 @@ class RecoveredDatabase(msgspec.Struct, frozen=True):
 
     @classmethod
     def of(cls, one: RebuiltDatabase) -> RecoveredDatabase:
-        """What the registry says of one."""
+        """Convert the registry's record of a rebuilt database."""
         how = one.rebuilt
         time = as_text(how.time_us) if how.time_us else ""
         return cls(one.name, one.database_id, how.bookmark, time, how.problem)
@@ -68,7 +73,7 @@ class RecoveredDatabase(msgspec.Struct, frozen=True):
 
 
 class Recovered(msgspec.Struct, frozen=True):
-    """What a recovery did. unnamed: ids of databases that cold storage has and the rebuilt catalogue does not name."""
+    """The result of a recovery. `unnamed` has the ids of databases in cold storage that the rebuilt catalogue lacks."""
 
     address: str
     data: str
@@ -115,7 +120,7 @@ def up(
     wan: bool,
     overrides: Mapping[str, float | str] | None = None,
 ) -> dict[str, object]:
-    """Starts a cluster for a data directory, or says that it runs; within RAY_ADDRESS only adds raylite's actors."""
+    """Start a cluster for a data directory unless one is running. With RAY_ADDRESS, only add raylite's actors to it."""
     seconds = checked_hibernation(limits.HIBERNATE_SECONDS if hibernate is None else hibernate)
     kept = checked_retention(retention)
     options = _StartOptions(regions, cold, hibernate, kept, wan, overrides)
@@ -188,7 +193,7 @@ def _check_running(cluster: ClusterFile, options: _StartOptions) -> list[str]:
 
 
 def _facts(path: Path, found: ClusterFile | None, *, started: bool) -> dict[str, object]:
-    """What whoever has started it wants to know."""
+    """Return the cluster details that `raylite up` prints."""
     assert found is not None, "it was recorded"
     facts: dict[str, object] = {"address": found.address, "data": str(path), "started": started}
     if found.dashboard:
@@ -199,7 +204,10 @@ def _facts(path: Path, found: ClusterFile | None, *, started: bool) -> dict[str,
 def recover(
     data_dir: Path | None, regions: str, cold: str, discarded: str, *, wan: bool, retention: float = 0.0
 ) -> Recovered:
-    """As `up`, of a system that is rebuilt from cold storage alone; says up to where, also of one that runs by now."""
+    """Start a system like `up`, but rebuild it from cold storage alone.
+
+    Return the point up to which each database was recovered, even if the recovered system is already running.
+    """
     path, kept = data_directory(data_dir), checked_retention(retention)
 
     def start(
@@ -272,17 +280,17 @@ def _upload(recorded: ClusterFile | None) -> Report:
 
 
 def running(path: Path) -> system.ClusterFile | None:
-    """The cluster that is recorded for a data directory, which is made, if it lives."""
+    """Create the data directory if necessary, and return its recorded cluster if that cluster is running."""
     DataDirectory(path).make()
     recorded = system.read_cluster_file(path)
     return recorded if recorded is not None and recorded.is_joinable else None
 
 
 def _started(path: Path, regions: str, what: str, start: Start[T]) -> tuple[str, T]:
-    """Has a cluster for a data directory, which RAY_ADDRESS may name, and starts raylite's actors in it.
+    """Start a head node, or join the cluster at RAY_ADDRESS, and start raylite's actors in it.
 
-    Returns where others can join it, and what `start` does. A cluster that was started here ends after an error, or
-    when the next start finds what is left of it.
+    Return the cluster's address and the result of `start`. A head node that this function started is stopped after an
+    error. If that does not happen, the next start stops its remaining processes.
     """
     existing = os.environ.get("RAY_ADDRESS")
     names, places = parse(regions.split(",") if regions else DEFAULT)
@@ -342,9 +350,9 @@ def _stop_and_forget(path: Path, cluster: ClusterFile) -> list[int]:
 def _within(
     path: Path, enter: Callable[[], ClusterFile], work: Callable[[DataDirectory], T]
 ) -> tuple[str, T]:
-    """Does `work` as the owner of a data directory, in the cluster that `enter` gives; records how to join that.
+    """Lock the data directory, join the cluster that `enter` returns, run `work`, and record the cluster's address.
 
-    Returns where others can join it, which is not what was given if that was "auto".
+    Return the resolved address, which differs from a given "auto", and the result of `work`.
     """
     directory = DataDirectory(path)
     directory.lock()
@@ -367,13 +375,13 @@ _PORTS = range(20_000, 32_768)
 """Above the ports of Ray's workers, and below those that Linux assigns to outgoing connections and to port 0."""
 _PORT_PROBES = 200
 _RAY_SOCKET_BYTES = 87
-"""The longest path of a socket of Ray's within the temporary directory: `raylite-*/session_*/sockets/NAME`."""
+"""The length of Ray's longest socket path within the temporary directory: `raylite-*/session_*/sockets/NAME`."""
 
 
 def start_head(data_dir: Path) -> ClusterFile:
-    """Starts `ray start --head --block` in a session of its own; raises `Unreachable` if it does not come up.
+    """Run `ray start --head --block` in a new process session. Raise `Unreachable` if the head node does not start.
 
-    It gets its own temporary directory, token and free ports, so that any other Ray cluster here is left alone.
+    The node gets its own temporary directory, token and free ports, so it does not disturb other Ray clusters here.
     """
     host = ray_node.node_ip()
     token = secrets.token_hex(32)
@@ -406,9 +414,9 @@ def start_head(data_dir: Path) -> ClusterFile:
 
 
 def stop_head(cluster: ClusterFile) -> list[int]:
-    """Ends the processes that `start_head` started and all that they started; returns the ids that were ended.
+    """Stop the processes that `start_head` started and their descendants, and return their process ids.
 
-    Their temporary directory goes with them, once nobody uses it.
+    Their temporary directory is removed once no process uses it.
     """
     chosen = cluster.live_processes()
     family = sorted({one for pid in chosen for one in (pid, *descendants(pid))})
@@ -428,7 +436,7 @@ def stop_head(cluster: ClusterFile) -> list[int]:
 
 
 def remove_left_over(temp_dir: str, seconds: float = 0.0) -> None:
-    """Removes a directory that `start_head` made, unless processes use it that do not end within `seconds`."""
+    """Remove a directory that `start_head` created, unless processes still use it after `seconds`."""
     path = Path(temp_dir)
     if not path.name.startswith(TEMP_PREFIX):
         return
@@ -460,7 +468,7 @@ def _is_free(host: str, port: int) -> bool:
 
 
 def descendants(pid: int) -> Iterator[int]:
-    """The ids of the processes that this one started, and of those that they started."""
+    """Return the process ids of all descendants of a process."""
     parents = {one.pid: one.parent for one in processes.running()}
     for child, parent in parents.items():
         ancestor: int | None = parent
@@ -486,12 +494,12 @@ def _wait_until_up(process: subprocess.Popen[bytes], temp_dir: str, log: Path) -
 
 
 def wait_until_gone(pids: list[int], seconds: float) -> bool:
-    """Whether all these processes have ended within that time."""
+    """Wait up to `seconds` for these processes to exit, and return whether all of them did."""
     deadline = time.monotonic() + seconds
     while time.monotonic() < deadline:
         if not any(processes.find(pid) for pid in pids):
             return True
-        time.sleep(POLL_SECONDS)  # they are no children of this process, which could be waited for
+        time.sleep(POLL_SECONDS)  # poll, because `waitpid` works only for children of this process
     return False
 
 

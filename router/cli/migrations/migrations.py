@@ -1,10 +1,10 @@
-"""Schema changes as numbered files, each applied once: files and table are those of `wrangler d1 migrations`.
+"""Apply numbered SQL files once each. The files and the table are compatible with `wrangler d1 migrations`.
 
-A migration and the row that notes it are one transaction, so it is applied whole and noted, or neither. Whoever
-applies the same one at the same time fails at that row, and changes nothing.
+A migration and the row that records it commit in one transaction. A client that applies the same migration
+concurrently fails to insert that row, and changes nothing.
 
-The same transaction stores the file's checksum in a second table, so that wrangler's table keeps its columns. Both are
-ordinary tables, which forks, restores and exports carry together.
+The same transaction stores the file's checksum in a second table, so that wrangler's table keeps its columns. Both
+are ordinary tables, which forks, restores and exports carry together.
 """
 
 from __future__ import annotations
@@ -88,9 +88,10 @@ class Migration(NamedTuple):
 
 
 def create(folder: Path, message: str, now: datetime) -> Path:
-    """Makes an empty migration with the next number, and the folder if there is none.
+    """Create an empty migration file with the next number, and its folder if necessary.
 
-    Raises `ParameterError` if the message cannot be a part of a file's name, `StorageFull` or `StorageFailed`.
+    Raises `ParameterError` if the message cannot be part of a file name, and `StorageFull` or `StorageFailed` if the
+    file cannot be written.
     """
     name = message.strip().replace(" ", "_")
     if not name or "/" in name or "\0" in name:
@@ -191,9 +192,9 @@ def change_warning(name: str, databases: str) -> str:
 async def apply(
     database: AsyncDatabase, migration: Migration, progress: ProgressCallback | None = None
 ) -> bool:
-    """Applies a migration in one transaction; False if somebody else did at the same time.
+    """Apply a migration in one transaction. Return False if another client applied it concurrently.
 
-    Raises what an import raises: nothing of it was applied then. `OutcomeUnknown` if nobody can say.
+    Raises the errors of an import, after which nothing was applied, or `OutcomeUnknown` if the result is in doubt.
     Raises `ParameterError` if the file has no statements.
     """
     with tempfile.TemporaryDirectory(prefix="raylite-migration-") as folder:
@@ -274,7 +275,7 @@ async def _import(database: AsyncDatabase, migration: Migration, progress: Progr
 
 
 async def _applied(database: AsyncDatabase) -> frozenset[str]:
-    """The names of migrations that the primary has."""
+    """Return the names of the applied migrations, as the primary has them."""
     try:
         rows = await database.prepare(OwnSql(f'SELECT name FROM "{TABLE}"')).raw()
     except StatementError as error:
@@ -378,7 +379,7 @@ def _read_checksum(path: Path) -> str:
 
 
 def _next_number(folder: Path) -> int:
-    """One more than the highest number that a name begins with."""
+    """Return the highest number that starts a migration's name, plus one."""
     names = [one.name for one in files(folder) if "/" not in _stem(one.name)]
     numbers = (int(found[0]) for found in map(_NUMBER.match, names) if found)
     return max(numbers, default=0) + 1

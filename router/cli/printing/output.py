@@ -31,7 +31,7 @@ _LABELS: Final = {
 
 
 def problem(error: Error) -> None:
-    """An error, on standard error."""
+    """Print an error on standard error."""
     problems.print(
         Text(type(error).__name__, "bold red") + Text(f": {escape_message(str(error))}", ""), soft_wrap=True
     )
@@ -49,7 +49,7 @@ def understood_time(moment: str | None) -> None:
 
 
 def show(facts: dict[str, object], *, as_json: bool) -> None:
-    """A few named facts."""
+    """Print named values, one on each line or as a JSON object."""
     if as_json:
         print_json(facts)
         return
@@ -63,7 +63,7 @@ def label(key: str) -> str:
 
 
 def in_words(value: object) -> str:
-    """Return a fact as people see it."""
+    """Format a value for people to read."""
     match value:
         case None:
             return ""
@@ -76,7 +76,7 @@ def in_words(value: object) -> str:
 
 
 def names(what: str, found: Sequence[str], *, as_json: bool) -> None:
-    """Names under a heading, one a line."""
+    """Print names under a heading, one on each line, or as JSON."""
     if as_json:
         print_json({what: list(found)})
         return

@@ -1,6 +1,6 @@
 """The consoles of standard output and standard error, and progress displays, which appear only in a terminal.
 
-Standard output is for what a command prints, and nothing else: Ray prints to it what happens in the cluster.
+Standard output is reserved for a command's results, although Ray would print cluster events to it.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ problems: Final = _DataConsole(stderr=True)
 
 @contextmanager
 def steps(title: str) -> Generator[Callable[[str], None]]:
-    """A line that says which step is under way and for how long; the given function names the next step."""
+    """Show a spinner with the current step and the elapsed time. Yield a function that names the next step."""
     columns = (SpinnerColumn(), TextColumn("{task.description}", markup=False), TimeElapsedColumn())
     with Progress(*columns, console=problems, transient=True, disable=not problems.is_terminal) as progress:
         task = progress.add_task(escape(title), total=None)
@@ -63,7 +63,7 @@ def steps(title: str) -> Generator[Callable[[str], None]]:
 
 @contextmanager
 def moving(title: str) -> Generator[Callable[[Step], None]]:
-    """A bar in bytes for each step of an export or import, by its name; the given function says how far it is."""
+    """Show a progress bar in bytes for each step of a transfer. Yield the function that reports progress."""
     columns = (
         SpinnerColumn(),
         TextColumn("{task.description}", markup=False),
@@ -83,7 +83,7 @@ def moving(title: str) -> Generator[Callable[[Step], None]]:
 
 @contextmanager
 def kept_from_others() -> Generator[None]:
-    """Whatever else prints in this process meanwhile does so on standard error."""
+    """Reserve standard output for `console`, and redirect all other output of this process to standard error."""
     console.file = sys.stdout
     try:
         with redirect_stdout(sys.stderr):

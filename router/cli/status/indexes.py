@@ -1,7 +1,7 @@
-"""Indexes that would help queries, by SQLite's own planner.
+"""Suggest indexes for queries with the help of SQLite's query planner.
 
-Of a virtual table it asks by which columns it could search, or have rows in order. So a copy of the schema without any
-data tells what an index could have; and whether SQLite would use that one, another copy that has it.
+The planner tells a virtual table by which columns it wants to search or sort. An empty copy of the schema, made of
+virtual tables, therefore reveals candidate indexes. A second empty copy shows whether SQLite would use a candidate.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ _RANGE: Final = (
     apsw.SQLITE_INDEX_CONSTRAINT_LT, apsw.SQLITE_INDEX_CONSTRAINT_LE,
 )  # fmt: skip
 _COLUMNS: Final = 3
-"""Of an index: more help little, and every write pays for them."""
+"""The most columns in a suggested index. More columns help little, and slow down every write."""
 
 
 class _Asked:
-    """A virtual table, and its module: it notes for each question by which columns it could be searched."""
+    """A virtual table module that records the columns by which the query planner wants to search or sort."""
 
     def __init__(self) -> None:
         self.wanted: dict[tuple[str, tuple[str, ...]], None] = {}
@@ -36,7 +36,7 @@ class _Asked:
     def Create(
         self, _connection: object, _module: str, _database: str, name: str, *columns: str
     ) -> tuple[str, Any]:
-        """SQLite makes the table."""
+        """Declare a virtual table with these columns. SQLite calls this method."""
         return f"CREATE TABLE x({', '.join(columns)})", _Table(self, name, [one[1:-1] for one in columns])
 
     Connect = Create
@@ -47,7 +47,7 @@ class _Table:
         self._asked, self._name, self._columns = asked, name, columns
 
     def BestIndexObject(self, question: apsw.IndexInfo) -> bool:
-        """SQLite asks what a search would cost."""
+        """Record the candidate indexes for a search that SQLite is planning."""
         usable = [
             (question.get_aConstraint_iColumn(one), question.get_aConstraint_op(one))
             for one in range(question.nConstraint)
@@ -64,15 +64,15 @@ class _Table:
         return True
 
     def Disconnect(self) -> None:
-        """SQLite needs it no more."""
+        """Do nothing, because the virtual table holds no resources."""
 
     Destroy = Disconnect
 
 
 def helping(texts: Iterable[str], schema: Sequence[tuple[str, str]]) -> Iterator[str]:
-    """For each text the statement that makes an index which SQLite would use for it, "" if it knows of none.
+    """Yield for each query a CREATE INDEX statement that SQLite would use, or "" if none is found.
 
-    schema: name and text of all that there is, in the order in which it was made.
+    `schema` has the name and SQL of every schema object, in the order of creation.
     """
     asked, made = _Asked(), apsw.Connection(":memory:")
     made.create_module("asked", asked, use_bestindex_object=True)  # type: ignore[arg-type]  # only to be planned for
@@ -80,7 +80,7 @@ def helping(texts: Iterable[str], schema: Sequence[tuple[str, str]]) -> Iterator
     add_functions(plain)
     add_functions(watched)
     for name, sql in schema:
-        with suppress(apsw.Error):  # what a module makes by itself is there
+        with suppress(apsw.Error):  # a virtual table's shadow tables already exist
             plain.execute(sql)
             columns = [str(row[1]) for row in plain.execute("SELECT * FROM pragma_table_info(?)", (name,))]
             virtual = f"CREATE VIRTUAL TABLE {quoted(name)} USING asked({', '.join(map(quoted, columns))})"
@@ -99,7 +99,7 @@ def _statement(wanted: tuple[str, tuple[str, ...]]) -> str:
 
 
 def _is_used(plain: Connection, text: str, statement: str) -> bool:
-    """Whether SQLite takes it when it is there."""
+    """Return whether the query's plan uses the index that `statement` creates."""
     name = statement.split(" ON ", maxsplit=1)[0].removeprefix("CREATE INDEX ")
     with suppress(apsw.Error):
         plain.execute(statement)

@@ -1,4 +1,4 @@
-"""What a database has been asked most, what that cost, and which of it reads whole tables."""
+"""Find a database's most expensive queries, their full table scans, and indexes that would avoid the scans."""
 
 from __future__ import annotations
 
@@ -29,8 +29,11 @@ _SCHEMA: Final = "SELECT name, sql FROM sqlite_schema WHERE sql IS NOT NULL ORDE
 
 
 class Insight(StatementTotals):
-    """A text's tally. scans: what SQLite would read from end to end for it, as its query plan says; index: the
-    statement that makes an index with which it would not, if there is one.
+    """The statistics of one query.
+
+    Attributes:
+        scans: The steps of the query plan that read a whole table.
+        index: A CREATE INDEX statement that avoids a scan, or "".
     """
 
     text: str = ""
@@ -39,20 +42,20 @@ class Insight(StatementTotals):
 
 
 def insights(name: str, by: str = MEASURES[0], count: int = 50) -> list[Insight]:
-    """The texts that cost this database most, by that measure."""
+    """Return the database's most expensive queries, ranked by the measure `by`."""
     database = api.connect(name)
     return explained(together(background.run(_tallies(database.info())), by, count), database)
 
 
 async def _tallies(info: DatabaseInfo) -> list[Mapping[str, StatementTotals]]:
-    """Those of all copies that answer."""
+    """Fetch the query statistics of the primary and of each replica that responds."""
     asked = [remote(Service, call, one).insights() for one in running_actors(info)]
     found = await asyncio.gather(*asked, return_exceptions=True)
     return [one for one in found if not isinstance(one, BaseException)]
 
 
 def together(copies: Iterable[Mapping[str, StatementTotals]], by: str, count: int) -> list[Insight]:
-    """The texts that come first by that measure, of all copies together."""
+    """Merge the query statistics of the primary and the replicas, and return the top `count` by the measure `by`."""
     found: defaultdict[str, Insight] = defaultdict(Insight)
     for copy in copies:
         for text, one in copy.items():
@@ -67,7 +70,7 @@ def together(copies: Iterable[Mapping[str, StatementTotals]], by: str, count: in
 
 
 def explained(found: Iterable[Insight], database: Database) -> list[Insight]:
-    """The same, with what each scans, and an index that would help; nothing where SQLite does not say."""
+    """Return the insights with their table scans and suggested indexes. A query that SQLite cannot plan gets none."""
     plans = [msgspec.structs.replace(one, scans=_scans(one.text, database)) for one in found]
     scanning = [one for one in plans if one.scans]
     if scanning:

@@ -110,7 +110,7 @@ def info(found: DatabaseInfo, starting: Collection[str], *, as_json: bool) -> No
 
 
 def insights(found: Sequence[Insight], *, as_json: bool) -> None:
-    """One line a text, and below it what it scans, and an index that would help."""
+    """Print one row for each query, followed by its table scans and a suggested index."""
     if as_json:
         print_json(found)
         return
@@ -133,7 +133,7 @@ def insights(found: Sequence[Insight], *, as_json: bool) -> None:
 
 
 def queries(found: Sequence[QueryInFlight], *, as_json: bool) -> None:
-    """One line each."""
+    """Print one row for each running query."""
     rows = [
         {
             "id": f"{one.number:x}" if one.number else "",
@@ -153,7 +153,7 @@ def _statement(sql: str) -> str:
 
 
 def system(found: SystemStatus, *, as_json: bool) -> None:
-    """What is wrong, all actors, and what may be lost."""
+    """Print the system's problems, actors and fault tolerance."""
     if as_json:
         print_json({key: value for key, value in msgspec.to_builtins(found).items() if key != "guests"})
         return
@@ -189,13 +189,13 @@ def system(found: SystemStatus, *, as_json: bool) -> None:
 
 
 def replaced(found: Mapping[str, str], *, as_json: bool) -> None:
-    """Which follower came, by database."""
+    """Print the replacement follower of each database."""
     rows = [{"database": name, "follower": one} for name, one in found.items()]
     table(rows, as_json=as_json, empty="No followers needed to be moved.")
 
 
 def recovered(found: Recovered, *, as_json: bool) -> None:
-    """Up to where each database was rebuilt, and what cold storage has besides."""
+    """Print the point up to which each database was recovered, and any databases that only cold storage has."""
     if as_json:
         print_json(msgspec.to_builtins(found))
         return
@@ -210,7 +210,7 @@ def recovered(found: Recovered, *, as_json: bool) -> None:
 
 
 def rebuilt(found: RebuiltDatabase, *, as_json: bool) -> None:
-    """Up to where one database was, in a system that runs."""
+    """Print the point up to which one database of a running system was rebuilt."""
     one = RecoveredDatabase.of(found)
     if as_json:
         print_json(msgspec.to_builtins(one))
@@ -224,7 +224,7 @@ def actors(
     homes: Mapping[str, ActorLocation] = MappingProxyType({}),
     width: int = 80,
 ) -> RenderableType:
-    """What is wrong, in whole sentences, and all actors, one line each in 80 columns unless names are long.
+    """Render the actors' problems, and a table with one row for each actor. It fits 80 columns unless names are long.
 
     `ACTOR_COLUMNS` explains the columns. A wide terminal also shows the node and uptime of each actor in `homes`, and
     the size of each primary's database.

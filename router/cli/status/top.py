@@ -1,4 +1,4 @@
-"""`raylite top`: what each database does, anew every few seconds, the busiest first."""
+"""`raylite top`: a live view of the load of each database, busiest first."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from raylite.router.cli.session import SystemStatus
 
 _FRAME = 7
-"""Lines that are neither a database nor a problem."""
+"""The number of screen lines that show neither a database nor a problem."""
 _NOTE_WIDTH = 80
 """Notes are wrapped to a fixed width, so that their number of lines does not depend on the terminal."""
 LOAD_COLUMNS: Final = {
@@ -53,9 +53,12 @@ _HEADERS: Final = (
 
 
 class Rate(msgspec.Struct, frozen=True):
-    """What one copy of a database did within a second. seconds: from arrival to answer, of all its queries together.
+    """The work per second of one primary, replica or host.
 
-    host: the host of a guest, whose own rate includes this one. In that rate, `database` is the name of the host.
+    Attributes:
+        database: The database's name, or the host's name in the rate of a host.
+        seconds: The summed time of all queries, from arrival to response.
+        host: The host of a guest. The host's own rate includes the guest's.
     """
 
     database: str
@@ -71,8 +74,14 @@ class Rate(msgspec.Struct, frozen=True):
 
 
 class Load(msgspec.Struct):
-    """What one database did within a second, all copies together. near: by replicas, of all queries; seconds: of a
-    query, in the mean; lag_ms: of the replica that is furthest behind; host: of the primary, if it is a guest."""
+    """The work per second of one database, summed over its primary and replicas.
+
+    Attributes:
+        near: The fraction of the queries that replicas served.
+        seconds: The mean latency of a query.
+        lag_ms: The lag of the slowest replica.
+        host: The host of the primary, if the primary is a guest.
+    """
 
     database: str
     region: str = ""
@@ -89,7 +98,7 @@ class Load(msgspec.Struct):
 def rates(
     before: Iterable[ActorStatus], now: Iterable[ActorStatus], elapsed: float, host: str = ""
 ) -> list[Rate]:
-    """Those of all copies and hosts. A process that did not answer before counts from now on."""
+    """Return the rates of all primaries, replicas and hosts. A process that is missing from `before` starts at zero."""
     earlier = {(one.actor, one.pid): one.work for one in before}
     found: list[Rate] = []
     for one in now:
@@ -129,7 +138,7 @@ def total_queries(found: Iterable[Rate]) -> float:
 
 
 def loads(found: Iterable[Rate]) -> list[Load]:
-    """Of the databases, the busiest first."""
+    """Sum the rates of each database, and return the busiest database first."""
     together: dict[str, Load] = {}
     for one in found:
         load = together.setdefault(one.database, Load(one.database))
@@ -157,7 +166,7 @@ def shown(
     trouble += [f"{one.actor}: {printable(problem)}" for one in system.actors for problem in one.problems]
     lines = [_line(one, "red") for one in trouble[: height // 3]]
     table = Table(box=None, pad_edge=False, padding=(0, 1, 0, 0))
-    table.add_column("database", overflow="ellipsis")  # which gives way to the others
+    table.add_column("database", overflow="ellipsis")  # this column shrinks to fit the others
     table.add_column("primary", no_wrap=True)
     for name in _HEADERS:
         table.add_column(name, justify="right", no_wrap=True)
@@ -193,7 +202,7 @@ def watch(ask: Callable[[], SystemStatus], seconds: float, pattern: str = "") ->
         while not wait_for_quit(seconds):
             try:
                 now, at = ask(), time.monotonic()
-            except Error as error:  # the registry is failing over, say
+            except Error as error:  # for example, the registry is failing over
                 if not console.is_terminal:
                     raise
                 live.update(Text(str(error), "red"), refresh=True)

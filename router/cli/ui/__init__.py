@@ -1,1 +1,1 @@
-"""`raylite ui`: a page that shows what a system does, and works with its databases."""
+"""`raylite ui`: a web page to monitor a system and work with its databases."""

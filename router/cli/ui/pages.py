@@ -1,4 +1,4 @@
-"""The pages: all databases, and one of them with its copies."""
+"""The web pages: an overview of all databases, and a page for each database with its primary and replicas."""
 
 # pyright: reportUnknownMemberType=false, reportUnknownVariableType=false
 # NiceGUI leaves parts of its types open.
@@ -39,7 +39,7 @@ class _Tab(Protocol):
 
 
 class Pages:
-    """connect: gives a database by its name; regions: where those of the system are."""
+    """The pages of the web UI. `connect` opens a database by name, and `regions` has the system's regions."""
 
     def __init__(
         self, watched: Watched, connect: Callable[[str], Database], regions: Regions, downloads: Downloads
@@ -51,7 +51,7 @@ class Pages:
         ui.page("/database/{name}", title="raylite", response_timeout=limits.START_SECONDS)(self.database)
 
     def overview(self) -> None:
-        """All databases, the busiest first."""
+        """Build the page that lists all databases, busiest first."""
         watched = self._watched
         frame("")
         figures, problems = ui.row().classes("w-full gap-8"), ui.column().classes("w-full gap-1 empty:hidden")
@@ -75,7 +75,7 @@ class Pages:
         ui.timer(_EVERY, show)
 
     def _list(self) -> None:
-        """The searchable list of databases, one page at a time."""
+        """Add the searchable list of databases, which shows one page at a time."""
         with toolbar():
             search = ui.input("Find a database").props(f"{FIELD} clearable debounce=300").classes("w-64")
             ui.space()
@@ -106,7 +106,7 @@ class Pages:
         ui.timer(_EVERY, show)
 
     async def database(self, name: str) -> None:
-        """One database."""
+        """Build the page of one database."""
         header = frame(name)
         try:
             database = await asyncio.to_thread(self._connect, name)
@@ -157,7 +157,7 @@ class Pages:
         ui.timer(_EVERY, show)
 
     def _map(self, copies: Sequence[ActorStatus]) -> dict[str, Any]:
-        """The world as its cities draw it, and the copies on it."""
+        """Return the chart options for a world map, drawn from city locations, that marks the primary and replicas."""
         sizes = {one.region: 11 for one in copies} | {
             one.region: 20 for one in copies if one.role == "primary"
         }

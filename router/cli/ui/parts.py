@@ -1,4 +1,4 @@
-"""Parts that pages have in common."""
+"""Widgets and helpers that the web pages share."""
 
 # pyright: reportUnknownMemberType=false, reportUnknownVariableType=false
 # NiceGUI leaves parts of its types open.
@@ -46,14 +46,14 @@ def table_select() -> ui.select:
 
 
 def figure(value: str, title: str) -> None:
-    """A large number."""
+    """Add a number in large type, with a caption."""
     with ui.column().classes("gap-0"):
         ui.label(value).classes("text-2xl font-bold")
         ui.label(title).classes("text-xs")
 
 
 def show_problems(place: ui.column, problems: Sequence[str]) -> None:
-    """Puts the first of them there in place of what was."""
+    """Replace the contents of a column with the first ten problems."""
     place.clear()
     with place:
         for one in problems[:10]:
@@ -61,7 +61,7 @@ def show_problems(place: ui.column, problems: Sequence[str]) -> None:
 
 
 def lines(title: str, series: dict[str, list[tuple[float, float]]]) -> dict[str, Any]:
-    """What a chart over time shows, by name of its lines."""
+    """Return the options of a line chart over time. `series` has the points of each line, by name."""
     line = {"type": "line", "showSymbol": False}
     return {
         "animation": False,
@@ -82,7 +82,7 @@ def lines(title: str, series: dict[str, list[tuple[float, float]]]) -> dict[str,
 
 
 def draw(chart: ui.echart, options: dict[str, Any]) -> None:
-    """Has the chart show this."""
+    """Update a chart if its options have changed."""
     if chart.options == options:  # the map has thousands of points, and rarely changes
         return
     chart.options.clear()
@@ -91,7 +91,7 @@ def draw(chart: ui.echart, options: dict[str, Any]) -> None:
 
 
 async def tried(work: Callable[[], T]) -> T | None:
-    """What it comes to, outside the event loop; an error is shown, and gives None."""
+    """Run a function on another thread and return its result. After an error, show the error and return None."""
     try:
         return await asyncio.to_thread(work)
     except (Error, OSError) as error:

@@ -1,4 +1,4 @@
-"""Serves the pages from this process, to whoever has the key that it prints."""
+"""Serve the web pages from this process, to browsers that have the printed secret key."""
 
 # pyright: reportUnknownMemberType=false, reportUnknownVariableType=false
 # NiceGUI leaves parts of its types open.
@@ -32,13 +32,13 @@ RECONNECT_SECONDS: Final = 60.0
 
 
 class Locked:
-    """Lets in who has the key: in the address once, from then on in a cookie that no other site's pages can use."""
+    """ASGI middleware that requires the secret key: first in the URL, then in a cookie that other sites cannot use."""
 
     def __init__(self, app: ASGIApp, key: str) -> None:
         self._app, self._key = app, key
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """One request, or a page's connection."""
+        """Check the key of an HTTP request or WebSocket connection, and pass it on or reject it."""
         if scope["type"] not in ("http", "websocket"):
             await self._app(scope, receive, send)
             return
@@ -61,7 +61,7 @@ class Locked:
 
 
 def application(watched: Watched, key: str) -> FastAPI:
-    """The pages, locked with this key."""
+    """Return the ASGI application of the web pages, protected by this key."""
     app = FastAPI(openapi_url=None)
     downloads = Downloads()
     app.add_api_route(ROUTE, downloads.send)
@@ -72,7 +72,7 @@ def application(watched: Watched, key: str) -> FastAPI:
 
 
 def serve(session: CliSession, host: str, port: int, ready: Callable[[str], None]) -> None:
-    """Serves until Ctrl-C. ready: gets the address to open."""
+    """Serve the web pages until Ctrl-C. `ready` is called with the URL to open."""
     watched, key = Watched(partial(session.activity, ""), session.page), secrets.token_urlsafe(16)
     app = application(watched, key)
     listener = socket.create_server((host, port))

@@ -1,4 +1,4 @@
-"""A system as a page shows it: how it is now, and what its databases did in the last minutes."""
+"""Sample a system for the web pages: its current status, and the load of its databases in the last minutes."""
 
 from __future__ import annotations
 
@@ -22,15 +22,15 @@ from raylite.router.cli.session import SystemStatus
 from raylite.router.cli.status.top import Load, Rate, loads, system_rates
 
 KEPT: Final = 300
-"""Looks at the system that are remembered."""
+"""The number of load samples that are kept."""
 SHOWN: Final = 200
-"""Databases that a page lists at once; a search or the next page finds the others."""
+"""The number of databases that a page lists at once. A search or the next page finds the others."""
 _FOLLOWED: Final = 32
-"""Databases whose pages were open last. They are sampled even if they are not among a host's busiest."""
+"""The number of recently viewed databases that are sampled even if they are not among a host's busiest."""
 
 
 class Look(msgspec.Struct, frozen=True):
-    """What all copies did around a moment. at: seconds since 1970."""
+    """The rates of all sampled actors at one time. `at` is a Unix timestamp."""
 
     at: float
     rates: Sequence[Rate]
@@ -49,8 +49,13 @@ class Listing(msgspec.Struct, frozen=True):
 
 
 class Watched:
-    """Asks for all of it every few seconds. status: as it was last; problem: why that was not now, or "";
-    looks: the last minutes."""
+    """Polls the system's status every few seconds, and keeps a history of its load.
+
+    Attributes:
+        status: The latest status.
+        problem: Why the latest poll failed, or "".
+        looks: The load samples of the last minutes.
+    """
 
     def __init__(
         self,
@@ -66,16 +71,16 @@ class Watched:
         self._looked_at, self._count = 0.0, 0
 
     async def run(self) -> None:
-        """Until it is cancelled."""
+        """Sample the system periodically until the task is cancelled."""
         while True:
             await self.look()
             await asyncio.sleep(self._every)
 
     async def look(self) -> None:
-        """Once."""
+        """Fetch the system's status once, and record the load since the previous sample."""
         try:
             status = await asyncio.to_thread(self._ask, tuple(self._followed))
-        except Error as error:  # the registry is failing over, say
+        except Error as error:  # for example, the registry is failing over
             self.problem = f"The figures on this page could not be refreshed: {error.summary}"
             return
         now = time.monotonic()
@@ -87,7 +92,7 @@ class Watched:
 
     @property
     def problems(self) -> list[str]:
-        """All that is wrong, in words."""
+        """The messages of all current problems."""
         missing = [not_responding(one, self.status.starting) for one in self.status.missing]
         said = [f"{one.actor}: {problem}" for one in self.status.actors for problem in one.problems]
         return [*([self.problem] if self.problem else []), *missing, *said]
@@ -118,7 +123,11 @@ class Watched:
         return [*with_current_lag(one for one in found if database_of(one.actor) == database)]
 
     def series(self, database: str, value: Callable[[Rate], float]) -> dict[str, list[tuple[float, float]]]:
-        """By copy, or by region for all databases together (""): moments, milliseconds since 1970, and values."""
+        """Return chart lines of (Unix time in milliseconds, value) points.
+
+        A database gets one line for its primary and one for each replica. "" gives one line for each region, summed
+        over all databases.
+        """
         found: dict[str, dict[float, float]] = {}
         for look in self.looks:
             for one in look.rates:
