@@ -52,7 +52,7 @@ READ = "SELECT count(*) AS seen FROM handoffs WHERE region = ? AND client = ? AN
 class Client:
     """A demo client that writes in one region and reads each write in that region and in another."""
 
-    def __init__(self, number: int, here: AsyncDatabase, there: AsyncDatabase, tally: Tally) -> None:
+    def __init__(self, number: int, here: AsyncDatabase, there: AsyncDatabase, tally: DemoCounts) -> None:
         self.number, self.here, self.there, self.tally = number, here, there, tally
 
     async def run(self, until: float) -> None:
@@ -61,19 +61,19 @@ class Client:
             if time.monotonic() >= until:
                 return
             try:
-                await self._hand_on(n)
+                await self._write_and_read(n)
             except Error as error:
                 self.tally.errors[str(error)] += 1
             await asyncio.sleep(PAUSE_SECONDS)
 
-    async def _hand_on(self, n: int) -> None:
+    async def _write_and_read(self, n: int) -> None:
         tally, session = self.tally, self.here.with_session()
         await self._write(session, n)
         tally.handed_on += 1
         fresh, marked = self.there.with_session(), self.there.with_session(session.bookmark)
-        tally.plain_stale += not await self._sees(self.there, fresh, n)
-        tally.marked_stale += not await self._sees(self.there, marked, n)
-        tally.own_stale += not await self._sees(self.here, session, n)
+        tally.plain_stale += not await self._sees_row(self.there, fresh, n)
+        tally.bookmarked_stale += not await self._sees_row(self.there, marked, n)
+        tally.own_stale += not await self._sees_row(self.here, session, n)
 
     async def _write(self, session: AsyncSession, n: int) -> None:
         began = time.perf_counter()
@@ -82,7 +82,7 @@ class Client:
         self.tally.write_ms[self.here.region].append(1000 * (time.perf_counter() - began))
         self.tally.served(self.here.region, result.meta)
 
-    async def _sees(self, database: AsyncDatabase, session: AsyncSession, n: int) -> bool:
+    async def _sees_row(self, database: AsyncDatabase, session: AsyncSession, n: int) -> bool:
         began = time.perf_counter()
         result = await session.prepare(READ).bind(self.here.region, self.number, n).all()
         self.tally.read_ms[database.region].append(1000 * (time.perf_counter() - began))
@@ -176,9 +176,9 @@ async def _await_replicas(database: AsyncDatabase, regions: set[str]) -> None:
                 await asyncio.sleep(limits.RETRY_SECONDS)
 
 
-async def _run_clients(console: Console, databases: Sequence[AsyncDatabase], seconds: float) -> Tally:
+async def _run_clients(console: Console, databases: Sequence[AsyncDatabase], seconds: float) -> DemoCounts:
     """Run all clients concurrently. Each client's writes are also read in the next region."""
-    tally = Tally(tuple(one.region for one in databases))
+    tally = DemoCounts(tuple(one.region for one in databases))
     following = [*databases[1:], databases[0]]
     pairs = [pair for pair in zip(databases, following, strict=True) for _ in range(CLIENTS_PER_REGION)]
     clients = [Client(number, here, there, tally) for number, (here, there) in enumerate(pairs)]
@@ -219,7 +219,7 @@ def _differences(copies: Sequence[FileCheck], expected: int) -> list[str]:
     return found
 
 
-def _conclusion(tally: Tally, copies: Sequence[FileCheck]) -> str:
+def _conclusion(tally: DemoCounts, copies: Sequence[FileCheck]) -> str:
     return (
         f"All checks passed for {counted(tally.handed_on, 'write')}. Every session read its own write. "
         f"Reads from another region: {tally.plain_stale:,} stale without the bookmark, 0 stale with the bookmark. "
@@ -227,20 +227,20 @@ def _conclusion(tally: Tally, copies: Sequence[FileCheck]) -> str:
     )
 
 
-def live(tally: Tally) -> RenderableType:
+def live(tally: DemoCounts) -> RenderableType:
     """Render the counts of the running demo."""
-    return Group(_promises(tally), _regions(tally))
+    return Group(_guarantees_table(tally), _regions(tally))
 
 
 def report(
-    console: Console, tally: Tally, statuses: Sequence[ActorStatus], copies: Sequence[FileCheck]
+    console: Console, tally: DemoCounts, statuses: Sequence[ActorStatus], copies: Sequence[FileCheck]
 ) -> None:
     """Print the results of the run, and then the checks of the primary and the replicas."""
-    console.print(_promises(tally), _regions(tally), _lags(statuses), _copies(copies))
+    console.print(_guarantees_table(tally), _regions(tally), _lags(statuses), _copies(copies))
 
 
 def as_text(
-    tally: Tally, statuses: Sequence[ActorStatus], copies: Sequence[FileCheck], failings: Sequence[str]
+    tally: DemoCounts, statuses: Sequence[ActorStatus], copies: Sequence[FileCheck], failings: Sequence[str]
 ) -> str:
     """Return the demo's report as JSON."""
     facts = {
@@ -249,7 +249,7 @@ def as_text(
         "handed_on": tally.handed_on,
         "reads_by_replicas": tally.reads_by_replicas,
         "stale_without_bookmark": tally.plain_stale,
-        "stale_with_bookmark": tally.marked_stale,
+        "stale_with_bookmark": tally.bookmarked_stale,
         "stale_own_writes": tally.own_stale,
         "queries": {f"{region} by {server}": count for (region, server), count in tally.queries.items()},
         "write_ms_median": {region: statistics.median(found) for region, found in tally.write_ms.items()},
@@ -264,14 +264,14 @@ def as_text(
     return json.dumps(facts, indent=2)
 
 
-def _promises(tally: Tally) -> Table:
+def _guarantees_table(tally: DemoCounts) -> Table:
     table = Table("reader", "reads", "stale reads", title="Reading a row immediately after it was written")
     table.add_row("the writer's own session", str(tally.handed_on), _verdict(tally.own_stale))
     table.add_row(
         "another region, without the writer's bookmark", str(tally.handed_on), str(tally.plain_stale)
     )
     table.add_row(
-        "another region, with the writer's bookmark", str(tally.handed_on), _verdict(tally.marked_stale)
+        "another region, with the writer's bookmark", str(tally.handed_on), _verdict(tally.bookmarked_stale)
     )
     return table
 
@@ -280,7 +280,7 @@ def _verdict(stale: int) -> Text:
     return Text(str(stale), "bold red" if stale else "bold green")
 
 
-def _regions(tally: Tally) -> Table:
+def _regions(tally: DemoCounts) -> Table:
     table = Table(
         "region", "write (ms)", "read (ms)", "queries served by", title="Median latency by client region"
     )
@@ -315,7 +315,7 @@ def _copies(copies: Sequence[FileCheck]) -> Table:
     return table
 
 
-class Tally:
+class DemoCounts:
     """The counts of one demo run. Latencies are in milliseconds by client region, and queries by region and server."""
 
     def __init__(self, regions: tuple[str, ...]) -> None:
@@ -323,7 +323,8 @@ class Tally:
         self.queries: Counter[tuple[str, str]] = Counter()
         self.write_ms: defaultdict[str, list[float]] = defaultdict(list)
         self.read_ms: defaultdict[str, list[float]] = defaultdict(list)
-        self.handed_on = self.own_stale = self.plain_stale = self.marked_stale = self.reads_by_replicas = 0
+        self.handed_on = self.reads_by_replicas = 0
+        self.own_stale = self.plain_stale = self.bookmarked_stale = 0
         self.errors: Counter[str] = Counter()
 
     def failings(self, *, wan: bool) -> list[str]:
@@ -335,8 +336,8 @@ class Tally:
             return [*found, "No client completed a write, so consistency was not tested."]
         if self.own_stale:
             found.append(f"Sessions that did not see their own write: {self.own_stale:,}.")
-        if self.marked_stale:
-            found.append(f"Reads that were stale despite the writer's bookmark: {self.marked_stale:,}.")
+        if self.bookmarked_stale:
+            found.append(f"Reads that were stale despite the writer's bookmark: {self.bookmarked_stale:,}.")
         reads = sum(map(len, self.read_ms.values()))
         if 2 * self.reads_by_replicas < reads:
             found.append(

@@ -33,7 +33,7 @@ from raylite.policies.system import REGISTRY
 from raylite.router.admin.followers import rebalance, recover, replace_follower
 from raylite.router.cli.migrations import migrations
 from raylite.router.cli.printing import output
-from raylite.router.cli.printing.progress import kept_from_others, moving, steps
+from raylite.router.cli.printing.progress import reserve_stdout, steps, transfer_progress
 from raylite.router.client import api
 from raylite.router.client.admin import statuses_of
 from raylite.router.client.database import DatabaseInfo, running_actors
@@ -100,7 +100,7 @@ class CliSession:
     @contextmanager
     def joined(cls, data_dir: Path | None) -> Generator[CliSession]:
         """Join the running system of this data directory. Raise `Unreachable` if none is running."""
-        with kept_from_others():
+        with reserve_stdout():
             with steps("Connecting to raylite"):
                 api.join_running(data_dir)
             try:
@@ -113,7 +113,7 @@ class CliSession:
         return background.run(self._system())
 
     def activity(self, pattern: str = "", names: Collection[str] = ()) -> SystemStatus:
-        """Return the system's status, with each host's busiest matching guests and the guests of the named databases."""
+        """Return the status, with each host's busiest matching guests and the guests of the named databases."""
         return background.run(self._activity(pattern, tuple(names)))
 
     def queries(self) -> list[QueryInFlight]:
@@ -241,7 +241,7 @@ class CliSession:
         seconds = RANGES["max_query_seconds"].maximum  # only a backstop: a migration has its own timeout
         try:
             for one in self.pending_migrations(name, folder):
-                with moving(f"Applying {one.name}") as progress:
+                with transfer_progress(f"Applying {one.name}") as progress:
                     if background.run(self._apply_migration(name, one, progress), seconds):
                         applied.append(one.name)
         except (Error, KeyboardInterrupt):

@@ -16,8 +16,7 @@ import msgspec
 
 from raylite.actors.sqlite.pragmas import milliseconds
 from raylite.policies.config import DEFAULT_CONFIG
-from raylite.policies.query import Answer, Mode, Rows
-from raylite.policies.query import Statement as Text
+from raylite.policies.query import Answer, Mode, Rows, Statement
 from raylite.policies.session import FIRST_PRIMARY
 from raylite.policies.sql.splitting import statements
 from raylite.policies.sql.tokens import first_word, is_empty, main_keyword
@@ -41,11 +40,11 @@ LEGACY_TRANSACTION_CONTROL: Final = -1
 """The default value of `Connection.autocommit`, with which `isolation_level` controls transactions."""
 DEFAULT_TIMEOUT = float(f"{DEFAULT_CONFIG.query_seconds}")
 """Stands for the `query_seconds` setting. It is a new object, so identity tells it from an explicit `timeout=30.0`."""
-_LEAST_SECONDS: Final = 1.0
+_MIN_TIMEOUT_SECONDS: Final = 1.0
 _FAILED: Final = "the previous commit raised an error, so this call was not run. Call rollback() to continue"
 _BUILT_IN: Final = frozenset(("regexp", "percentile", "uuid4"))
 """Functions that programs often register, because many builds of SQLite lack them."""
-_CHANGES: Final = frozenset(("INSERT", "UPDATE", "DELETE", "REPLACE"))
+_WRITE_KEYWORDS: Final = frozenset(("INSERT", "UPDATE", "DELETE", "REPLACE"))
 """The statements that begin a transaction, as in `sqlite3`."""
 
 
@@ -98,7 +97,7 @@ class Cursor(NotJson):
         self._later: LaterBatches | None = None
         self._forget()
         if rows is not None:
-            self._take(sql, rows, wrote=rows.meta.changed_db or not rows.columns)
+            self._set_result(sql, rows, wrote=rows.meta.changed_db or not rows.columns)
 
     def __enter__(self) -> Self:
         return self
@@ -154,7 +153,7 @@ class Cursor(NotJson):
         """
         self._begin()
         rows, wrote, self._later = self.connection.run_one(sql, parameters)
-        self._take(sql, rows, wrote=wrote)
+        self._set_result(sql, rows, wrote=wrote)
         return self
 
     def executemany(self, sql: str, parameters: Iterable[Parameters]) -> Self:
@@ -279,7 +278,7 @@ class Cursor(NotJson):
             self._later.close()
         self._rows, self._next, self._later = [], 0, None
 
-    def _take(self, sql: str, rows: Rows, *, wrote: bool) -> None:
+    def _set_result(self, sql: str, rows: Rows, *, wrote: bool) -> None:
         self._rows = rows.rows
         if rows.columns:
             self.description = tuple((name, None, None, None, None, None, None) for name in rows.columns)
@@ -310,11 +309,13 @@ class Connection:
     """
 
     # _savepoints: the open savepoints, if the first one started the transaction. Releasing that one commits.
-    # _changes: guards `_transaction`. It is never held while waiting for a statement, so a rollback can interrupt one.
-    # _cursors: the server-side cursors that may be open. `_changes` guards the set.
-    # _latest: identifies the latest request in a transaction.
-    # _commits: held while a commit is in flight.
-    # _failed: the error of the latest commit.
+    # _transaction_lock: guards `_transaction` and `_cursors`. It is never held while waiting for a statement, so a
+    #     rollback can interrupt one.
+    # _cursors: the server-side cursors that may be open.
+    # _latest_request: identifies the latest request in a transaction.
+    # _commit_lock: held while a commit is in flight.
+    # _commit_error: the error of the latest commit.
+    # _resolved_unknown_writes: the value of `Seen.unsure` at the last query. A difference sends a query to the primary.
 
     Warning, Error = errors.Warning, errors.Error
     InterfaceError, DatabaseError, DataError = errors.InterfaceError, errors.DatabaseError, errors.DataError
@@ -323,9 +324,9 @@ class Connection:
     NotSupportedError = errors.NotSupportedError
 
     __slots__ = (
-        "__weakref__", "_autocommit", "_changes", "_closed", "_commits", "_cursors", "_failed", "_latest", "_level",
-        "_row_factory", "_savepoints", "_seen", "_session", "_settings", "_sure", "_transaction",
-        "_uncommitted", "is_current", "text_factory", "timeout", "total_changes",
+        "__weakref__", "_autocommit", "_closed", "_commit_error", "_commit_lock", "_cursors", "_latest_request",
+        "_level", "_resolved_unknown_writes", "_row_factory", "_savepoints", "_seen", "_session", "_settings",
+        "_transaction", "_transaction_lock", "_uncommitted", "is_current", "text_factory", "timeout", "total_changes",
     )  # fmt: skip
 
     def __init__(
@@ -336,18 +337,18 @@ class Connection:
         isolation_level: str | None = "",
         autocommit: bool | int = LEGACY_TRANSACTION_CONTROL,
     ) -> None:
-        self.timeout, self.total_changes = max(timeout_of(session, timeout), _LEAST_SECONDS), 0
+        self.timeout, self.total_changes = max(timeout_of(session, timeout), _MIN_TIMEOUT_SECONDS), 0
         self.text_factory: Callable[[bytes], Any] = str
         self._session, self._seen = session, seen or Seen()
-        self._sure = 0
+        self._resolved_unknown_writes = 0
         self._closed = False
-        self._failed: BaseException | None = None
+        self._commit_error: BaseException | None = None
         self.is_current = False
         self._settings = Settings()
         self._cursors: weakref.WeakSet[LaterBatches] = weakref.WeakSet()
-        self._latest: object = None
+        self._latest_request: object = None
         self._transaction: Transaction | None = None
-        self._changes, self._commits = threading.RLock(), threading.RLock()
+        self._transaction_lock, self._commit_lock = threading.RLock(), threading.RLock()
         self._uncommitted = UncommittedWrites()
         self._savepoints: list[str] = []
         self._row_factory: RowFactory | None = None
@@ -421,7 +422,7 @@ class Connection:
 
         If `commit` fails because of a constraint violation, the value stays true until you call `rollback`.
         """
-        return self._transaction is not None or isinstance(self._failed, errors.IntegrityError)
+        return self._transaction is not None or isinstance(self._commit_error, errors.IntegrityError)
 
     @property
     def row_factory(self) -> RowFactory | None:
@@ -504,11 +505,11 @@ class Connection:
             Cursor(self, text.sql, rows) for text, rows in zip(texts, self._run_batch(texts), strict=True)
         ]
 
-    def run_batch(self, texts: Sequence[Text]) -> list[Rows]:
+    def run_batch(self, texts: Sequence[Statement]) -> list[Rows]:
         """Run statements atomically and return the rows of each statement. Deprecated: use `batch`.
 
         Args:
-            texts: The SQL statements with their parameters. `Text` is an alias of `raylite.policies.query.Statement`.
+            texts: The SQL statements with their parameters. Each is a `raylite.policies.query.Statement`.
         """
         warnings.warn("Connection.run_batch() is deprecated; use batch()", DeprecationWarning, stacklevel=2)
         return self._run_batch(list(texts))
@@ -531,7 +532,7 @@ class Connection:
     def rollback(self) -> None:
         """Roll back the open transaction. Do nothing if no transaction is open or `autocommit` is True."""
         self.check_open()
-        if self._autocommit is not True or self._failed is not None:
+        if self._autocommit is not True or self._commit_error is not None:
             self._end(Transaction.rollback)
 
     def close(self) -> None:
@@ -543,7 +544,7 @@ class Connection:
         if not self._closed:
             self._end(Transaction.rollback)
         self._closed = True
-        with self._changes:
+        with self._transaction_lock:
             for later in [*self._cursors]:
                 later.close()
         if discards_writes:
@@ -614,12 +615,14 @@ class Connection:
         if rows is not None:
             return rows, False, None
         answer, later = (
-            self._ask([text if words[0] in _CHANGES else in_batches(text)], Mode.RUN, words[0]),
+            self._run_statements(
+                [text if words[0] in _WRITE_KEYWORDS else in_batches(text)], Mode.RUN, words[0]
+            ),
             None,
         )
         if answer.cursor:
             later = LaterBatches(self._router, answer, self.timeout, background.loop)
-            with self._changes:
+            with self._transaction_lock:
                 self._cursors.add(later)
         return answer.results[0], answer.wrote, later
 
@@ -641,11 +644,11 @@ class Connection:
         if self._transaction is not None:
             return self._run_chunks(texts, word)
         with read_ahead(texts, to_end=not isinstance(rows, list | tuple)) as (texts, are_several):
-            if not are_several or self.in_transaction or self._begins(word):
+            if not are_several or self.in_transaction or self._begins_transaction(word):
                 return self._run_chunks(texts, word)
             return self._commit_chunks(texts, word)
 
-    def _commit_chunks(self, texts: Iterator[Text], word: str) -> int:
+    def _commit_chunks(self, texts: Iterator[Statement], word: str) -> int:
         """Run all chunks in one transaction. Other threads do not share it, or its rollback would undo their writes."""
         private = Connection(self._session, self.timeout, self._seen)
         private._settings = self._settings
@@ -655,13 +658,13 @@ class Connection:
         self.total_changes += private.total_changes
         return changes
 
-    def _run_chunks(self, texts: Iterator[Text], word: str, *, keeps_earlier: bool = True) -> int:
+    def _run_chunks(self, texts: Iterator[Statement], word: str, *, keeps_earlier: bool = True) -> int:
         done = changes = 0
         try:
             for text in texts:
                 self.check_open()
                 with counting_from(done):
-                    changes += self._ask([text], Mode.MANY, word).results[0].meta.own_changes
+                    changes += self._run_statements([text], Mode.MANY, word).results[0].meta.own_changes
                 done += len(text.rows)
         except errors.Error as error:
             if done and keeps_earlier and self._transaction is not None:
@@ -715,9 +718,9 @@ class Connection:
     # Transactions
 
     def _commit_unless_failed(self) -> None:
-        if self._failed is not None:
-            unknown = getattr(self._failed, "may_have_applied", True)
-            raise errors.OperationalError(_FAILED, may_have_applied=unknown) from self._failed
+        if self._commit_error is not None:
+            unknown = getattr(self._commit_error, "may_have_applied", True)
+            raise errors.OperationalError(_FAILED, may_have_applied=unknown) from self._commit_error
         self._commit()
 
     def _commit(self) -> None:
@@ -730,30 +733,30 @@ class Connection:
         because in `sqlite3` the transaction would still be open.
         """
         if end is not Transaction.rollback:
-            with self._commits:
+            with self._commit_lock:
                 self._commit_now(end)
             return
-        with self._changes:
-            if since is not None and self._latest is not since:
+        with self._transaction_lock:
+            if since is not None and self._latest_request is not since:
                 return
-            transaction, self._failed = self._leave(), None
+            transaction, self._commit_error = self._detach_transaction(), None
         if transaction is not None:
             with errors.translating():
                 end(transaction)
 
     def _commit_now(self, end: Callable[[Transaction], object]) -> None:
-        with self._changes:
-            transaction = self._leave()
+        with self._transaction_lock:
+            transaction = self._detach_transaction()
         if transaction is None:
             return
         try:
-            with self._noting():
+            with self._sharing_outcome():
                 end(transaction)
         except BaseException as error:  # includes KeyboardInterrupt
-            self._failed = error
+            self._commit_error = error
             raise
 
-    def _leave(self) -> Transaction | None:
+    def _detach_transaction(self) -> Transaction | None:
         transaction, self._transaction = self._transaction, None
         self._savepoints.clear()
         self._uncommitted.clear()
@@ -763,10 +766,10 @@ class Connection:
     def catch_up(self) -> None:
         """Internal: send the next query to the primary if the connection was opened with `"first-primary"`."""
         if self.is_current:
-            self._sure = -1
+            self._resolved_unknown_writes = -1
 
     @contextmanager
-    def _noting(self) -> Generator[None]:
+    def _sharing_outcome(self) -> Generator[None]:
         """Translate errors, and tell the connections that share `seen` the outcome of a query."""
         try:
             with errors.translating():
@@ -777,7 +780,7 @@ class Connection:
         finally:
             self._seen.note(self.bookmark)
 
-    def _run_control(self, text: Text, words: list[str]) -> Rows | None:
+    def _run_control(self, text: Statement, words: list[str]) -> Rows | None:
         """Run BEGIN, COMMIT, ROLLBACK or a savepoint statement. Return None for any other statement."""
         first, begins = words[0], self._transaction is None and self._autocommit is not False
         ends = first in ("COMMIT", "END") or (first == "ROLLBACK" and "TO" not in words)
@@ -786,7 +789,7 @@ class Connection:
         if first == "BEGIN":
             if self._transaction is not None:
                 raise errors.OperationalError("cannot start a transaction within a transaction")
-            self._ask([Text("SELECT 1")], Mode.RUN, first)
+            self._run_statements([Statement("SELECT 1")], Mode.RUN, first)
         elif ends:
             if not self.in_transaction:
                 what = "rollback" if first == "ROLLBACK" else "commit"
@@ -794,7 +797,7 @@ class Connection:
             self._end(Transaction.rollback) if first == "ROLLBACK" else self._commit_unless_failed()
         elif first in ("SAVEPOINT", "RELEASE", "ROLLBACK"):
             name = savepoint_name(text.sql)
-            self._ask([text], Mode.RUN, first)
+            self._run_statements([text], Mode.RUN, first)
             if first == "SAVEPOINT" and (begins or self._savepoints):
                 self._savepoints.append(name)
             elif first == "RELEASE" and name in self._savepoints:
@@ -814,71 +817,71 @@ class Connection:
         if pragma.name != "busy_timeout":
             return self._settings.run(pragma, in_transaction=self._transaction is not None)
         if pragma.value is not None:
-            self.timeout = max(_LEAST_SECONDS, milliseconds(pragma.value) / 1000)
+            self.timeout = max(_MIN_TIMEOUT_SECONDS, milliseconds(pragma.value) / 1000)
         return local_result("timeout", round(self.timeout * 1000))
 
-    def _begins(self, word: str) -> bool:
+    def _begins_transaction(self, word: str) -> bool:
         """Return whether a statement with this first word begins a transaction."""
         if word in ("BEGIN", "SAVEPOINT"):
             return True
         if self._autocommit == LEGACY_TRANSACTION_CONTROL:
-            return self._level is not None and word in _CHANGES
+            return self._level is not None and word in _WRITE_KEYWORDS
         return not self._autocommit
 
-    def _run_batch(self, texts: list[Text]) -> list[Rows]:
+    def _run_batch(self, texts: list[Statement]) -> list[Rows]:
         """Run statements in one transaction, and return their results. An empty batch sends no request."""
         self.check_open()
         for text in texts:
             self._settings.check_batched(text.sql)
-        return self._ask(texts, Mode.BATCH, "").results if texts else []
+        return self._run_statements(texts, Mode.BATCH, "").results if texts else []
 
-    def _ask(self, texts: list[Text], mode: Mode, word: str) -> Answer:
+    def _run_statements(self, texts: list[Statement], mode: Mode, word: str) -> Answer:
         if self._settings.matches_case:
             texts = [matching_case(one) for one in texts]
         if self.text_factory is not str:
             texts = [msgspec.structs.replace(one, raw_text=True) for one in texts]
-        with self._commits:  # wait for another thread's commit, so that this query sees its writes
-            if isinstance(self._failed, errors.IntegrityError):
-                raise errors.OperationalError(_FAILED) from self._failed
-            self._failed = None
-            alone = self._transaction is None and not self._begins(word)
+        with self._commit_lock:  # wait for another thread's commit, so that this query sees its writes
+            if isinstance(self._commit_error, errors.IntegrityError):
+                raise errors.OperationalError(_FAILED) from self._commit_error
+            self._commit_error = None
+            alone = self._transaction is None and not self._begins_transaction(word)
         seen, unsure = self._seen.bookmark, self._seen.unsure
-        with self._noting():
+        with self._sharing_outcome():
             if seen > self.bookmark:
                 self._session.see(seen)
-            if unsure != self._sure:
+            if unsure != self._resolved_unknown_writes:
                 self._session.see(FIRST_PRIMARY)
             if alone and (not self._settings.changed or word in ("SELECT", "VACUUM")):
                 answer = self._session.answer(texts, mode=mode, timeout=self.timeout)
             else:
-                answer = self._ask_inside(texts, mode, word)
-        self._sure = unsure
+                answer = self._run_in_transaction(texts, mode, word)
+        self._resolved_unknown_writes = unsure
         self.total_changes += sum(one.meta.changes for one in answer.results)
         return answer
 
-    def _ask_inside(self, texts: list[Text], mode: Mode, word: str) -> Answer:
+    def _run_in_transaction(self, texts: list[Statement], mode: Mode, word: str) -> Answer:
         """Run statements in the open transaction, or in a new one.
 
         A statement in autocommit mode needs a transaction if the connection has PRAGMA settings. Other threads do not
         share that transaction.
         """
-        with self._changes:
+        with self._transaction_lock:
             transaction, is_new = self._transaction, self._transaction is None
-            is_own = is_new and not self._begins(word)
+            is_own = is_new and not self._begins_transaction(word)
             if transaction is None:
                 transaction = self._session.transaction()
             if not is_own:
                 self._transaction = transaction
-            self._latest = mine = object()
+            self._latest_request = mine = object()
             settings = [*self._settings.changed.values()] if is_new else []
         try:
             for text in settings:
-                transaction.answer([Text(text)], mode=Mode.RUN, timeout=self.timeout)
+                transaction.answer([Statement(text)], mode=Mode.RUN, timeout=self.timeout)
             answer = transaction.answer(texts, mode=mode, timeout=self.timeout)
             if is_own:
                 transaction.commit(timeout=self.timeout)
             elif any(one.meta.changed_db for one in answer.results):
-                with self._changes:
+                with self._transaction_lock:
                     if self._transaction is transaction:  # another thread may have ended it
                         self._uncommitted.mark()
         except BaseException:

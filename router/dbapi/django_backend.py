@@ -25,7 +25,7 @@ from raylite.policies.errors import DatabaseNotFound
 from raylite.policies.features.vectors import is_internal
 from raylite.policies.session import FIRST_PRIMARY
 from raylite.router.client import api
-from raylite.router.dbapi.errors import is_gone
+from raylite.router.dbapi.errors import needs_new_connection
 
 _OPTIONS: Final = frozenset(("region", "create", "placement", "consistency", "timeout"))
 """The supported keys of OPTIONS, which are arguments of `raylite.dbapi.connect`."""
@@ -49,16 +49,16 @@ class Cursor(dbapi.Cursor):
         return (
             super().execute(sql)
             if parameters is None
-            else super().execute(_marked(sql, parameters), parameters)
+            else super().execute(_convert_placeholders(sql, parameters), parameters)
         )
 
     def executemany(self, sql: str, parameters: Iterable[Any]) -> Self:
         """Convert the placeholders and run a statement once for each set of parameters."""
         rows = list(parameters)
-        return super().executemany(_marked(sql, rows[0] if rows else ()), rows)
+        return super().executemany(_convert_placeholders(sql, rows[0] if rows else ()), rows)
 
 
-def _marked(sql: str, parameters: Any) -> str:
+def _convert_placeholders(sql: str, parameters: Any) -> str:
     if isinstance(parameters, Mapping):
         return sql % {name: f":{name}" for name in parameters}
     return sqlite.FORMAT_QMARK_REGEX.sub("?", sql).replace("%%", "%")
@@ -203,14 +203,14 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
         super()._close()  # type: ignore[misc]  # its stubs lack it
 
     def is_usable(self) -> bool:
-        """Return whether the connection is open, and its database still exists and has all the data that it has seen."""
+        """Return whether the connection is open, and its database still exists and has lost no data that was seen."""
         try:
             self.connection.check_open()
             self.connection.execute("SELECT 1")
         except dbapi.ProgrammingError:
             return False
-        except dbapi.Error as error:  # a new connection would get the same error, unless this one is stale
-            return not is_gone(error)
+        except dbapi.Error as error:  # a new connection would get most errors too
+            return not needs_new_connection(error)
         return True
 
     def close_if_unusable_or_obsolete(self) -> None:

@@ -86,7 +86,7 @@ class OutcomeUnknown(OperationalError):
     """
 
 
-def is_gone(error: BaseException) -> bool:
+def needs_new_connection(error: BaseException) -> bool:
     """Return whether an error requires a new connection.
 
     That is so if the process has left the system, the database was deleted or recreated, or data that the connection

@@ -22,7 +22,7 @@ from raylite.policies.features.vectors import is_internal
 from raylite.policies.query import Answer, Mode, Statement
 from raylite.policies.session import FIRST_PRIMARY
 from raylite.router.client.sync import Transaction
-from raylite.router.dbapi.errors import is_gone
+from raylite.router.dbapi.errors import needs_new_connection
 from raylite.router.execution.cursors import Batch, LaterBatches
 
 if TYPE_CHECKING:
@@ -82,7 +82,7 @@ class RayliteDialect(SQLiteDialect):
 
         New connections then start afresh.
         """
-        if not is_gone(e):
+        if not needs_new_connection(e):
             return False
         self._seen.bookmark = ""
         return True
@@ -180,7 +180,7 @@ class RayliteDialect(SQLiteDialect):
         return cast("Sequence[Any]", rows.fetchall())
 
 
-def _awaited(thread: ThreadPoolExecutor | None, work: Callable[..., T], *arguments: Any) -> T:
+def _run_on_thread(thread: ThreadPoolExecutor | None, work: Callable[..., T], *arguments: Any) -> T:
     """Run a function on a thread and return its result, without blocking the event loop of SQLAlchemy's greenlet."""
     if not util.concurrency.in_greenlet():  # an unclosed connection is being garbage collected
         return work(*arguments)
@@ -215,22 +215,22 @@ class _Connection(dbapi.Connection):
         """See `dbapi.Connection.cursor`."""
         return super().cursor(factory)
 
-    def _ask(self, texts: list[Statement], mode: Mode, word: str) -> Answer:
-        return _awaited(self._thread, super()._ask, texts, mode, word)
+    def _run_statements(self, texts: list[Statement], mode: Mode, word: str) -> Answer:
+        return _run_on_thread(self._thread, super()._run_statements, texts, mode, word)
 
     def _commit_chunks(self, texts: Iterator[Statement], word: str) -> int:
-        return _awaited(self._thread, super()._commit_chunks, texts, word)
+        return _run_on_thread(self._thread, super()._commit_chunks, texts, word)
 
     def next_batch(self, later: LaterBatches) -> Batch:
         """See `dbapi.Connection.next_batch`."""
-        return _awaited(self._thread, super().next_batch, later)
+        return _run_on_thread(self._thread, super().next_batch, later)
 
     def _end(self, end: Callable[[Transaction], object], since: object = None) -> None:
         # A rollback does not block, and must not queue behind the statement that it interrupts.
         if end is Transaction.rollback:
             super()._end(end, since)
         else:
-            _awaited(self._thread, super()._end, end)
+            _run_on_thread(self._thread, super()._end, end)
 
     def close(self) -> None:
         """See `dbapi.Connection.close`."""
@@ -252,7 +252,7 @@ class AsyncRayliteDialect(RayliteDialect):
 
     def connect(self, *arguments: Any, **options: Any) -> Any:
         """See `dbapi.connect`."""
-        return _awaited(None, lambda: dbapi.connect(*arguments, factory=_Connection, **options))
+        return _run_on_thread(None, lambda: dbapi.connect(*arguments, factory=_Connection, **options))
 
     def get_driver_connection(self, connection: DBAPIConnection) -> Any:
         """Return the connection itself, because no adapter wraps it."""

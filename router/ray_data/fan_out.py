@@ -43,7 +43,7 @@ class NameRange(msgspec.Struct, frozen=True):
     last: str | None
 
 
-class Piece(msgspec.Struct, frozen=True, array_like=True):
+class DatabaseRows(msgspec.Struct, frozen=True, array_like=True):
     """Consecutive rows from one database."""
 
     database: str
@@ -100,9 +100,9 @@ def read(fan_out: FanOut, names: NameRange) -> Generator[Chunk]:
     yield _chunk(summary, pieces)
 
 
-def decode_pieces(encoded: bytes) -> list[Piece]:
+def decode_rows(encoded: bytes) -> list[DatabaseRows]:
     """Return the pieces of a chunk."""
-    return msgspec.msgpack.decode(encoded, type=list[Piece])
+    return msgspec.msgpack.decode(encoded, type=list[DatabaseRows])
 
 
 async def _query(fan_out: FanOut, entry: DatabaseEntry) -> tuple[str, Rows | Error]:
@@ -128,7 +128,7 @@ def _encode(database: str, columns: tuple[str, ...], rows: list[tuple[Value, ...
     """Encode rows as pieces that each fit in a chunk or have only one row."""
     if not rows:
         return
-    encoded = msgspec.msgpack.encode(Piece(database, columns, rows))
+    encoded = msgspec.msgpack.encode(DatabaseRows(database, columns, rows))
     if len(encoded) <= CHUNK_BYTES or len(rows) == 1:
         yield encoded
         return

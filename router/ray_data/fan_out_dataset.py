@@ -18,7 +18,7 @@ from ray.data.datasource import Datasource, ReadTask
 
 from raylite.policies.query import Value
 from raylite.router.ray_data.dataset import table
-from raylite.router.ray_data.fan_out import FanOut, NameRange, decode_pieces, read
+from raylite.router.ray_data.fan_out import FanOut, NameRange, decode_rows, read
 from raylite.router.ray_data.partitions import Column
 from raylite.router.ray_data.schema import Summary
 
@@ -79,7 +79,7 @@ def to_tables(columns: tuple[Column, ...], chunks: pa.Table) -> Iterator[pa.Tabl
     """Convert each chunk to a table. A column that a database did not return is NULL in that database's rows."""
     for encoded in chunks["pieces"]:
         rows: list[list[Value]] = []
-        for piece in decode_pieces(encoded.as_py()):
+        for piece in decode_rows(encoded.as_py()):
             positions = {name: index for index, name in enumerate(piece.columns)}
             order = [positions.get(one.name) for one in columns[1:]]
             rows += [

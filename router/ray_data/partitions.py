@@ -21,7 +21,7 @@ from raylite.policies.sql.tokens import quoted
 from raylite.router.client.sync import Database, Past, Session
 
 Number = int | float
-_AT_ONCE = 400
+_COLUMNS_PER_STATEMENT = 400
 """The number of columns that one statement summarizes, because a SQLite result has at most 2,000 columns."""
 _REAL, _LARGE = 1, 2
 """Flags for a column that has REAL values, and for one with integers too large to convert to REAL exactly."""
@@ -83,7 +83,7 @@ def plan(
     """
     if not 1 <= count <= limits.BATCH_STATEMENTS:
         raise ParameterError(f"parallelism must be between 1 and {limits.BATCH_STATEMENTS:,}, not {count}")
-    bookmark, given = _newest(database), tuple(params)
+    bookmark, given = _newest_bookmark(database), tuple(params)
     inner = f"SELECT * FROM (\n{sql.rstrip().rstrip(';')}\n)"
     if count == 1:
         return Plan(database.name, bookmark, (Part(inner, given, regions[0] if regions else ""),))
@@ -91,7 +91,7 @@ def plan(
     columns = _columns(database.at(bookmark), inner, given)
     parts = [
         Part(f"{inner} {condition}".rstrip(), (*given, *bounds), regions[index % len(regions)])
-        for index, (condition, bounds) in enumerate(conditions(_chosen(columns, column), count))
+        for index, (condition, bounds) in enumerate(conditions(_partition_column(columns, column), count))
     ]
     return Plan(database.name, bookmark, tuple(parts), columns)
 
@@ -106,7 +106,7 @@ def read(plan: Plan, part: Part, database: Database) -> list[list[Value]]:
     return source.prepare(part.sql).bind(*part.params).raw(column_names=True)
 
 
-def _newest(database: Database) -> str:
+def _newest_bookmark(database: Database) -> str:
     session = database.with_session("first-primary")
     session.prepare("SELECT 1").run()
     return session.bookmark
@@ -116,15 +116,15 @@ def _columns(source: Past, inner: str, params: Sequence[Value]) -> tuple[Column,
     """Return the columns of the result, with their types and ranges."""
     names = [str(one) for one in source.prepare(f"{inner} LIMIT 0").bind(*params).raw(column_names=True)[0]]
     found: list[Column] = []
-    for start in range(0, len(names), _AT_ONCE):
-        some = names[start : start + _AT_ONCE]
-        facts = OwnSql(f"SELECT {', '.join(map(_facts, some))} FROM ({inner})")
+    for start in range(0, len(names), _COLUMNS_PER_STATEMENT):
+        some = names[start : start + _COLUMNS_PER_STATEMENT]
+        facts = OwnSql(f"SELECT {', '.join(map(_summary_sql, some))} FROM ({inner})")
         row = source.prepare(facts).bind(*params).raw()[0]
         found += [_column(name, row[5 * index : 5 * index + 5]) for index, name in enumerate(some)]
     return tuple(found)
 
 
-def _facts(name: str) -> str:
+def _summary_sql(name: str) -> str:
     """Return SQL for a column's lowest and highest type, its `_REAL` and `_LARGE` flags, and its numeric range."""
     it, exact = quoted(name), 1 << 53
     number = f"CASE WHEN typeof({it}) IN ('integer', 'real') THEN {it} END"
@@ -152,7 +152,7 @@ def _column(name: str, facts: Sequence[Value]) -> Column:
     )
 
 
-def _chosen(columns: Sequence[Column], name: str) -> Column:
+def _partition_column(columns: Sequence[Column], name: str) -> Column:
     """Return the named column, or else the first numeric one.
 
     Raise `ParameterError` if there is none to partition by.
@@ -176,7 +176,7 @@ def _chosen(columns: Sequence[Column], name: str) -> Column:
 
 def conditions(column: Column, count: int) -> list[tuple[str, tuple[Number, ...]]]:
     """Return at most `count` SQL conditions with their parameters. Each row meets exactly one of them."""
-    it, cuts = quoted(column.name), _cuts(column, count)
+    it, cuts = quoted(column.name), _range_bounds(column, count)
     if not cuts:
         return [("", ())]
     between = [(f"WHERE {it} >= ? AND {it} < ?", pair) for pair in pairwise(cuts)]
@@ -187,7 +187,7 @@ def conditions(column: Column, count: int) -> list[tuple[str, tuple[Number, ...]
     ]
 
 
-def _cuts(column: Column, count: int) -> list[Number]:
+def _range_bounds(column: Column, count: int) -> list[Number]:
     """Return the lower bound of each range after the first, in ascending order."""
     low, high = column.low, column.high
     if low is None or high is None:

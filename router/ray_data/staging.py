@@ -58,7 +58,7 @@ class Staging:
         self.name = STAGING_PREFIX + machine.token_hex(_ID_BYTES)
         self.target = TargetTable(table, _retried(database.prepare(OwnSql(COLUMNS_SQL)).bind(table).raw))
         self.options = options or ReadOptions()
-        _sweep(database)
+        _drop_abandoned(database)
         create = database.prepare(f"CREATE TABLE IF NOT EXISTS {self.name} {STAGING_COLUMNS}")
         date = database.prepare(f"INSERT OR IGNORE INTO {self.name} (attempt, number) VALUES ('started', 0)")
         _retried(partial(database.batch, [create, date]))
@@ -103,7 +103,7 @@ class Staging:
             _retried(partial(_drop, database, self.name))
 
 
-def _sweep(database: Database) -> None:
+def _drop_abandoned(database: Database) -> None:
     for (name,) in _retried(database.prepare(OwnSql(_STAGING_TABLES)).raw):
         is_idle = database.prepare(f"SELECT max(written_at) < unixepoch() - ? FROM {name!s}")
         with contextlib.suppress(Error):  # its own driver, or another sweep, may have dropped it just now

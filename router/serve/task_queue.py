@@ -26,15 +26,15 @@ from raylite.router.client import api
 from raylite.router.client.sync import Database
 
 _LOGGER: Final = logging.getLogger("ray.serve")
-_LOOK_SECONDS: Final = (0.05, 0.5)
+_POLL_SECONDS: Final = (0.05, 0.5)
 """The shortest and the longest interval between polls for a task. The interval grows while the queue is empty."""
-_HOLD_SECONDS: Final = 30.0
+_LEASE_SECONDS: Final = 30.0
 """How long an attempt keeps its task without renewing the lease."""
 _BACKOFF_SECONDS: Final = 60.0
 """The longest wait before another attempt."""
-_KEPT_SECONDS: Final = 24 * 3600.0
+_RETENTION_SECONDS: Final = 24 * 3600.0
 """How long the result of a finished task is kept."""
-_TIDY_SECONDS: Final = 600.0
+_CLEANUP_SECONDS: Final = 600.0
 """The interval between deletions of expired results."""
 _TABLES: Final = """
 CREATE TABLE IF NOT EXISTS serve_tasks (
@@ -250,24 +250,26 @@ class TaskQueue(TaskProcessorAdapter):
             self._workers.pop().join(max(0.0, until - time.monotonic()))
 
     def _work(self, stopping: threading.Event) -> None:
-        looks, pause, tidied_at = self._database.with_session(), _LOOK_SECONDS[0], -_TIDY_SECONDS
+        poll_session, pause, cleaned_at = self._database.with_session(), _POLL_SECONDS[0], -_CLEANUP_SECONDS
         while not stopping.wait(pause):
             try:
-                if time.monotonic() - tidied_at > _TIDY_SECONDS:
-                    tidied_at = time.monotonic()
-                    self._forget()
+                if time.monotonic() - cleaned_at > _CLEANUP_SECONDS:
+                    cleaned_at = time.monotonic()
+                    self._delete_expired()
                 # Poll the nearest replica, so that idle workers put no load on the primary.
-                is_due = looks.prepare(_NEXT).bind(self._config.queue_name).first() is not None
+                is_due = poll_session.prepare(_NEXT).bind(self._config.queue_name).first() is not None
                 pause = (
-                    0.0 if is_due and self._do_one() else min(2 * pause + _LOOK_SECONDS[0], _LOOK_SECONDS[1])
+                    0.0
+                    if is_due and self._run_next_task()
+                    else min(2 * pause + _POLL_SECONDS[0], _POLL_SECONDS[1])
                 )
             except Exception:  # usually the database is unavailable, and its tasks wait
                 _LOGGER.exception(
                     "Failed to process the task queue in database %s. Retrying.", self._database.name
                 )
-                pause = _LOOK_SECONDS[1]
+                pause = _POLL_SECONDS[1]
 
-    def _do_one(self) -> bool:
+    def _run_next_task(self) -> bool:
         """Claim and run one task. Return whether a task was due."""
         take = f"""
             UPDATE serve_tasks SET status = 'STARTED', attempts = attempts + 1, due = {_NOW} + ?, result = ?
@@ -277,20 +279,20 @@ class TaskQueue(TaskProcessorAdapter):
         try:
             task = (
                 self._database.prepare(OwnSql(take))
-                .bind(_HOLD_SECONDS, mine, self._config.queue_name)
+                .bind(_LEASE_SECONDS, mine, self._config.queue_name)
                 .first()
             )
         except (OutcomeUnknown, OutcomeNotKept):
-            task = self._taken(mine)
+            task = self._resolve_claim(mine)
         if task is None:
             return False
-        if int(str(task["attempts"])) > self._attempts:
+        if int(str(task["attempts"])) > self._max_attempts:
             self._fail(
                 task, RuntimeError("the worker that ran the last attempt exited or stopped responding")
             )
             return True
         ended = threading.Event()
-        holder = threading.Thread(target=self._hold, args=(task, ended), daemon=True)
+        holder = threading.Thread(target=self._renew_lease, args=(task, ended), daemon=True)
         holder.start()
         try:
             args, kwargs = json.loads(str(task["args"]))
@@ -306,7 +308,7 @@ class TaskQueue(TaskProcessorAdapter):
             ended.set()
         return True
 
-    def _taken(self, mine: str) -> dict[str, Any] | None:
+    def _resolve_claim(self, mine: str) -> dict[str, Any] | None:
         """Resolve an in-doubt claim: wait for the database, and return the task that has this claim token, if any.
 
         Otherwise the claimed task would not run until its lease expires.
@@ -316,21 +318,21 @@ class TaskQueue(TaskProcessorAdapter):
         """
         tell = "SELECT id, name, args, attempts FROM serve_tasks WHERE queue = ? AND status = 'STARTED' AND result = ?"
         of = (self._config.queue_name, mine)
-        while not self._stopping.wait(_LOOK_SECONDS[1]):
+        while not self._stopping.wait(_POLL_SECONDS[1]):
             with contextlib.suppress(Unavailable, OutcomeUnknown):
-                self._database.prepare(find).bind(_HOLD_SECONDS, *of).run()
+                self._database.prepare(find).bind(_LEASE_SECONDS, *of).run()
                 return self._database.prepare(OwnSql(tell)).bind(*of).first()
         return None
 
-    def _hold(self, task: dict[str, Any], ended: threading.Event) -> None:
+    def _renew_lease(self, task: dict[str, Any], ended: threading.Event) -> None:
         """Renew the task's lease until the attempt ends, so that no other worker claims the task."""
-        pause = _HOLD_SECONDS / 3
+        pause = _LEASE_SECONDS / 3
         while not ended.wait(pause):
             try:
-                self._end(task, "STARTED", None, _HOLD_SECONDS)
-                pause = _HOLD_SECONDS / 3
+                self._record_attempt(task, "STARTED", None, _LEASE_SECONDS)
+                pause = _LEASE_SECONDS / 3
             except Error:
-                pause = _LOOK_SECONDS[1]
+                pause = _POLL_SECONDS[1]
                 _LOGGER.exception(
                     "Failed to renew the claim on task %s. Another worker may run the task again.", task["id"]
                 )
@@ -342,33 +344,33 @@ class TaskQueue(TaskProcessorAdapter):
         """
         while True:
             try:
-                self._end(task, "SUCCESS", result)
+                self._record_attempt(task, "SUCCESS", result)
             except Invalid as error:  # the result is too large
                 self._fail(task, error)
             except Error:
                 _LOGGER.exception("Failed to store the result of task %s. Retrying.", task["id"])
-                if not self._stopping.wait(_LOOK_SECONDS[1]):
+                if not self._stopping.wait(_POLL_SECONDS[1]):
                     continue
             return
 
     @property
-    def _attempts(self) -> int:
+    def _max_attempts(self) -> int:
         return 1 + (self._config.max_retries or 0)
 
     def _fail(self, task: dict[str, Any], error: BaseException) -> None:
         text = "".join(traceback.format_exception_only(error)).strip()  # works even if `str(error)` raises
         is_unknown, config = task["name"] not in self._handlers, self._config
-        if not is_unknown and task["attempts"] < self._attempts:
+        if not is_unknown and task["attempts"] < self._max_attempts:
             seconds = min(2.0 ** (task["attempts"] - 1), _BACKOFF_SECONDS)
-            self._end(task, "RETRY", json.dumps(text), seconds)
+            self._record_attempt(task, "RETRY", json.dumps(text), seconds)
             return
         queue = config.unprocessable_task_queue_name if is_unknown else config.failed_task_queue_name
         try:
-            self._end(task, "FAILURE", json.dumps(text), queue=queue or "")
+            self._record_attempt(task, "FAILURE", json.dumps(text), queue=queue or "")
         except Invalid:  # the task for the other queue, which includes the error, is too large
-            self._end(task, "FAILURE", json.dumps(text))
+            self._record_attempt(task, "FAILURE", json.dumps(text))
 
-    def _end(
+    def _record_attempt(
         self, task: dict[str, Any], status: str, result: str | None, seconds: float = 0.0, queue: str = ""
     ) -> None:
         """Record the status of an attempt, unless another attempt has begun or succeeded.
@@ -392,7 +394,7 @@ class TaskQueue(TaskProcessorAdapter):
         told = self._database.prepare(tell).bind(str(uuid.uuid4()), queue, result, *of)
         self._database.batch([told, ended])
 
-    def _forget(self) -> None:
+    def _delete_expired(self) -> None:
         """Delete the finished tasks whose results have expired."""
         old = f"status NOT IN ('PENDING', 'STARTED', 'RETRY') AND due < {_NOW} - ?"
-        self._database.prepare(f"DELETE FROM serve_tasks WHERE {old}").bind(_KEPT_SECONDS).run()
+        self._database.prepare(f"DELETE FROM serve_tasks WHERE {old}").bind(_RETENTION_SECONDS).run()

@@ -182,7 +182,7 @@ def create(name: str, scope: str, database: str, days: float, data_dir: Path | N
 
     with joined(data_dir):
         made, text = background.run(tokens.create(name, Scope(scope), database, days))
-        output.show(_facts(made, {made.database_id: database}) | {"token": text}, as_json=as_json)
+        output.show(_token_details(made, {made.database_id: database}) | {"token": text}, as_json=as_json)
 
 
 @token.command(name="list", examples=["raylite token list"])
@@ -196,7 +196,9 @@ def list_(data_dir: Path | None, as_json: bool) -> None:
     with joined(data_dir):
         found = background.run(tokens.all_tokens())
         names = background.run(tokens.database_names(found))
-        output.table([_facts(one, names) for one in found], as_json=as_json, empty="There are no tokens.")
+        output.table(
+            [_token_details(one, names) for one in found], as_json=as_json, empty="There are no tokens."
+        )
 
 
 @token.command(examples=["raylite token revoke app"])
@@ -217,7 +219,7 @@ def revoke(name: str, data_dir: Path | None, as_json: bool) -> None:
         output.show({"revoked": name}, as_json=as_json)
 
 
-def _facts(one: Token, names: Mapping[str, str]) -> dict[str, object]:
+def _token_details(one: Token, names: Mapping[str, str]) -> dict[str, object]:
     """Return a token's details for printing. `names` maps database ids to names, and lacks deleted databases."""
     return {
         "name": one.name,

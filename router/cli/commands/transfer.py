@@ -107,12 +107,12 @@ def export(
     file, which needs --table. A final .gz adds gzip compression. Extensions of unsupported formats, such as .zip, are
     refused. Any other file name produces SQL.
     """
-    from raylite.router.cli.printing.progress import moving
+    from raylite.router.cli.printing.progress import transfer_progress
     from raylite.router.features.files.transfer.pipes import descriptor_of
 
     with joined(data_dir) as session:
         database = session.connect(name, create=False, region=region)
-        with moving(f"Exporting {name}") as progress:
+        with transfer_progress(f"Exporting {name}") as progress:
             found = database.export(
                 path,
                 kind=kind,
@@ -242,7 +242,7 @@ def import_(
     With --table, the command appends the file's rows to that table and matches the columns by name. Standard error
     shows what raylite assumed about the file. See docs/guides/loading.md.
     """
-    from raylite.router.cli.printing.progress import moving
+    from raylite.router.cli.printing.progress import transfer_progress
 
     table_options = (kind, encoding, delimiter, decimal, skip_lines, quotes, key, sheet)
     if table is None and (types or no_header or any(one is not None for one in table_options)):
@@ -253,11 +253,11 @@ def import_(
     with joined(data_dir) as session:
         database = session.connect(name, create=create_it)
         if table is None:
-            with moving(f"Importing into {name}") as progress:
+            with transfer_progress(f"Importing into {name}") as progress:
                 imported = database.import_file(path, progress=progress, timeout=timeout)
             output.show(msgspec.structs.asdict(imported), as_json=as_json)
             return
-        with moving(f"Loading {table}") as progress:
+        with transfer_progress(f"Loading {table}") as progress:
             loaded = database.load(
                 table,
                 path,

@@ -16,7 +16,7 @@ from raylite.policies.errors import DatabaseNotFound, Invalid, NotAllowed
 from raylite.policies.sql.splitting import statements as split
 from raylite.policies.sql.tokens import first_word, main_keyword
 from raylite.router.cli.execute.result_printer import ResultPrinter
-from raylite.router.cli.printing.progress import moving, steps
+from raylite.router.cli.printing.progress import steps, transfer_progress
 from raylite.router.cli.session import CliSession
 from raylite.router.client import api
 from raylite.router.client.database import run_file
@@ -78,7 +78,7 @@ class Execution(msgspec.Struct, frozen=True):
         self._connect(statements)
         database = background.run(api.connect_async(self.name, region=self.region))
         seconds = api.settings().config.max_query_seconds + limits.THREAD_GRACE_SECONDS
-        with moving(f"Running SQL on {self.name}") as progress:
+        with transfer_progress(f"Running SQL on {self.name}") as progress:
             work = run_file(database, path, progress=progress, timeout=self.timeout)
             asked, imported = background.run(work, seconds)
         for result in results_of(asked.answer, asked.round_trip_ms, asked.attempts):

@@ -28,7 +28,7 @@ from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Error, NotAllowed
 from raylite.policies.system import REGISTRY, REGISTRY_DATABASE, checked_retention
 from raylite.router.cli.lifecycle import cluster
-from raylite.router.cli.printing.progress import moving
+from raylite.router.cli.printing.progress import transfer_progress
 from raylite.router.client import api
 from raylite.router.client.moments import as_text
 from raylite.router.execution.background import background
@@ -38,7 +38,7 @@ _UPLOAD_SECONDS = 5 * limits.COLD_FLUSH_SECONDS
 """Time for the uploads of all awake databases. Without it, each group of a host's guests could time out in turn."""
 
 
-class BackedUp(msgspec.Struct, frozen=True):
+class BackupResult(msgspec.Struct, frozen=True):
     """The result of restoring one database from the backup alone.
 
     Attributes:
@@ -54,7 +54,7 @@ class BackedUp(msgspec.Struct, frozen=True):
     problem: str
 
 
-def back_up(place: str, data_dir: Path | None) -> list[BackedUp]:
+def back_up(place: str, data_dir: Path | None) -> list[BackupResult]:
     """Update the backup of cold storage at `place`, then verify it by restoring each database from it alone."""
     settings = api.settings()
     if not settings.cold:
@@ -62,32 +62,34 @@ def back_up(place: str, data_dir: Path | None) -> list[BackedUp]:
             "making a backup while cold storage is disabled",
             "To enable cold storage, run `raylite down`, then `raylite up --cold` with a folder or URL.",
         )
-    source, target = open_store(settings.cold), _other(place, settings.cold)
+    source, target = open_store(settings.cold), _open_backup_store(place, settings.cold)
     marker.check(source, settings.system_id)
-    with moving("Backing up") as tell:
-        tell(Step("uploading the latest writes", 0, 0))
+    with transfer_progress("Backing up") as report_progress:
+        report_progress(Step("uploading the latest writes", 0, 0))
         entries = background.run(list_databases(ray_calls.call))
         registry_id = marker.read(source).registry_id
-        late = background.run(upload(ray_calls.call, entries, registry_id))
-        copy_store(source, target, lambda done, size: tell(Step("copying objects", done, size)))
-        found: list[BackedUp] = []
+        upload_problems = background.run(upload(ray_calls.call, entries, registry_id))
+        copy_store(source, target, lambda done, size: report_progress(Step("copying objects", done, size)))
+        found: list[BackupResult] = []
         with tempfile.TemporaryDirectory(prefix="backup-", dir=data_directory(data_dir)) as folder:
             for name, one in [
                 (REGISTRY_DATABASE, registry_id),
                 *((one.name, one.database_id) for one in entries),
             ]:
-                tell(Step(f"verifying {name}", len(found), len(entries) + 1))
-                is_new = one not in late and not any(at.list(names.folder(one)) for at in (source, target))
+                report_progress(Step(f"verifying {name}", len(found), len(entries) + 1))
+                is_new = one not in upload_problems and not any(
+                    at.list(names.folder(one)) for at in (source, target)
+                )
                 proven = (
                     VerifiedBackup(one)
                     if is_new
                     else verify_backup(target, one, Path(folder), READER_EXTENSIONS)
                 )
-                found.append(_backed_up(name, proven, late.get(one, "")))
+                found.append(_backup_result(name, proven, upload_problems.get(one, "")))
     return found
 
 
-def _other(place: str, cold: str) -> Store:
+def _open_backup_store(place: str, cold: str) -> Store:
     address = cold_location.absolute(place)
     if address == cold:
         raise NotAllowed(
@@ -122,15 +124,15 @@ async def upload(call: Call, entries: Sequence[DatabaseEntry], registry_id: str)
     return {one: f"the latest writes may be missing from the backup: {why}" for one, why in failures.items()}
 
 
-def _backed_up(name: str, one: VerifiedBackup, late: str) -> BackedUp:
-    problem = "; ".join([*one.problems, *([late] if late else [])])
+def _backup_result(name: str, one: VerifiedBackup, upload_problems: str) -> BackupResult:
+    problem = "; ".join([*one.problems, *([upload_problems] if upload_problems else [])])
     time = as_text(one.time_us) if one.time_us else ""
-    return BackedUp(name, one.bookmark, time, round(one.bytes / 1e6, 1), problem)
+    return BackupResult(name, one.bookmark, time, round(one.bytes / 1e6, 1), problem)
 
 
 def restore(
     place: str, data_dir: Path | None, regions: str, cold: str, *, wan: bool, retention: float = 0.0
-) -> cluster.Recovered:
+) -> cluster.RecoveredSystem:
     """Copy the backup at `place` into the cold storage of an empty data directory, and start a system from it."""
     checked_retention(retention)  # validate before the long copy
     path = data_directory(data_dir)
@@ -144,8 +146,12 @@ def restore(
     directory = DataDirectory(path)
     own, held = cold_location.choose_address(directory, cold), directory.contents()
     if held.record is None and not held.journals:  # otherwise `recover` resumes, or reports why it cannot
-        source = _other(place, own)
+        source = _open_backup_store(place, own)
         marker.read(source)
-        with moving("Restoring the backup") as tell:
-            copy_store(source, open_store(own), lambda done, size: tell(Step("copying objects", done, size)))
+        with transfer_progress("Restoring the backup") as report_progress:
+            copy_store(
+                source,
+                open_store(own),
+                lambda done, size: report_progress(Step("copying objects", done, size)),
+            )
     return cluster.recover(data_dir, regions, cold, "", wan=wan, retention=retention)

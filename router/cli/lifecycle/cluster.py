@@ -72,7 +72,7 @@ class RecoveredDatabase(msgspec.Struct, frozen=True):
         return f"{self.name} ({self.id}): recovered up to bookmark {self.bookmark} ({when})"
 
 
-class Recovered(msgspec.Struct, frozen=True):
+class RecoveredSystem(msgspec.Struct, frozen=True):
     """The result of a recovery. `unnamed` has the ids of databases in cold storage that the rebuilt catalogue lacks."""
 
     address: str
@@ -129,11 +129,13 @@ def up(
     recorded = running(path)
     if recorded is not None and (recorded.pids or "RAY_ADDRESS" not in os.environ):
         _report_cold_access(_check_running(recorded, options), cold)
-        return _facts(path, recorded, started=False)
+        return _cluster_details(path, recorded, started=False)
     if "RAY_ADDRESS" not in os.environ:  # fail before a head node is started
         checked_config(overrides, DataDirectory(path).read_config())
 
-    def start(directory: DataDirectory, virtual: tuple[str, ...], places: Regions) -> tuple[bool, list[str]]:
+    def start(
+        directory: DataDirectory, virtual: tuple[str, ...], region_locations: Regions
+    ) -> tuple[bool, list[str]]:
         settings = system.running_settings()  # None if that cluster was restarted
         is_new = settings is None
         if settings is not None:
@@ -142,7 +144,7 @@ def up(
             settings = system.start_system(
                 directory,
                 virtual,
-                places,
+                region_locations,
                 wan=wan,
                 cold=cold,
                 hibernate_seconds=seconds,
@@ -153,9 +155,9 @@ def up(
         # A head node that this command started shares its environment, so only other clusters need the check.
         return is_new, cold_check.problems(settings) if "RAY_ADDRESS" in os.environ else []
 
-    _, (is_new, problems) = _started(path, regions, "Starting raylite", start)
+    _, (is_new, problems) = _start_cluster(path, regions, "Starting raylite", start)
     _report_cold_access(problems, cold)
-    return _facts(path, system.read_cluster_file(path), started=is_new)
+    return _cluster_details(path, system.read_cluster_file(path), started=is_new)
 
 
 def _report_cold_access(problems: list[str], given: str) -> None:
@@ -192,7 +194,7 @@ def _check_running(cluster: ClusterFile, options: _StartOptions) -> list[str]:
     return []
 
 
-def _facts(path: Path, found: ClusterFile | None, *, started: bool) -> dict[str, object]:
+def _cluster_details(path: Path, found: ClusterFile | None, *, started: bool) -> dict[str, object]:
     """Return the cluster details that `raylite up` prints."""
     assert found is not None, "it was recorded"
     facts: dict[str, object] = {"address": found.address, "data": str(path), "started": started}
@@ -203,7 +205,7 @@ def _facts(path: Path, found: ClusterFile | None, *, started: bool) -> dict[str,
 
 def recover(
     data_dir: Path | None, regions: str, cold: str, discarded: str, *, wan: bool, retention: float = 0.0
-) -> Recovered:
+) -> RecoveredSystem:
     """Start a system like `up`, but rebuild it from cold storage alone.
 
     Return the point up to which each database was recovered, even if the recovered system is already running.
@@ -211,20 +213,26 @@ def recover(
     path, kept = data_directory(data_dir), checked_retention(retention)
 
     def start(
-        directory: DataDirectory, virtual: tuple[str, ...], places: Regions
+        directory: DataDirectory, virtual: tuple[str, ...], region_locations: Regions
     ) -> tuple[Recovery, list[str]]:
         settings = system.running_settings() or system.recover_system(
-            directory, virtual, places, wan=wan, cold=cold, discarded=discarded, retention_seconds=kept
+            directory,
+            virtual,
+            region_locations,
+            wan=wan,
+            cold=cold,
+            discarded=discarded,
+            retention_seconds=kept,
         )
         return system.recovered(settings)
 
     data_format.check(path, cold_location.absolute(cold))
     recorded = running(path)
     if recorded is None:
-        address, (found, unnamed) = _started(path, regions, "Recovering from cold storage", start)
+        address, (found, unnamed) = _start_cluster(path, regions, "Recovering from cold storage", start)
     else:
         joined = recorded
-        address, (found, unnamed) = _within(
+        address, (found, unnamed) = _run_in_cluster(
             path, lambda: joined, lambda directory: start(directory, (), Regions())
         )
     if not found.databases:
@@ -233,7 +241,9 @@ def recover(
             "To rebuild one database, run `raylite recover NAME`. "
             "To rebuild all databases from cold storage, stop the system and use an empty data directory.",
         )
-    return Recovered(address, str(path), [RecoveredDatabase.of(one) for one in found.databases], unnamed)
+    return RecoveredSystem(
+        address, str(path), [RecoveredDatabase.of(one) for one in found.databases], unnamed
+    )
 
 
 def down(data_dir: Path | None) -> dict[str, object]:
@@ -286,14 +296,14 @@ def running(path: Path) -> system.ClusterFile | None:
     return recorded if recorded is not None and recorded.is_joinable else None
 
 
-def _started(path: Path, regions: str, what: str, start: Start[T]) -> tuple[str, T]:
+def _start_cluster(path: Path, regions: str, what: str, start: Start[T]) -> tuple[str, T]:
     """Start a head node, or join the cluster at RAY_ADDRESS, and start raylite's actors in it.
 
     Return the cluster's address and the result of `start`. A head node that this function started is stopped after an
     error. If that does not happen, the next start stops its remaining processes.
     """
     existing = os.environ.get("RAY_ADDRESS")
-    names, places = parse(regions.split(",") if regions else DEFAULT)
+    names, region_locations = parse(regions.split(",") if regions else DEFAULT)
     with _warnings_printed(), steps(what) as step, ExitStack() as undo:
 
         def enter() -> ClusterFile:
@@ -311,11 +321,11 @@ def _started(path: Path, regions: str, what: str, start: Start[T]) -> tuple[str,
         def work(directory: DataDirectory) -> T:
             step("starting the followers, the registry and the routing actor")
             if existing is None:
-                return start(directory, names, places)
+                return start(directory, names, region_locations)
             with nodes.cluster_lock("the start of the system", limits.BOOTSTRAP_SECONDS):
-                return start(directory, names if regions else (), places)
+                return start(directory, names if regions else (), region_locations)
 
-        done = _within(path, enter, work)
+        done = _run_in_cluster(path, enter, work)
         undo.pop_all()
     return done
 
@@ -347,7 +357,7 @@ def _stop_and_forget(path: Path, cluster: ClusterFile) -> list[int]:
     return ended
 
 
-def _within(
+def _run_in_cluster(
     path: Path, enter: Callable[[], ClusterFile], work: Callable[[DataDirectory], T]
 ) -> tuple[str, T]:
     """Lock the data directory, join the cluster that `enter` returns, run `work`, and record the cluster's address.

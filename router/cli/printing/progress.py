@@ -62,7 +62,7 @@ def steps(title: str) -> Generator[Callable[[str], None]]:
 
 
 @contextmanager
-def moving(title: str) -> Generator[Callable[[Step], None]]:
+def transfer_progress(title: str) -> Generator[Callable[[Step], None]]:
     """Show a progress bar in bytes for each step of a transfer. Yield the function that reports progress."""
     columns = (
         SpinnerColumn(),
@@ -74,15 +74,15 @@ def moving(title: str) -> Generator[Callable[[Step], None]]:
     with Progress(*columns, console=problems, transient=True, disable=not problems.is_terminal) as progress:
         task = progress.add_task(escape(title), total=None)
 
-        def tell(step: Step) -> None:
+        def report_progress(step: Step) -> None:
             name = escape(f"{title}: {step.name}")
             progress.update(task, description=name, completed=step.done, total=step.total or None)
 
-        yield tell
+        yield report_progress
 
 
 @contextmanager
-def kept_from_others() -> Generator[None]:
+def reserve_stdout() -> Generator[None]:
     """Reserve standard output for `console`, and redirect all other output of this process to standard error."""
     console.file = sys.stdout
     try:

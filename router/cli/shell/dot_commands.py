@@ -23,7 +23,7 @@ from raylite.policies.errors import NotAllowed, ParameterError
 from raylite.policies.features.vectors import NOT_INTERNAL
 from raylite.policies.sql.tokens import statement_end
 from raylite.router.cli.printing.escaping import escape
-from raylite.router.cli.printing.progress import moving
+from raylite.router.cli.printing.progress import transfer_progress
 from raylite.router.cli.printing.rendering import MODES
 from raylite.router.cli.printing.wording import counted
 from raylite.router.cli.shell import printer
@@ -226,7 +226,7 @@ def _import(shell: Shell, *arguments: str) -> None:
         raise _wrong_arguments(".import")
     database, path = _outside_transaction(shell, ".import"), _path(operands[0])
     notes: Sequence[str] = ()
-    with shell.connection.if_interrupted(Interruption.UNKNOWN), moving("Importing") as progress:
+    with shell.connection.if_interrupted(Interruption.UNKNOWN), transfer_progress("Importing") as progress:
         if len(operands) == 1:
             imported = database.import_file(path, progress=progress)
             done = f"{counted(imported.changes, 'row')} changed"
@@ -247,7 +247,7 @@ def _dump(shell: Shell, *tables: str) -> None:
     database = _outside_transaction(shell, ".dump")
     with tempfile.TemporaryDirectory(prefix="raylite-") as folder:
         path = Path(folder, "dump.sql")
-        with moving(f"Exporting {database.name}") as progress:
+        with transfer_progress(f"Exporting {database.name}") as progress:
             database.export(path, tables=tables, progress=progress)
         with path.open(encoding="utf-8", newline="") as dump:
             while lines := dump.readlines(1 << 16):
@@ -258,7 +258,7 @@ def _dump(shell: Shell, *tables: str) -> None:
 def _backup(shell: Shell, file: str) -> None:
     """Save the database as a SQLite file."""
     database = _outside_transaction(shell, ".backup")
-    with moving(f"Exporting {database.name}") as progress:
+    with transfer_progress(f"Exporting {database.name}") as progress:
         database.export(_path(file), kind="sqlite", progress=progress)
 
 

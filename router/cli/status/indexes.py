@@ -22,45 +22,47 @@ _RANGE: Final = (
     apsw.SQLITE_INDEX_CONSTRAINT_GT, apsw.SQLITE_INDEX_CONSTRAINT_GE,
     apsw.SQLITE_INDEX_CONSTRAINT_LT, apsw.SQLITE_INDEX_CONSTRAINT_LE,
 )  # fmt: skip
-_COLUMNS: Final = 3
+_MAX_INDEX_COLUMNS: Final = 3
 """The most columns in a suggested index. More columns help little, and slow down every write."""
 
 
-class _Asked:
+class _RecordingModule:
     """A virtual table module that records the columns by which the query planner wants to search or sort."""
 
     def __init__(self) -> None:
-        self.wanted: dict[tuple[str, tuple[str, ...]], None] = {}
+        self.candidates: dict[tuple[str, tuple[str, ...]], None] = {}
         self._columns: dict[str, list[str]] = {}
 
     def Create(
         self, _connection: object, _module: str, _database: str, name: str, *columns: str
     ) -> tuple[str, Any]:
         """Declare a virtual table with these columns. SQLite calls this method."""
-        return f"CREATE TABLE x({', '.join(columns)})", _Table(self, name, [one[1:-1] for one in columns])
+        return f"CREATE TABLE x({', '.join(columns)})", _RecordingTable(
+            self, name, [one[1:-1] for one in columns]
+        )
 
     Connect = Create
 
 
-class _Table:
-    def __init__(self, asked: _Asked, name: str, columns: list[str]) -> None:
-        self._asked, self._name, self._columns = asked, name, columns
+class _RecordingTable:
+    def __init__(self, module: _RecordingModule, name: str, columns: list[str]) -> None:
+        self._recorder, self._name, self._columns = module, name, columns
 
-    def BestIndexObject(self, question: apsw.IndexInfo) -> bool:
+    def BestIndexObject(self, index_info: apsw.IndexInfo) -> bool:
         """Record the candidate indexes for a search that SQLite is planning."""
         usable = [
-            (question.get_aConstraint_iColumn(one), question.get_aConstraint_op(one))
-            for one in range(question.nConstraint)
-            if question.get_aConstraint_usable(one)
+            (index_info.get_aConstraint_iColumn(one), index_info.get_aConstraint_op(one))
+            for one in range(index_info.nConstraint)
+            if index_info.get_aConstraint_usable(one)
         ]
         equal = sorted({column for column, operator in usable if operator in _EQUAL and column >= 0})
         ranges = [column for column, operator in usable if operator in _RANGE and column >= 0][:1]
-        ordered = [question.get_aOrderBy_iColumn(one) for one in range(question.nOrderBy)]
+        ordered = [index_info.get_aOrderBy_iColumn(one) for one in range(index_info.nOrderBy)]
         for more in (ranges, ordered, []):
             columns = dict.fromkeys([*equal, *more])
             if columns and min(columns) >= 0:
-                names = tuple([self._columns[one] for one in columns][:_COLUMNS])
-                self._asked.wanted[self._name, names] = None
+                names = tuple([self._columns[one] for one in columns][:_MAX_INDEX_COLUMNS])
+                self._recorder.candidates[self._name, names] = None
         return True
 
     def Disconnect(self) -> None:
@@ -69,31 +71,31 @@ class _Table:
     Destroy = Disconnect
 
 
-def helping(texts: Iterable[str], schema: Sequence[tuple[str, str]]) -> Iterator[str]:
+def suggest_indexes(texts: Iterable[str], schema: Sequence[tuple[str, str]]) -> Iterator[str]:
     """Yield for each query a CREATE INDEX statement that SQLite would use, or "" if none is found.
 
     `schema` has the name and SQL of every schema object, in the order of creation.
     """
-    asked, made = _Asked(), apsw.Connection(":memory:")
-    made.create_module("asked", asked, use_bestindex_object=True)  # type: ignore[arg-type]  # only to be planned for
-    plain, watched = viewed(apsw.Connection(":memory:")), viewed(made)
+    module, made = _RecordingModule(), apsw.Connection(":memory:")
+    made.create_module("asked", module, use_bestindex_object=True)  # type: ignore[arg-type]  # only to be planned for
+    plain, recording = viewed(apsw.Connection(":memory:")), viewed(made)
     add_functions(plain)
-    add_functions(watched)
+    add_functions(recording)
     for name, sql in schema:
         with suppress(apsw.Error):  # a virtual table's shadow tables already exist
             plain.execute(sql)
             columns = [str(row[1]) for row in plain.execute("SELECT * FROM pragma_table_info(?)", (name,))]
             virtual = f"CREATE VIRTUAL TABLE {quoted(name)} USING asked({', '.join(map(quoted, columns))})"
-            watched.execute(virtual if " TABLE " in sql[:20].upper() else sql)
+            recording.execute(virtual if " TABLE " in sql[:20].upper() else sql)
     for text in texts:
-        asked.wanted.clear()
-        _plan(watched, text)
-        longest_first = sorted(asked.wanted, key=lambda one: -len(one[1]))
-        yield next((one for one in map(_statement, longest_first) if _is_used(plain, text, one)), "")
+        module.candidates.clear()
+        _plan(recording, text)
+        longest_first = sorted(module.candidates, key=lambda one: -len(one[1]))
+        yield next((one for one in map(_create_index_sql, longest_first) if _is_used(plain, text, one)), "")
 
 
-def _statement(wanted: tuple[str, tuple[str, ...]]) -> str:
-    table, columns = wanted
+def _create_index_sql(candidates: tuple[str, tuple[str, ...]]) -> str:
+    table, columns = candidates
     name = quoted("_".join([table, *columns]))
     return f"CREATE INDEX {name} ON {quoted(table)} ({', '.join(map(quoted, columns))})"
 

@@ -18,7 +18,7 @@ from raylite.policies.errors import Error
 from raylite.policies.query import OwnSql
 from raylite.policies.status import StatementTotals
 from raylite.router.cli.printing.wording import MEASURES
-from raylite.router.cli.status.indexes import helping
+from raylite.router.cli.status.indexes import suggest_indexes
 from raylite.router.client import api
 from raylite.router.client.database import DatabaseInfo, running_actors
 from raylite.router.client.sync import Database
@@ -44,17 +44,19 @@ class Insight(StatementTotals):
 def insights(name: str, by: str = MEASURES[0], count: int = 50) -> list[Insight]:
     """Return the database's most expensive queries, ranked by the measure `by`."""
     database = api.connect(name)
-    return explained(together(background.run(_tallies(database.info())), by, count), database)
+    return with_query_plans(
+        merge_statistics(background.run(_fetch_statistics(database.info())), by, count), database
+    )
 
 
-async def _tallies(info: DatabaseInfo) -> list[Mapping[str, StatementTotals]]:
+async def _fetch_statistics(info: DatabaseInfo) -> list[Mapping[str, StatementTotals]]:
     """Fetch the query statistics of the primary and of each replica that responds."""
     asked = [remote(Service, call, one).insights() for one in running_actors(info)]
     found = await asyncio.gather(*asked, return_exceptions=True)
     return [one for one in found if not isinstance(one, BaseException)]
 
 
-def together(copies: Iterable[Mapping[str, StatementTotals]], by: str, count: int) -> list[Insight]:
+def merge_statistics(copies: Iterable[Mapping[str, StatementTotals]], by: str, count: int) -> list[Insight]:
     """Merge the query statistics of the primary and the replicas, and return the top `count` by the measure `by`."""
     found: defaultdict[str, Insight] = defaultdict(Insight)
     for copy in copies:
@@ -69,13 +71,13 @@ def together(copies: Iterable[Mapping[str, StatementTotals]], by: str, count: in
     return sorted(found.values(), key=attrgetter(by), reverse=True)[:count]
 
 
-def explained(found: Iterable[Insight], database: Database) -> list[Insight]:
+def with_query_plans(found: Iterable[Insight], database: Database) -> list[Insight]:
     """Return the insights with their table scans and suggested indexes. A query that SQLite cannot plan gets none."""
     plans = [msgspec.structs.replace(one, scans=_scans(one.text, database)) for one in found]
     scanning = [one for one in plans if one.scans]
     if scanning:
         schema = [(str(name), str(sql)) for name, sql in database.prepare(OwnSql(_SCHEMA)).raw()]
-        for one, index in zip(scanning, helping([one.text for one in scanning], schema), strict=True):
+        for one, index in zip(scanning, suggest_indexes([one.text for one in scanning], schema), strict=True):
             one.index = index
     return plans
 

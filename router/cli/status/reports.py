@@ -20,7 +20,7 @@ from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.config import format_setting
 from raylite.policies.rebuilt import RebuiltDatabase
 from raylite.policies.status import ActorStatus, QueryInFlight
-from raylite.router.cli.lifecycle.cluster import Recovered, RecoveredDatabase
+from raylite.router.cli.lifecycle.cluster import RecoveredDatabase, RecoveredSystem
 from raylite.router.cli.printing.escaping import escape
 from raylite.router.cli.printing.output import in_words, label, print_json, table
 from raylite.router.cli.printing.progress import console
@@ -39,7 +39,7 @@ from raylite.router.cli.status.insights import Insight
 from raylite.router.cli.status.node_lines import node_lines
 from raylite.router.client.database import DatabaseInfo, info_of, running_actors
 
-_SHOWN = 200
+_SQL_CHARACTERS = 200
 """The characters of a statement that a terminal shows."""
 _LATER_WRITES_LOST: Final = "Any writes that were acknowledged after the recovered bookmark are lost."
 
@@ -149,7 +149,7 @@ def queries(found: Sequence[QueryInFlight], *, as_json: bool) -> None:
 def _statement(sql: str) -> str:
     """Return a statement on one line. Only a terminal gets a shortened one."""
     line = printable(sql)
-    return f"{line[:_SHOWN]}..." if console.is_terminal and len(line) > _SHOWN else line
+    return f"{line[:_SQL_CHARACTERS]}..." if console.is_terminal and len(line) > _SQL_CHARACTERS else line
 
 
 def system(found: SystemStatus, *, as_json: bool) -> None:
@@ -194,7 +194,7 @@ def replaced(found: Mapping[str, str], *, as_json: bool) -> None:
     table(rows, as_json=as_json, empty="No followers needed to be moved.")
 
 
-def recovered(found: Recovered, *, as_json: bool) -> None:
+def recovered(found: RecoveredSystem, *, as_json: bool) -> None:
     """Print the point up to which each database was recovered, and any databases that only cold storage has."""
     if as_json:
         print_json(msgspec.to_builtins(found))
@@ -229,16 +229,16 @@ def actors(
     `ACTOR_COLUMNS` explains the columns. A wide terminal also shows the node and uptime of each actor in `homes`, and
     the size of each primary's database.
     """
-    is_wide = bool(homes) and width >= _WIDE
+    is_wide = bool(homes) and width >= _WIDE_TERMINAL_WIDTH
     explained = [name.replace(" ", "\n") for name in ACTOR_COLUMNS]
-    names = ("actor", "region", "pid", "state", *explained, *(_MORE if is_wide else ()))
+    names = ("actor", "region", "pid", "state", *explained, *(_WIDE_COLUMNS if is_wide else ()))
     table = Table(box=None, pad_edge=False, padding=(0, 1, 0, 0), header_style="bold")
     for name in names:
         table.add_column(name, overflow="fold", no_wrap=name != "actor")
     for one in statuses:
         state = counted(one.databases, "guest") if one.role == "host" else one.state
         cells = [
-            one.actor, one.region, str(one.pid), state, _short(one.bookmark),
+            one.actor, one.region, str(one.pid), state, _short_bookmark(one.bookmark),
             _lag(one.lag_ms), f"{one.wal_bytes / 1e6:.1f}" if one.bookmark or one.wal_bytes else "",
             f"{one.answering}/{one.needed}" if one.needed else "",
         ]  # fmt: skip
@@ -252,8 +252,8 @@ def actors(
     return Group(*(Text(line, style="red") for line in trouble), table)
 
 
-_MORE = ("node", "uptime", "size")
-_WIDE = 110
+_WIDE_COLUMNS = ("node", "uptime", "size")
+_WIDE_TERMINAL_WIDTH = 110
 _PRECISE_LAG_MS = 1000
 """A longer lag is shown without decimals, so that the table fits 80 columns."""
 
@@ -264,7 +264,7 @@ def _lag(milliseconds: float | None) -> str:
     return f"{milliseconds:.1f}" if milliseconds < _PRECISE_LAG_MS else f"{milliseconds:.0f}"
 
 
-def _short(bookmark: str) -> str:
+def _short_bookmark(bookmark: str) -> str:
     if not bookmark:
         return ""
     place = Bookmark.parse(bookmark)

@@ -28,7 +28,7 @@ from raylite.router.cli.status.keyboard import quit_key
 if TYPE_CHECKING:
     from raylite.router.cli.session import SystemStatus
 
-_FRAME = 7
+_FIXED_LINES = 7
 """The number of screen lines that show neither a database nor a problem."""
 _NOTE_WIDTH = 80
 """Notes are wrapped to a fixed width, so that their number of lines does not depend on the terminal."""
@@ -52,7 +52,7 @@ _HEADERS: Final = (
 )  # fmt: skip
 
 
-class Rate(msgspec.Struct, frozen=True):
+class ActorRates(msgspec.Struct, frozen=True):
     """The work per second of one primary, replica or host.
 
     Attributes:
@@ -73,11 +73,11 @@ class Rate(msgspec.Struct, frozen=True):
     host: str = ""
 
 
-class Load(msgspec.Struct):
+class DatabaseLoad(msgspec.Struct):
     """The work per second of one database, summed over its primary and replicas.
 
     Attributes:
-        near: The fraction of the queries that replicas served.
+        replica_share: The fraction of the queries that replicas served.
         seconds: The mean latency of a query.
         lag_ms: The lag of the slowest replica.
         host: The host of the primary, if the primary is a guest.
@@ -86,7 +86,7 @@ class Load(msgspec.Struct):
     database: str
     region: str = ""
     queries: float = 0.0
-    near: float = 0.0
+    replica_share: float = 0.0
     seconds: float = 0.0
     read: float = 0.0
     written: float = 0.0
@@ -95,12 +95,12 @@ class Load(msgspec.Struct):
     host: str = ""
 
 
-def rates(
+def actor_rates(
     before: Iterable[ActorStatus], now: Iterable[ActorStatus], elapsed: float, host: str = ""
-) -> list[Rate]:
+) -> list[ActorRates]:
     """Return the rates of all primaries, replicas and hosts. A process that is missing from `before` starts at zero."""
     earlier = {(one.actor, one.pid): one.work for one in before}
-    found: list[Rate] = []
+    found: list[ActorRates] = []
     for one in now:
         if one.role in ("primary", "replica", "host") and one.actor != REGISTRY:
             old, new = earlier.get((one.actor, one.pid), one.work), one.work
@@ -115,33 +115,33 @@ def rates(
             queries, seconds, read, written, failed = (max(0, count) / elapsed for count in did)
             name, lag_ms = one.actor if one.role == "host" else database_of(one.actor), one.lag_ms or 0.0
             found.append(
-                Rate(name, one.region, one.role, queries, seconds, read, written, failed, lag_ms, host)
+                ActorRates(name, one.region, one.role, queries, seconds, read, written, failed, lag_ms, host)
             )
     return found
 
 
-def system_rates(before: SystemStatus, now: SystemStatus, elapsed: float) -> list[Rate]:
+def system_rates(before: SystemStatus, now: SystemStatus, elapsed: float) -> list[ActorRates]:
     """Return the rates of the dedicated actors, the hosts and the sampled guests."""
     everything = chain(now.actors, *now.guests.values())  # a guest's primary may run in a different host
     current = {(one.actor, one.pid): one for one in with_current_lag(everything)}
-    found = rates(before.actors, (current[one.actor, one.pid] for one in now.actors), elapsed)
+    found = actor_rates(before.actors, (current[one.actor, one.pid] for one in now.actors), elapsed)
     for host, guests in now.guests.items():
-        found += rates(
+        found += actor_rates(
             before.guests.get(host, ()), (current[one.actor, one.pid] for one in guests), elapsed, host
         )
     return found
 
 
-def total_queries(found: Iterable[Rate]) -> float:
+def total_queries(found: Iterable[ActorRates]) -> float:
     """Return the queries per second of the whole system. A guest's queries count once, as its host's."""
     return sum(one.queries for one in found if not one.host)
 
 
-def loads(found: Iterable[Rate]) -> list[Load]:
+def database_loads(found: Iterable[ActorRates]) -> list[DatabaseLoad]:
     """Sum the rates of each database, and return the busiest database first."""
-    together: dict[str, Load] = {}
+    by_database: dict[str, DatabaseLoad] = {}
     for one in found:
-        load = together.setdefault(one.database, Load(one.database))
+        load = by_database.setdefault(one.database, DatabaseLoad(one.database))
         load.queries += one.queries
         load.seconds += one.seconds
         load.read += one.read
@@ -149,17 +149,17 @@ def loads(found: Iterable[Rate]) -> list[Load]:
         load.failed += one.failed
         load.lag_ms = max(load.lag_ms, one.lag_ms)
         if one.role == "replica":
-            load.near += one.queries
+            load.replica_share += one.queries
         else:
             load.region, load.host = one.region, one.host
-    for load in together.values():
+    for load in by_database.values():
         if load.queries:
-            load.near, load.seconds = load.near / load.queries, load.seconds / load.queries
-    return sorted(together.values(), key=lambda one: (-one.queries, one.database))
+            load.replica_share, load.seconds = load.replica_share / load.queries, load.seconds / load.queries
+    return sorted(by_database.values(), key=lambda one: (-one.queries, one.database))
 
 
-def shown(
-    system: SystemStatus, busiest: list[Load], height: int, total: float = 0.0, pattern: str = ""
+def render_top(
+    system: SystemStatus, busiest: list[DatabaseLoad], height: int, total: float = 0.0, pattern: str = ""
 ) -> RenderableType:
     """Render the problems, the hosts and as many matching databases as fit. `total` is in queries per second."""
     trouble = [not_responding(one, system.starting) for one in system.missing]
@@ -170,15 +170,15 @@ def shown(
     table.add_column("primary", no_wrap=True)
     for name in _HEADERS:
         table.add_column(name, justify="right", no_wrap=True)
-    room = max(1, height - _FRAME - len(lines))
-    hosts = [one for one in busiest if one.database.startswith(HOST_PREFIX)][: room // 2]
+    free_rows = max(1, height - _FIXED_LINES - len(lines))
+    hosts = [one for one in busiest if one.database.startswith(HOST_PREFIX)][: free_rows // 2]
     databases = [
         one for one in busiest if not one.database.startswith(HOST_PREFIX) and matches(one.database, pattern)
     ]
-    for one in (*hosts, *databases)[:room]:
-        near = "" if one in hosts else f"{one.near:.0%}"
+    for one in (*hosts, *databases)[:free_rows]:
+        replica_share = "" if one in hosts else f"{one.replica_share:.0%}"
         table.add_row(
-            one.database, one.host or one.region, f"{one.queries:.1f}", near, f"{1000 * one.seconds:.2f}",
+            one.database, one.host or one.region, f"{one.queries:.1f}", replica_share, f"{1000 * one.seconds:.2f}",
             f"{one.read:.0f}", f"{one.written:.0f}", f"{one.failed:.1f}", f"{one.lag_ms:.1f}",
         )  # fmt: skip
     inventory = f"{counted(system.databases, 'database')} ({system.asleep:,} hibernating)"
@@ -191,9 +191,9 @@ def _line(text: str, style: str = "") -> Text:
     return Text(text, style, overflow="ellipsis", no_wrap=True)
 
 
-def watch(ask: Callable[[], SystemStatus], seconds: float, pattern: str = "") -> None:
+def watch(fetch_status: Callable[[], SystemStatus], seconds: float, pattern: str = "") -> None:
     """Redraw the view until the user presses `q` or Ctrl-C. If the output is not a terminal, print it once."""
-    before, began = ask(), time.monotonic()
+    before, began = fetch_status(), time.monotonic()
     with (
         suppress(KeyboardInterrupt),
         quit_key(sys.stdin if console.is_terminal else None) as wait_for_quit,
@@ -201,14 +201,17 @@ def watch(ask: Callable[[], SystemStatus], seconds: float, pattern: str = "") ->
     ):
         while not wait_for_quit(seconds):
             try:
-                now, at = ask(), time.monotonic()
+                now, at = fetch_status(), time.monotonic()
             except Error as error:  # for example, the registry is failing over
                 if not console.is_terminal:
                     raise
                 live.update(Text(str(error), "red"), refresh=True)
                 continue
             found = system_rates(before, now, at - began)
-            live.update(shown(now, loads(found), console.height, total_queries(found), pattern), refresh=True)
+            live.update(
+                render_top(now, database_loads(found), console.height, total_queries(found), pattern),
+                refresh=True,
+            )
             if not console.is_terminal:
                 return
             before, began = now, at

@@ -17,7 +17,7 @@ from typing import BinaryIO, Final
 from nicegui import ui
 from starlette.responses import PlainTextResponse, Response, StreamingResponse
 
-from raylite.router.cli.ui.parts import tried
+from raylite.router.cli.ui.parts import run_or_notify
 from raylite.router.features.files.tables.writers import CsvWriter, JsonWriter, Rows, Writer
 
 ROUTE: Final = "/download/{token}"
@@ -37,7 +37,7 @@ class Downloads:
 
     async def offer(self, filename: str, write: Callable[[Path], object]) -> None:
         """Write a file on another thread, and make the browser download it. Show an error on the page."""
-        file = await tried(partial(_written, filename.rpartition(".")[2], write))
+        file = await run_or_notify(partial(_write_temporary, filename.rpartition(".")[2], write))
         if file is None:
             return
         if len(self._files) >= WAITING_FILES:
@@ -54,7 +54,7 @@ class Downloads:
         return StreamingResponse(_chunks(file), media_type="application/octet-stream")
 
 
-def _written(suffix: str, write: Callable[[Path], object]) -> BinaryIO:
+def _write_temporary(suffix: str, write: Callable[[Path], object]) -> BinaryIO:
     with TemporaryDirectory(prefix="raylite-") as folder:
         path = Path(folder, f"download.{suffix}")
         write(path)

@@ -17,19 +17,28 @@ from raylite.policies.regions import Regions
 from raylite.policies.status import ActorStatus
 from raylite.router.cli.dataset import cities
 from raylite.router.cli.printing.wording import tolerance_summary
-from raylite.router.cli.status.top import Load, Rate, total_queries
+from raylite.router.cli.status.top import ActorRates, DatabaseLoad, total_queries
 from raylite.router.cli.ui.downloads import Downloads
 from raylite.router.cli.ui.grids import STYLE, Grid, number_column, text_column
-from raylite.router.cli.ui.parts import FIELD, GRAY, draw, figure, frame, lines, show_problems, toolbar
+from raylite.router.cli.ui.parts import (
+    FIELD,
+    GRAY,
+    figure,
+    frame,
+    line_chart,
+    show_problems,
+    toolbar,
+    update_chart,
+)
 from raylite.router.cli.ui.queries_tab import QueriesTab
 from raylite.router.cli.ui.schema_tab import SchemaTab
 from raylite.router.cli.ui.sql_tab import SqlTab
 from raylite.router.cli.ui.tables_tab import TablesTab
 from raylite.router.cli.ui.time_travel_tab import TimeTravelTab
-from raylite.router.cli.ui.watched import Watched
+from raylite.router.cli.ui.watched import SystemMonitor
 from raylite.router.client.sync import Database
 
-_EVERY: Final = 2.0
+_REFRESH_SECONDS: Final = 2.0
 _PANEL: Final = "w-full flex-1 gap-2"
 
 
@@ -42,37 +51,44 @@ class Pages:
     """The pages of the web UI. `connect` opens a database by name, and `regions` has the system's regions."""
 
     def __init__(
-        self, watched: Watched, connect: Callable[[str], Database], regions: Regions, downloads: Downloads
+        self,
+        monitor: SystemMonitor,
+        connect: Callable[[str], Database],
+        regions: Regions,
+        downloads: Downloads,
     ) -> None:
         self._downloads = downloads
         ui.add_css(STYLE, shared=True)
-        self._watched, self._connect, self._regions = watched, connect, regions
+        self._monitor, self._connect, self._regions = monitor, connect, regions
         ui.page("/", title="raylite")(self.overview)
         ui.page("/database/{name}", title="raylite", response_timeout=limits.START_SECONDS)(self.database)
 
     def overview(self) -> None:
         """Build the page that lists all databases, busiest first."""
-        watched = self._watched
+        monitor = self._monitor
         frame("")
         figures, problems = ui.row().classes("w-full gap-8"), ui.column().classes("w-full gap-1 empty:hidden")
         tolerance = ui.label().classes("text-sm")
-        chart = ui.echart(lines("Queries per second, by region", {})).classes("w-full h-48")
+        chart = ui.echart(line_chart("Queries per second, by region", {})).classes("w-full h-48")
         self._list()
 
         def show() -> None:
-            show_problems(problems, watched.problems)
+            show_problems(problems, monitor.problems)
             figures.clear()
             with figures:
-                total = total_queries(watched.looks[-1].rates if watched.looks else ())
+                total = total_queries(monitor.samples[-1].rates if monitor.samples else ())
                 figure(f"{total:,.0f}", "queries per second")
-                figure(f"{watched.status.databases:,}", "databases")
-                figure(f"{watched.status.hosted:,}", "in hosts")
-                figure(f"{watched.status.asleep:,}", "hibernating")
-            if watched.status.actors:  # there are none until the first status arrives
-                tolerance.set_text(tolerance_summary(watched.status.tolerated_nodes, watched.status.head))
-            draw(chart, lines("Queries per second, by region", watched.series("", lambda one: one.queries)))
+                figure(f"{monitor.status.databases:,}", "databases")
+                figure(f"{monitor.status.hosted:,}", "in hosts")
+                figure(f"{monitor.status.asleep:,}", "hibernating")
+            if monitor.status.actors:  # there are none until the first status arrives
+                tolerance.set_text(tolerance_summary(monitor.status.tolerated_nodes, monitor.status.head))
+            update_chart(
+                chart,
+                line_chart("Queries per second, by region", monitor.series("", lambda one: one.queries)),
+            )
 
-        ui.timer(_EVERY, show)
+        ui.timer(_REFRESH_SECONDS, show)
 
     def _list(self) -> None:
         """Add the searchable list of databases, which shows one page at a time."""
@@ -80,19 +96,19 @@ class Pages:
             search = ui.input("Find a database").props(f"{FIELD} clearable debounce=300").classes("w-64")
             ui.space()
             previous, following = (ui.button(title).props("flat no-caps") for title in ("Previous", "Next"))
-        grid = Grid(LOADS, rowClass="cursor-pointer", **{":getRowId": "p => p.data.database"})
+        grid = Grid(LOAD_GRID_COLUMNS, rowClass="cursor-pointer", **{":getRowId": "p => p.data.database"})
         starts, next_after = [""], ""  # the name after which each page up to the shown one starts
 
         async def show() -> None:
             nonlocal next_after
             wanted = search.value or "", starts[-1]
-            listing = await self._watched.listing(*wanted)
+            listing = await self._monitor.listing(*wanted)
             if wanted != (search.value or "", starts[-1]):  # a newer request is running
                 return
             next_after = listing.next_after
             previous.set_enabled(len(starts) > 1)
             following.set_enabled(bool(next_after))
-            grid.set_rows([_shown(load, place) for load, place in listing.rows])
+            grid.set_rows([_load_row(load, place) for load, place in listing.rows])
 
         async def go_to(pages: list[str]) -> None:
             nonlocal next_after
@@ -103,7 +119,7 @@ class Pages:
         previous.on_click(lambda: go_to(starts[:-1]))
         following.on_click(lambda: go_to([*starts, next_after]) if next_after else None)
         grid.element.on("cellClicked", lambda event: ui.navigate.to(f"/database/{event.args['rowId']}"))
-        ui.timer(_EVERY, show)
+        ui.timer(_REFRESH_SECONDS, show)
 
     async def database(self, name: str) -> None:
         """Build the page of one database."""
@@ -126,13 +142,13 @@ class Pages:
         _add_tabs(header, panels, makers)
 
     def _copies(self, name: str, panel: ui.column) -> None:
-        watched = self._watched
+        monitor = self._monitor
         problems = ui.column().classes("w-full gap-1 empty:hidden")
         with ui.row().classes("w-full items-stretch"):
             world = ui.echart(self._map([])).classes("flex-1 self-center h-48 min-w-[18rem]")
             with ui.column().classes("flex-[2.6] min-w-[18rem]"):
-                grid = Grid(COPIES, **{":getRowId": "p => p.data.actor"})
-        charts: dict[str, Callable[[Rate], float]] = {
+                grid = Grid(COPY_GRID_COLUMNS, **{":getRowId": "p => p.data.actor"})
+        charts: dict[str, Callable[[ActorRates], float]] = {
             "Queries per second": lambda one: one.queries,
             "Mean latency (ms)": lambda one: 1000 * one.seconds / one.queries if one.queries else 0.0,
             "Rows read per second": lambda one: one.read,
@@ -140,21 +156,21 @@ class Pages:
         }
         with ui.element().classes("w-full flex-1 grid grid-cols-1 md:grid-cols-2 gap-4"):
             drawn = {
-                title: ui.echart(lines(title, {})).classes("h-full min-h-[13rem] [contain:size]")
+                title: ui.echart(line_chart(title, {})).classes("h-full min-h-[13rem] [contain:size]")
                 for title in charts
             }
 
         def show() -> None:
-            copies = watched.copies(name)
+            copies = monitor.copies(name)
             if not panel.visible:
                 return
             show_problems(problems, [f"{one.actor}: {problem}" for one in copies for problem in one.problems])
-            draw(world, self._map(copies))
+            update_chart(world, self._map(copies))
             grid.set_rows([_copy_row(one) for one in copies])
             for title, value in charts.items():
-                draw(drawn[title], lines(title, watched.series(name, value)))
+                update_chart(drawn[title], line_chart(title, monitor.series(name, value)))
 
-        ui.timer(_EVERY, show)
+        ui.timer(_REFRESH_SECONDS, show)
 
     def _map(self, copies: Sequence[ActorStatus]) -> dict[str, Any]:
         """Return the chart options for a world map, drawn from city locations, that marks the primary and replicas."""
@@ -184,7 +200,7 @@ class Pages:
 WORLD: Final = [[round(one[4], 1), round(one[3], 1)] for one in cities()]
 
 
-LOADS: Final = (
+LOAD_GRID_COLUMNS: Final = (
     text_column("database", "database", flex=2, minWidth=160),
     text_column("region", "primary region", minWidth=140),
     text_column("place", "runs in"),
@@ -196,7 +212,7 @@ LOADS: Final = (
     number_column("failed", "failed/s"),
     number_column("lag", "max lag (ms)"),
 )
-COPIES: Final = (
+COPY_GRID_COLUMNS: Final = (
     text_column("role", "role", minWidth=90),
     text_column("region", "region", minWidth=90),
     text_column("state", "state"),
@@ -235,9 +251,9 @@ def _copy_row(one: ActorStatus) -> dict[str, object]:
     }  # fmt: skip
 
 
-def _shown(one: Load, place: str) -> dict[str, object]:
+def _load_row(one: DatabaseLoad, place: str) -> dict[str, object]:
     return {
         "database": one.database, "region": one.region, "place": place, "queries": round(one.queries, 1),
-        "near": round(100 * one.near), "ms": round(1000 * one.seconds, 2), "read": round(one.read),
+        "near": round(100 * one.replica_share), "ms": round(1000 * one.seconds, 2), "read": round(one.read),
         "written": round(one.written), "failed": round(one.failed, 1), "lag": round(one.lag_ms, 1),
     }  # fmt: skip

@@ -60,7 +60,7 @@ def show_problems(place: ui.column, problems: Sequence[str]) -> None:
             ui.label(one).classes("w-full rounded px-3 py-1 bg-negative text-white")
 
 
-def lines(title: str, series: dict[str, list[tuple[float, float]]]) -> dict[str, Any]:
+def line_chart(title: str, series: dict[str, list[tuple[float, float]]]) -> dict[str, Any]:
     """Return the options of a line chart over time. `series` has the points of each line, by name."""
     line = {"type": "line", "showSymbol": False}
     return {
@@ -81,7 +81,7 @@ def lines(title: str, series: dict[str, list[tuple[float, float]]]) -> dict[str,
     }
 
 
-def draw(chart: ui.echart, options: dict[str, Any]) -> None:
+def update_chart(chart: ui.echart, options: dict[str, Any]) -> None:
     """Update a chart if its options have changed."""
     if chart.options == options:  # the map has thousands of points, and rarely changes
         return
@@ -90,7 +90,7 @@ def draw(chart: ui.echart, options: dict[str, Any]) -> None:
     chart.update()
 
 
-async def tried(work: Callable[[], T]) -> T | None:
+async def run_or_notify(work: Callable[[], T]) -> T | None:
     """Run a function on another thread and return its result. After an error, show the error and return None."""
     try:
         return await asyncio.to_thread(work)

@@ -10,7 +10,7 @@ from typing import Final
 
 from raylite.router.cli.status.insights import insights
 from raylite.router.cli.ui.grids import Grid, number_column, text_column
-from raylite.router.cli.ui.parts import action, toolbar, tried
+from raylite.router.cli.ui.parts import action, run_or_notify, toolbar
 from raylite.router.cli.ui.table_sql import OWN_QUERY
 
 _COLUMNS: Final = (
@@ -43,7 +43,7 @@ class QueriesTab:
                     "slowest": round(one.slowest_ms, 2), "read": one.rows_read, "written": one.rows_written,
                     "scans": ", ".join(one.scans), "index": one.index,
                 }
-                for one in await tried(partial(insights, self._name)) or ()
+                for one in await run_or_notify(partial(insights, self._name)) or ()
                 if not one.text.startswith(OWN_QUERY)
             ]
         )  # fmt: skip

@@ -14,7 +14,7 @@ from nicegui import ui
 from raylite.policies.features.vectors import NOT_INTERNAL
 from raylite.router.cli.ui.downloads import Downloads, download_button
 from raylite.router.cli.ui.grids import Grid, text_column
-from raylite.router.cli.ui.parts import action, table_select, toolbar, tried
+from raylite.router.cli.ui.parts import action, run_or_notify, table_select, toolbar
 from raylite.router.cli.ui.table_sql import Column, Source, Sql, describe, fetch, list_tables
 from raylite.router.client.sync import Database
 
@@ -76,7 +76,7 @@ class SchemaTab:
 
     async def refresh(self) -> None:
         """Read the list of tables and the chosen table's schema again."""
-        if (tables := await tried(partial(list_tables, self._database))) is None:
+        if (tables := await run_or_notify(partial(list_tables, self._database))) is None:
             return
         chosen = self._choice.value
         self._choice.set_options([*tables], value=chosen if chosen in tables else next(iter(tables), None))
@@ -85,7 +85,7 @@ class SchemaTab:
 
     async def _show(self) -> None:
         name = self._choice.value
-        schema = None if name is None else await tried(partial(read_schema, self._database, name))
+        schema = None if name is None else await run_or_notify(partial(read_schema, self._database, name))
         if name == self._choice.value:
             self._grid.set_rows(schema.columns if schema else ())
             self._sql.text = schema.sql if schema else ""

@@ -23,7 +23,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from raylite.router.cli.session import CliSession
 from raylite.router.cli.ui.downloads import ROUTE, Downloads
 from raylite.router.cli.ui.pages import Pages
-from raylite.router.cli.ui.watched import Watched
+from raylite.router.cli.ui.watched import SystemMonitor
 from raylite.router.client import api
 
 COOKIE: Final = "raylite-ui"
@@ -31,7 +31,7 @@ RECONNECT_SECONDS: Final = 60.0
 """A browser that is silent for longer reloads the page, which discards its filters and the text in the SQL editor."""
 
 
-class Locked:
+class KeyMiddleware:
     """ASGI middleware that requires the secret key: first in the URL, then in a cookie that other sites cannot use."""
 
     def __init__(self, app: ASGIApp, key: str) -> None:
@@ -60,26 +60,26 @@ class Locked:
             await send({"type": "websocket.close", "code": 1008})
 
 
-def application(watched: Watched, key: str) -> FastAPI:
+def application(monitor: SystemMonitor, key: str) -> FastAPI:
     """Return the ASGI application of the web pages, protected by this key."""
     app = FastAPI(openapi_url=None)
     downloads = Downloads()
     app.add_api_route(ROUTE, downloads.send)
-    Pages(watched, api.connect, api.settings().regions, downloads)
+    Pages(monitor, api.connect, api.settings().regions, downloads)
     ui.run_with(app, title="raylite", show_welcome_message=False, reconnect_timeout=RECONNECT_SECONDS)
-    app.add_middleware(Locked, key=key)
+    app.add_middleware(KeyMiddleware, key=key)
     return app
 
 
 def serve(session: CliSession, host: str, port: int, ready: Callable[[str], None]) -> None:
     """Serve the web pages until Ctrl-C. `ready` is called with the URL to open."""
-    watched, key = Watched(partial(session.activity, ""), session.page), secrets.token_urlsafe(16)
-    app = application(watched, key)
+    monitor, key = SystemMonitor(partial(session.activity, ""), session.page), secrets.token_urlsafe(16)
+    app = application(monitor, key)
     listener = socket.create_server((host, port))
     server = uvicorn.Server(uvicorn.Config(app, log_level="warning"))
 
     async def run() -> None:
-        watching = asyncio.create_task(watched.run())
+        watching = asyncio.create_task(monitor.run())
         ready(f"http://{host}:{listener.getsockname()[1]}/?key={key}")
         try:
             await server.serve(sockets=[listener])

@@ -103,7 +103,9 @@ class Table:
 
     def page(self, filters: Sequence[Filter], sort: Sort | None, limit: int, offset: int) -> Sql:
         """Select the key and then the columns of some rows. Long values are cut just beyond what a cell shows."""
-        text, params = self._select([*map(_qualified, self.key), *map(_shown, self.columns)], filters, sort)
+        text, params = self._select(
+            [*map(_qualified, self.key), *map(_cell_expression, self.columns)], filters, sort
+        )
         return Sql(f"{text} LIMIT ? OFFSET ?", (*params, limit, offset))
 
     def rows(self, filters: Sequence[Filter] = (), sort: Sort | None = None) -> Sql:
@@ -167,7 +169,7 @@ class Table:
             else:
                 marks.append(mark)
                 params.append(value)
-        shown = ", ".join(_shown(column) for column, _ in compared)
+        shown = ", ".join(_cell_expression(column) for column, _ in compared)
         return Sql(f"{self._by_key()} AND ({shown}) IS ({', '.join(marks)})", params)
 
     def _by_key(self) -> str:
@@ -184,7 +186,7 @@ def _qualified(column: str) -> str:
     return f"t.{quoted(column)}"
 
 
-def _shown(column: Column) -> str:
+def _cell_expression(column: Column) -> str:
     name = _qualified(column.name)
     return f"CASE WHEN octet_length({name}) > {SHOWN_LENGTH} THEN {_shortened(name)} ELSE {name} END"
 

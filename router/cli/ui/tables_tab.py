@@ -22,7 +22,7 @@ from raylite.router.cli.ui.dialogs import ask_for_row, confirm
 from raylite.router.cli.ui.downloads import FORMATS, Downloads, download_button, write_rows
 from raylite.router.cli.ui.filter_bar import FilterBar
 from raylite.router.cli.ui.grids import PAGE_ROWS, DataGrid, Pager
-from raylite.router.cli.ui.parts import FIELD, action, show_problems, table_select, toolbar, tried
+from raylite.router.cli.ui.parts import FIELD, action, run_or_notify, show_problems, table_select, toolbar
 from raylite.router.cli.ui.table_sql import OWN_QUERY, Sort, Source, Sql, Table, describe, fetch, list_tables
 from raylite.router.cli.ui.values import INPUT_HINT, editable_text, parse
 from raylite.router.client.sync import Database, Past
@@ -220,7 +220,7 @@ class TablesTab:
     async def _write(self, statements: Sequence[Sql]) -> int | None:
         """Return the number of changes, or None after showing an error."""
         async with self._lock:
-            return await tried(partial(self._apply, statements))
+            return await run_or_notify(partial(self._apply, statements))
 
     def _apply(self, statements: Sequence[Sql]) -> int:
         """Run statements in one transaction, and return the number of changes."""

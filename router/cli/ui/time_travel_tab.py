@@ -14,7 +14,7 @@ from raylite.router.cli.printing.wording import counted
 from raylite.router.cli.ui.dialogs import ask_for_text, confirm
 from raylite.router.cli.ui.difference import COMPARED_ROWS, compare
 from raylite.router.cli.ui.downloads import Downloads
-from raylite.router.cli.ui.parts import FIELD, action, table_select, toolbar, tried
+from raylite.router.cli.ui.parts import FIELD, action, run_or_notify, table_select, toolbar
 from raylite.router.cli.ui.result_view import ResultView
 from raylite.router.cli.ui.table_sql import list_tables
 from raylite.router.client.moments import as_text, describe
@@ -46,10 +46,10 @@ class TimeTravelTab:
 
     async def refresh(self) -> None:
         """Read the tables and the range of restore points again."""
-        found = await tried(partial(list_tables, self._database)) or {}
+        found = await run_or_notify(partial(list_tables, self._database)) or {}
         names, chosen = [name for name, kind in found.items() if kind != "view"], self._choice.value
         self._choice.set_options(names, value=chosen if chosen in names else next(iter(names), None))
-        if (span := await tried(self._database.span)) is None:
+        if (span := await run_or_notify(self._database.span)) is None:
             return
         self._span.text = f"Restore points range from {as_text(span.oldest_us)} to {as_text(span.newest_us)}."
         # Rounding up keeps the first and the last entry within the slider's milliseconds.
@@ -72,7 +72,7 @@ class TimeTravelTab:
         self._view.show((), ())
         if (
             name is None
-            or (found := await tried(lambda: compare(database.at(point), database, name))) is None
+            or (found := await run_or_notify(lambda: compare(database.at(point), database, name))) is None
         ):
             return
         counts = Counter(row[0] for row in found.rows)
@@ -85,7 +85,7 @@ class TimeTravelTab:
 
     async def _fork(self) -> None:
         name = await ask_for_text("Name of the new database", "Fork")
-        if name and (fork := await tried(partial(self._database.fork, name, self._point))):
+        if name and (fork := await run_or_notify(partial(self._database.fork, name, self._point))):
             ui.navigate.to(f"/database/{fork.name}")
 
     async def _restore(self) -> None:
@@ -95,11 +95,11 @@ class TimeTravelTab:
         await self._restore_to(self._undo_bookmark)
 
     async def _restore_to(self, point: str) -> None:
-        if (understood := await tried(partial(describe, point))) is None:
+        if (understood := await run_or_notify(partial(describe, point))) is None:
             return
         question = f"Restore all tables of {self._database.name} to {understood}? You can undo the restore."
         if await confirm(question, "Restore") and (
-            done := await tried(partial(self._database.restore, point))
+            done := await run_or_notify(partial(self._database.restore, point))
         ):
             self._undo_bookmark, self._restored.visible, self._summary.text = done.undo, True, ""
             self._undo_label.text = (

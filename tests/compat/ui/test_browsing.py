@@ -17,7 +17,7 @@ import raylite
 from raylite.actors.ports.listing import fetch_page
 from raylite.router.cli.session import SystemStatus
 from raylite.router.cli.ui.serving import application
-from raylite.router.cli.ui.watched import Watched
+from raylite.router.cli.ui.watched import SystemMonitor
 from raylite.router.client.process import process
 from raylite.router.execution.background import background
 
@@ -47,17 +47,17 @@ def address():
     with raylite.local(), patch("raylite.router.cli.status.insights.call", process.peers.call):
         shop = raylite.connect("shop", create=True)
         shop.exec(SHOP)
-        watched = Watched(
+        monitor = SystemMonitor(
             lambda _: SystemStatus(deepcopy(shop.info().actors), (), 0),
             lambda pattern, limit, after: background.run(
                 fetch_page(process.peers.call, pattern, after=after, limit=limit)
             ),
         )
-        server = uvicorn.Server(uvicorn.Config(application(watched, "key"), log_level="warning"))
+        server = uvicorn.Server(uvicorn.Config(application(monitor, "key"), log_level="warning"))
         listener = socket.create_server(("127.0.0.1", 0))
 
         async def serve():
-            watching = asyncio.create_task(watched.run())
+            watching = asyncio.create_task(monitor.run())
             await server.serve(sockets=[listener])
             watching.cancel()
 

@@ -637,7 +637,7 @@ def test_many_rows_that_a_signal_interrupts_leave_no_transaction_open(
 ) -> None:
     monkeypatch.setattr(limits, "MANY_ROWS", 2)
     connection.isolation_level = None
-    asked = dbapi.Connection._ask  # pyright: ignore[reportPrivateUsage]
+    asked = dbapi.Connection._run_statements  # pyright: ignore[reportPrivateUsage]
     texts = list[str]()
 
     def ask(self: dbapi.Connection, *options: Any) -> Any:
@@ -646,7 +646,7 @@ def test_many_rows_that_a_signal_interrupts_leave_no_transaction_open(
             raise KeyboardInterrupt
         return asked(self, *options)
 
-    monkeypatch.setattr(dbapi.Connection, "_ask", ask)
+    monkeypatch.setattr(dbapi.Connection, "_run_statements", ask)
     with pytest.raises(KeyboardInterrupt):
         connection.executemany("INSERT INTO t VALUES (?, 0)", [(number,) for number in range(6)])
     assert not connection.in_transaction

@@ -35,14 +35,14 @@ def connection(database: Database) -> Iterator[dbapi.Connection]:
 def chunks(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """The number of rows in each chunk that `executemany` has sent."""
     sizes: list[int] = []
-    ask = dbapi.Connection._ask
+    ask = dbapi.Connection._run_statements
 
     def record(self: dbapi.Connection, texts: list[Statement], mode: Mode, word: str) -> Any:
         if mode is Mode.MANY:
             sizes.append(len(texts[0].rows))
         return ask(self, texts, mode, word)
 
-    monkeypatch.setattr(dbapi.Connection, "_ask", record)
+    monkeypatch.setattr(dbapi.Connection, "_run_statements", record)
     monkeypatch.setattr(limits, "MANY_CHUNK_BYTES", 3000)
     return sizes
 
@@ -82,13 +82,13 @@ def test_other_threads_do_not_join_the_transaction_of_autocommitted_chunks(
     connection: dbapi.Connection, chunks: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A failed chunk would roll back the writes of those threads, which were reported as committed."""
-    connection.autocommit, ask, shared = True, dbapi.Connection._ask, set[bool]()
+    connection.autocommit, ask, shared = True, dbapi.Connection._run_statements, set[bool]()
 
     def record(self: dbapi.Connection, texts: list[Statement], mode: Mode, word: str) -> Any:
         shared.add(connection.in_transaction)
         return ask(self, texts, mode, word)
 
-    monkeypatch.setattr(dbapi.Connection, "_ask", record)
+    monkeypatch.setattr(dbapi.Connection, "_run_statements", record)
     assert connection.executemany(INSERT, [(one, bytes(1000)) for one in range(14)]).rowcount == 14
     assert (shared, connection.total_changes) == ({False}, 14)
     assert connection.execute("SELECT count(*) FROM t").fetchone() == (14,)

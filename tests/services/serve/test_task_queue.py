@@ -16,7 +16,7 @@ from raylite.router.serve import task_queue
 from raylite.serve import TaskQueue
 
 raylite.local()
-task_queue._HOLD_SECONDS = 0.5
+task_queue._LEASE_SECONDS = 0.5
 config = TaskProcessorConfig(
     queue_name="sums", adapter="raylite.serve.TaskQueue", adapter_config={"database": "jobs"}, max_retries=1,
     failed_task_queue_name="failed", unprocessable_task_queue_name="unknown",
@@ -96,7 +96,7 @@ others = "SELECT queue, name FROM serve_tasks WHERE queue != 'sums' ORDER BY que
 moved = raylite.connect("jobs").prepare(others).raw()
 assert moved == [["failed", "fail"], ["unknown", "nobody knows"]], moved
 
-one._hold = lambda task, ended: None  # as if its process had ended
+one._renew_lease = lambda task, ended: None  # as if its process had ended
 stalled = asking.enqueue_task_sync("stall").id
 wait(stalled, "STARTED")
 one.stop_consumer(0)
@@ -137,7 +137,7 @@ Statement.first = first
 
 many = queue(3)
 many.register_task_handle(vanish)
-many._hold = lambda task, ended: None
+many._renew_lease = lambda task, ended: None
 many.start_consumer()
 assert wait(asking.enqueue_task_sync("vanish").id, "FAILURE").result.startswith("RuntimeError: the worker")
 let_vanish.set()

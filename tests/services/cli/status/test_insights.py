@@ -6,8 +6,8 @@ import pytest
 from tests.services.python_system import PythonSystem
 
 from raylite.policies.status import StatementTotals
-from raylite.router.cli.status.indexes import helping
-from raylite.router.cli.status.insights import explained, together
+from raylite.router.cli.status.indexes import suggest_indexes
+from raylite.router.cli.status.insights import merge_statistics, with_query_plans
 
 
 def test_the_texts_that_cost_most_come_first_with_what_they_scan(served: PythonSystem) -> None:
@@ -30,14 +30,14 @@ def test_the_texts_that_cost_most_come_first_with_what_they_scan(served: PythonS
             gone: StatementTotals(1, 0.1, 0.1),
         },
     ]
-    found = explained(together(copies, "ms", 4), served.database("enam"))
+    found = with_query_plans(merge_statistics(copies, "ms", 4), served.database("enam"))
     assert [one.text for one in found] == [whole, joined, single, gone]
     assert (found[0].runs, found[0].ms, found[0].slowest_ms, found[0].rows_read) == (3, 8.0, 4.0, 30)
     assert [one.scans for one in found] == [("SCAN big",), ("SCAN y",), (), ()]
     assert found[0].index == 'CREATE INDEX "big_b" ON "big" ("b")'
     served.database("enam").exec(found[0].index)
-    assert (explained(found[:1], served.database("enam"))[0].scans, found[2].index) == ((), "")
-    assert [one.text for one in together(copies, "runs", 1)] == [single]
+    assert (with_query_plans(found[:1], served.database("enam"))[0].scans, found[2].index) == ((), "")
+    assert [one.text for one in merge_statistics(copies, "runs", 1)] == [single]
 
 
 SCHEMA = [
@@ -62,5 +62,5 @@ SCHEMA = [
     ],
 )
 def test_an_index_is_named_only_if_sqlite_would_use_it(text: str, columns: list[str]) -> None:
-    (found,) = helping([text], SCHEMA)
+    (found,) = suggest_indexes([text], SCHEMA)
     assert re.findall(r'"([^"]+)"', found)[2:] == columns

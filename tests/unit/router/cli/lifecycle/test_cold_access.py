@@ -25,7 +25,7 @@ def up(tmp_path, monkeypatch):
     monkeypatch.setenv("RAY_ADDRESS", "nowhere")
     monkeypatch.setattr(nodes, "load_plan", lambda: SimpleNamespace(settings=settings, sites=sites))
     monkeypatch.setattr(nodes, "live_nodes", lambda: [Node(name, "local") for name in "abc"])
-    monkeypatch.setattr(cluster, "_started", lambda path, _, __, start: ("", start(path, (), None)))
+    monkeypatch.setattr(cluster, "_start_cluster", lambda path, _, __, start: ("", start(path, (), None)))
     system.write_cluster_file(tmp_path, system.ClusterFile("nowhere", "", ()))
 
     def run(fault, *options):

@@ -65,7 +65,7 @@ def test_option_reaches_the_new_system(up, tmp_path, monkeypatch):
     started = {}
     monkeypatch.setattr(system, "running_settings", lambda: None)
     monkeypatch.setattr(system, "start_system", lambda *_, **options: started.update(options))
-    monkeypatch.setattr(cluster, "_started", lambda path, _, __, start: ("", start(path, (), None)))
+    monkeypatch.setattr(cluster, "_start_cluster", lambda path, _, __, start: ("", start(path, (), None)))
     system.write_cluster_file(tmp_path, system.ClusterFile("nowhere", "", ()))
     assert up("--set", "result_rows=10", "--set", "result_bytes=1MiB").exit_code == 0
     assert started["overrides"] == {"result_rows": 10, "result_bytes": 1 << 20}

@@ -15,7 +15,7 @@ from raylite.policies.errors import StatementError
 from raylite.policies.status import ActorStatus, QueryInFlight
 from raylite.router.cli import session
 from raylite.router.cli.printing.output import names, note, problem, show, table
-from raylite.router.cli.printing.progress import kept_from_others
+from raylite.router.cli.printing.progress import reserve_stdout
 from raylite.router.cli.printing.wording import ACTOR_COLUMNS
 from raylite.router.cli.session import SystemStatus
 from raylite.router.cli.status.insights import Insight
@@ -74,7 +74,7 @@ def test_long_names_are_folded_and_nothing_is_cut_off(width: int) -> None:
 def test_what_ray_prints_meanwhile_is_not_among_what_a_command_prints(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    with kept_from_others():
+    with reserve_stdout():
         print("(raylet) a node is dead")
         show({"answer": 42}, as_json=True)
     show({"answer": 43}, as_json=True)
@@ -90,7 +90,7 @@ def test_what_ray_prints_meanwhile_is_not_among_what_a_command_prints(
 
 def test_data_is_shown_as_it_is_whatever_brackets_it_has(capsys: pytest.CaptureFixture[str]) -> None:
     text = "[draft] :smile: see [/etc/hosts]"
-    with kept_from_others():
+    with reserve_stdout():
         table([{"[bold]title": text}], as_json=False)
         show({"path": text}, as_json=False)
     problem(StatementError(text))
@@ -101,14 +101,14 @@ def test_data_is_shown_as_it_is_whatever_brackets_it_has(capsys: pytest.CaptureF
 
 
 def test_client_sql_cannot_control_the_terminal(capsys: pytest.CaptureFixture[str]) -> None:
-    with kept_from_others():
+    with reserve_stdout():
         queries([QueryInFlight(1, "primary:shop", "SELECT '\x1b[2J'", 1.0)], as_json=False)
     assert r"SELECT '\x1b[2J'" in capsys.readouterr().out
 
 
 def test_no_report_prints_a_control_character(capsys: pytest.CaptureFixture[str]) -> None:
     text = "a\x1b[2J\r\x07\x9bz"
-    with kept_from_others():
+    with reserve_stdout():
         table([{text: text}], as_json=False)
         show({"path": text}, as_json=False)
         names("applied", [text], as_json=False)
@@ -117,7 +117,7 @@ def test_no_report_prints_a_control_character(capsys: pytest.CaptureFixture[str]
         problem(StatementError(text))
     printed = "".join(capsys.readouterr())
     assert printed.count(r"a\x1b[2J\r\x07\x9bz") == 8
-    with kept_from_others():
+    with reserve_stdout():
         show({"path": text}, as_json=True)
     document = capsys.readouterr().out
     assert document.isascii()
@@ -126,7 +126,7 @@ def test_no_report_prints_a_control_character(capsys: pytest.CaptureFixture[str]
 
 def test_reports_are_not_wrapped_or_shortened_in_a_pipe(capsys: pytest.CaptureFixture[str]) -> None:
     text = " ".join(["word"] * 100)
-    with kept_from_others():
+    with reserve_stdout():
         queries([QueryInFlight(1, "primary:shop", text, 1.0)], as_json=False)
         insights([Insight(runs=1, text=text, index=text)], as_json=False)
         names("applied", [text], as_json=False)
@@ -137,7 +137,7 @@ def test_reports_are_not_wrapped_or_shortened_in_a_pipe(capsys: pytest.CaptureFi
 def test_replica_without_a_process_is_reported_as_starting(capsys: pytest.CaptureFixture[str]) -> None:
     missing = ("follower:1", "replica:shop:weur", "replica:shop:apac")
     starting = session._starting(missing, {"replica:shop:apac"})
-    with kept_from_others():
+    with reserve_stdout():
         system(SystemStatus((), missing, 0, starting=starting), as_json=False)
     assert capsys.readouterr().out.splitlines()[:3] == [
         "follower:1 does not respond",
@@ -164,17 +164,17 @@ def test_help_names_the_columns_as_the_table_does() -> None:
 def test_status_states_the_fault_tolerance(
     nodes: int, expected: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    with kept_from_others():
+    with reserve_stdout():
         system(SystemStatus((), (), nodes), as_json=False)
     assert " ".join(capsys.readouterr().out.split()).endswith(expected)
 
 
 def test_labels_replace_keys_for_people_but_not_in_json(capsys: pytest.CaptureFixture[str]) -> None:
     facts: dict[str, object] = {"asleep": True, "served_by": "primary:shop"}
-    with kept_from_others():
+    with reserve_stdout():
         show(facts, as_json=False)
     assert capsys.readouterr().out == "hibernating: yes\nserved by: primary:shop\n"
-    with kept_from_others():
+    with reserve_stdout():
         show(facts, as_json=True)
     assert json.loads(capsys.readouterr().out) == facts
 
@@ -191,9 +191,9 @@ def test_labels_replace_keys_for_people_but_not_in_json(capsys: pytest.CaptureFi
 def test_empty_result_is_a_sentence_for_people_and_an_empty_list_in_json(
     print_nothing: Callable[..., None], expected: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    with kept_from_others():
+    with reserve_stdout():
         print_nothing(as_json=False)
     assert capsys.readouterr().out == f"{expected}\n"
-    with kept_from_others():
+    with reserve_stdout():
         print_nothing(as_json=True)
     assert capsys.readouterr().out == "[]\n"

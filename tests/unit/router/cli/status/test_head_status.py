@@ -10,7 +10,7 @@ import pytest
 from raylite.policies import limits
 from raylite.policies.head import RECONNECT_SETTING, RECONNECT_VARIABLE, head_status, reconnect_seconds
 from raylite.policies.restarts import Cause, Restart, recent, with_restart
-from raylite.router.cli.printing.progress import kept_from_others
+from raylite.router.cli.printing.progress import reserve_stdout
 from raylite.router.cli.printing.wording import head_loss, restart_lines, tolerance_summary
 from raylite.router.cli.session import SystemStatus
 from raylite.router.cli.status import reports
@@ -30,7 +30,7 @@ def test_shortest_timeout_of_a_process_counts(variable, configured, expected):
 def test_laptop_is_healthy_although_its_head_is_a_single_point_of_failure(capsys):
     status = SystemStatus((), (), 0, head=LAPTOP, restarts=(Restart("registry", Cause.CRASH, time.time()),))
     assert status.is_well
-    with kept_from_others():
+    with reserve_stdout():
         reports.system(status, as_json=False)
     shown = capsys.readouterr().out
     assert "single point of failure" in shown
@@ -58,7 +58,7 @@ def test_unknown_storage_does_not_count_as_fault_tolerance():
 
 def test_json_has_the_head_and_the_restarts(capsys):
     status = SystemStatus((), (), 0, head=LAPTOP, restarts=(Restart("registry", Cause.MEMORY, 5.0),))
-    with kept_from_others():
+    with reserve_stdout():
         reports.system(status, as_json=True)
     found = json.loads(capsys.readouterr().out)
     assert found["head"]["gcs_fault_tolerance"] is False

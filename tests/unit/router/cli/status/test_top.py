@@ -15,7 +15,15 @@ from raylite.policies.head import HeadStatus
 from raylite.policies.status import ActorStatus, Work
 from raylite.router.cli.session import SystemStatus
 from raylite.router.cli.status.keyboard import quit_key
-from raylite.router.cli.status.top import LOAD_COLUMNS, Load, loads, rates, shown, system_rates, total_queries
+from raylite.router.cli.status.top import (
+    LOAD_COLUMNS,
+    DatabaseLoad,
+    actor_rates,
+    database_loads,
+    render_top,
+    system_rates,
+    total_queries,
+)
 
 
 def copy(actor: str, work: Work, pid: int = 1, lag_ms: float | None = None) -> ActorStatus:
@@ -31,7 +39,7 @@ def test_rates_are_of_the_time_between_and_of_all_copies_together() -> None:
         copy("primary:quiet", Work()),
         ActorStatus("follower:0", "follower", "weur", 3, "storing"),
     ]
-    busiest, quiet = loads(rates(before, now, 2.0))
+    busiest, quiet = database_loads(actor_rates(before, now, 2.0))
     assert msgspec.structs.astuple(busiest) == (
         "shop",
         "weur",
@@ -48,8 +56,8 @@ def test_rates_are_of_the_time_between_and_of_all_copies_together() -> None:
 
 
 def test_a_process_that_is_new_makes_no_peak_and_no_rate_is_negative() -> None:
-    (found,) = loads(
-        rates([copy("primary:shop", Work(9000), pid=1)], [copy("primary:shop", Work(50), pid=2)], 1.0)
+    (found,) = database_loads(
+        actor_rates([copy("primary:shop", Work(9000), pid=1)], [copy("primary:shop", Work(50), pid=2)], 1.0)
     )
     assert found.queries == 0.0
 
@@ -61,11 +69,11 @@ def test_it_fits_a_terminal_however_much_there_is(width: int, height: int) -> No
         for number in range(100)
     )
     busiest = [
-        Load("a-name-of-a-database-that-is-long" * 2, "enam", 12345.6, 1.0, 30.0, 1e6, 1e5, 1e3, 3e4)
+        DatabaseLoad("a-name-of-a-database-that-is-long" * 2, "enam", 12345.6, 1.0, 30.0, 1e6, 1e5, 1e3, 3e4)
     ] * 100
     text = StringIO()
     console = Console(file=text, width=width, height=height)
-    console.print(shown(SystemStatus(statuses, ("replica:shop:apac",), 1, 9), busiest, height))
+    console.print(render_top(SystemStatus(statuses, ("replica:shop:apac",), 1, 9), busiest, height))
     lines = text.getvalue().splitlines()
     assert len(lines) <= height
     assert all(len(line) <= width for line in lines)
@@ -75,7 +83,9 @@ def test_it_fits_a_terminal_however_much_there_is(width: int, height: int) -> No
 
 def frame(system: SystemStatus) -> list[str]:
     text = StringIO()
-    Console(file=text, width=80, height=24).print(shown(system, [Load("shop"), Load("registry")], 24))
+    Console(file=text, width=80, height=24).print(
+        render_top(system, [DatabaseLoad("shop"), DatabaseLoad("registry")], 24)
+    )
     return text.getvalue().splitlines()
 
 
@@ -89,7 +99,9 @@ def hosted(total: int, **guests: int) -> SystemStatus:
 def test_hosts_have_totals_and_the_pattern_selects_their_databases() -> None:
     found = system_rates(hosted(100, a1=10, a2=50, b=0), hosted(200, a1=40, a2=5, b=60), 1.0)
     text = StringIO()
-    Console(file=text, width=80).print(shown(hosted(0), loads(found), 24, total_queries(found), "a*"))
+    Console(file=text, width=80).print(
+        render_top(hosted(0), database_loads(found), 24, total_queries(found), "a*")
+    )
     lines = text.getvalue().splitlines()
     assert lines[0].endswith("100 queries/s, 900 databases (0 hibernating)")
     assert [line.split()[:3] for line in lines[-3:]] == [
@@ -125,16 +137,16 @@ def test_registry_is_not_listed_as_a_database() -> None:
         registry = ActorStatus("registry", "primary", "weur", 2, "open", work=Work(queries))
         return SystemStatus((registry, copy("primary:registry", Work(2 * queries))), (), 0)
 
-    assert [(one.database, one.queries) for one in loads(system_rates(system(0), system(5), 1.0))] == [
-        ("registry", 10)
-    ]
+    assert [
+        (one.database, one.queries) for one in database_loads(system_rates(system(0), system(5), 1.0))
+    ] == [("registry", 10)]
 
 
 def test_guest_that_has_caught_up_shows_no_lag() -> None:
     primary = ActorStatus("primary:shop", "primary", "enam", 1, "open", bookmark="2")
     replica = ActorStatus("replica:shop:weur", "replica", "weur", 2, "serving", bookmark="2", lag_ms=6672.5)
     system = SystemStatus((), (), 0, guests={"host:enam:0": [primary], "host:weur:0": [replica]})
-    assert [one.lag_ms for one in loads(system_rates(system, system, 1.0))] == [0]
+    assert [one.lag_ms for one in database_loads(system_rates(system, system, 1.0))] == [0]
 
 
 def test_q_quits_and_the_terminal_is_restored() -> None:

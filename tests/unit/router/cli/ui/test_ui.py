@@ -14,8 +14,8 @@ from raylite.policies.errors import Unreachable
 from raylite.policies.patterns import matches
 from raylite.policies.status import ActorStatus, Work
 from raylite.router.cli.session import SystemStatus
-from raylite.router.cli.ui.serving import COOKIE, Locked
-from raylite.router.cli.ui.watched import SHOWN, Watched
+from raylite.router.cli.ui.serving import COOKIE, KeyMiddleware
+from raylite.router.cli.ui.watched import LISTED_DATABASES, SystemMonitor
 
 
 def status(*queries: int, problems: Sequence[str] = ()) -> SystemStatus:
@@ -34,7 +34,7 @@ def test_what_is_watched_is_rates_by_copy_and_all_databases_asleep_or_not() -> N
         Unreachable("registry", "it is failing over"),
         status(10, 30, problems=["it is full"]),
     ]
-    known = [entry(name) for name in ("shop", *(f"quiet-{n}" for n in range(2 * SHOWN)))]
+    known = [entry(name) for name in ("shop", *(f"quiet-{n}" for n in range(2 * LISTED_DATABASES)))]
 
     def ask(names: Sequence[str]) -> SystemStatus:
         answer = answers.pop(0)
@@ -50,25 +50,25 @@ def test_what_is_watched_is_rates_by_copy_and_all_databases_asleep_or_not() -> N
         return DatabasePage(tuple(found[:limit]), len(found))
 
     async def body() -> None:
-        watched = Watched(ask, page)
-        await watched.look()
-        assert not watched.looks
-        await watched.look()
-        assert "failing over" in watched.problems[0]
-        await watched.look()
-        assert watched.problems == ["primary:shop: it is full"]
-        first = await watched.listing()
+        monitor = SystemMonitor(ask, page)
+        await monitor.sample()
+        assert not monitor.samples
+        await monitor.sample()
+        assert "failing over" in monitor.problems[0]
+        await monitor.sample()
+        assert monitor.problems == ["primary:shop: it is full"]
+        first = await monitor.listing()
         busiest = [load for load, _ in first.rows]
-        assert (busiest[0].database, len(busiest)) == ("shop", SHOWN + 1)
-        assert busiest[0].near == pytest.approx(0.75)
-        assert [(one.database, place) for one, place in (await watched.listing("quiet-399")).rows] == [
+        assert (busiest[0].database, len(busiest)) == ("shop", LISTED_DATABASES + 1)
+        assert busiest[0].replica_share == pytest.approx(0.75)
+        assert [(one.database, place) for one, place in (await monitor.listing("quiet-399")).rows] == [
             ("quiet-399", "dedicated")
         ]
-        second = await watched.listing("", first.next_after)
-        last = await watched.listing("", second.next_after)
+        second = await monitor.listing("", first.next_after)
+        last = await monitor.listing("", second.next_after)
         listed = {load.database for one in (first, second, last) for load, _ in one.rows}
         assert (listed, last.next_after) == ({one.name for one in known}, "")
-        lines = watched.series("shop", lambda one: one.queries)
+        lines = monitor.series("shop", lambda one: one.queries)
         assert list(lines) == ["enam primary", "weur replica"]
         assert lines["weur replica"][0][1] == pytest.approx(3 * lines["enam primary"][0][1], rel=0.01)
 
@@ -82,7 +82,7 @@ def entry(name: str) -> DatabaseEntry:
 def test_only_who_has_the_key_is_let_in() -> None:
     app = FastAPI()
     app.add_api_route("/", lambda: "hello")
-    app.add_middleware(Locked, key="secret")
+    app.add_middleware(KeyMiddleware, key="secret")
     with TestClient(app) as stranger:
         assert stranger.get("/").status_code == 403
         assert stranger.get("/?key=guessed").status_code == 403
