@@ -20,6 +20,7 @@ from raylite.router.cli.printing.wording import tolerance_summary
 from raylite.router.cli.status.top import ActorRates, DatabaseLoad, total_queries
 from raylite.router.cli.ui.downloads import Downloads
 from raylite.router.cli.ui.grids import STYLE, Grid, number_column, text_column
+from raylite.router.cli.ui.monitor import SystemMonitor
 from raylite.router.cli.ui.parts import (
     FIELD,
     GRAY,
@@ -35,7 +36,6 @@ from raylite.router.cli.ui.schema_tab import SchemaTab
 from raylite.router.cli.ui.sql_tab import SqlTab
 from raylite.router.cli.ui.tables_tab import TablesTab
 from raylite.router.cli.ui.time_travel_tab import TimeTravelTab
-from raylite.router.cli.ui.watched import SystemMonitor
 from raylite.router.client.sync import Database
 
 _REFRESH_SECONDS: Final = 2.0

@@ -22,8 +22,8 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from raylite.router.cli.session import CliSession
 from raylite.router.cli.ui.downloads import ROUTE, Downloads
+from raylite.router.cli.ui.monitor import SystemMonitor
 from raylite.router.cli.ui.pages import Pages
-from raylite.router.cli.ui.watched import SystemMonitor
 from raylite.router.client import api
 
 COOKIE: Final = "raylite-ui"

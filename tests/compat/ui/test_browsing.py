@@ -16,8 +16,8 @@ from playwright.sync_api import expect
 import raylite
 from raylite.actors.ports.listing import fetch_page
 from raylite.router.cli.session import SystemStatus
+from raylite.router.cli.ui.monitor import SystemMonitor
 from raylite.router.cli.ui.serving import application
-from raylite.router.cli.ui.watched import SystemMonitor
 from raylite.router.client.process import process
 from raylite.router.execution.background import background
 

@@ -14,8 +14,8 @@ from raylite.policies.errors import Unreachable
 from raylite.policies.patterns import matches
 from raylite.policies.status import ActorStatus, Work
 from raylite.router.cli.session import SystemStatus
+from raylite.router.cli.ui.monitor import LISTED_DATABASES, SystemMonitor
 from raylite.router.cli.ui.serving import COOKIE, KeyMiddleware
-from raylite.router.cli.ui.watched import LISTED_DATABASES, SystemMonitor
 
 
 def status(*queries: int, problems: Sequence[str] = ()) -> SystemStatus:
