@@ -14,7 +14,7 @@ from raylite.actors.cluster import gateways, head_status, nodes, ray_calls, rest
 from raylite.actors.cluster.head import via_head
 from raylite.actors.cluster.nodes import ActorLocation
 from raylite.actors.host.host import Host
-from raylite.actors.ports.listing import fetch_page, list_databases
+from raylite.actors.ports.listing import fetch_page
 from raylite.actors.ports.rpc import remote
 from raylite.actors.registry.registry import Registry
 from raylite.actors.service.service import Service
@@ -131,10 +131,6 @@ class CliSession:
         work = api.create_database(name, location_hint=location, replication=replication, placement=placement)
         return background.run(work)
 
-    def databases(self) -> list[DatabaseEntry]:
-        """Return the catalogue entries of all databases."""
-        return background.run(list_databases(ray_calls.call))
-
     def page(self, pattern: str, limit: int | None, after: str = "", *, awake: bool = False) -> DatabasePage:
         """Return the databases that match, up to `limit` if there is one. See `Registry.page`."""
         work = fetch_page(ray_calls.call, pattern, after=after, limit=limit, awake=awake)
@@ -143,10 +139,6 @@ class CliSession:
     def set_placement(self, name: str, placement: str) -> None:
         """Choose where a database runs."""
         background.run(background.run(api.connect_async(name)).set_placement(placement))
-
-    def undelete(self, name: str, new_name: str) -> DatabaseEntry:
-        """Bring back a deleted database from cold storage."""
-        return api.undelete_database(name, new_name)
 
     def delete(self, name: str) -> None:
         """Delete a database."""

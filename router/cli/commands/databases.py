@@ -227,6 +227,7 @@ def undelete(name: str, new_name: str, data_dir: Path | None, as_json: bool) -> 
     deleted database for the retention period, which is 30 days unless you set `raylite up --retention`.
     """
     from raylite.router.cli.status import reports
+    from raylite.router.client import api
 
-    with joined(data_dir) as session:
-        reports.databases([session.undelete(name, new_name)], as_json=as_json)
+    with joined(data_dir):
+        reports.databases([api.undelete_database(name, new_name)], as_json=as_json)
