@@ -40,7 +40,7 @@ class Hosting:
     def shared(cls, host: Service) -> Hosting:
         """Return the state that the guests of a host share."""
         config = host.settings.config
-        resources = Resources.shared(host.name, config, host.around.crash)
+        resources = Resources.shared(host.name, config, host.surroundings.crash)
         return cls(host, resources, FunctionPool(config, limits.CALL_PROCESSES))
 
     async def release(self) -> None:

@@ -6,7 +6,7 @@ from functools import partial
 
 from raylite.actors.cluster import nodes, survey
 from raylite.actors.cold import marker
-from raylite.actors.cold.folder import open_store
+from raylite.actors.cold.folder_store import open_store
 from raylite.policies import limits
 from raylite.policies.system import Settings
 

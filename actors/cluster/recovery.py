@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from raylite.actors.cold import marker, names
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.catch_up import open_archive
-from raylite.actors.cold.folder import open_store
+from raylite.actors.cold.folder_store import open_store
 from raylite.actors.cold.marker import Marker
 from raylite.actors.cold.recovery import archive_recovery_entry, plan_recovery
 from raylite.actors.cold.snapshot import SnapshotUpload

@@ -153,7 +153,7 @@ class Archive:
         after = f"{folder}/{names.entry_prefix(since)}" if since else ""
         return [(name, one) for one in self.store.list(folder, after) if (name := _parsed_segment(one.name))]
 
-    def held(self) -> ArchiveState | None:
+    def inspect(self) -> ArchiveState | None:
         """Find out how far the archive can restore the database. Return None if it has no snapshot yet.
 
         The last segment is verified in full, because its uploader may have died before reading it back.

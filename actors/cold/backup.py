@@ -72,7 +72,7 @@ def verify_backup(store: Store, database_id: str, folder: Path, extensions: Exte
     """
     archive, path = Archive(store, database_id), folder / database_id
     try:
-        archive_state = archive.held()
+        archive_state = archive.inspect()
         if archive_state is None:
             return VerifiedBackup(database_id, problems=("no snapshot of this database was found",))
         archive_state.check_no_gap()

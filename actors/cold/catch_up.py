@@ -8,7 +8,7 @@ from __future__ import annotations
 from raylite.actors.cold import marker
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.chain import SegmentChain
-from raylite.actors.cold.folder import open_store
+from raylite.actors.cold.folder_store import open_store
 from raylite.actors.cold.restore import restore
 from raylite.actors.cold.segment_reader import SegmentReader
 from raylite.actors.core.idempotency import IdempotencyKeys
@@ -51,7 +51,7 @@ def catch_up(archive: Archive, generation: Generation, until: Bookmark | None = 
     """
     while True:
         began = boottime()
-        archive_state = archive.held()
+        archive_state = archive.inspect()
         if archive_state is None or archive_state.newest.bookmark.sequence <= generation.applied.sequence:
             return generation
         goal = archive_state.newest.bookmark

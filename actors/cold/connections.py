@@ -7,7 +7,7 @@ import threading
 from typing import Final
 
 from raylite.actors.cold import marker
-from raylite.actors.cold.folder import open_store
+from raylite.actors.cold.folder_store import open_store
 from raylite.actors.cold.object_store import TimedStore
 from raylite.actors.cold.store import Store
 from raylite.actors.platform.machine import boottime

@@ -119,7 +119,7 @@ def plan_recovery(archive: Archive) -> Rebuilt:
 
     Raises `Corrupt` if the archive has a gap or no usable snapshot for its objects, and the store's errors.
     """
-    archive_state = archive.held()
+    archive_state = archive.inspect()
     listed = archive.segments()
     epochs = [name.last.epoch for name, _ in listed] + [
         name.bookmark.epoch for name, _ in archive.snapshots()
@@ -160,7 +160,7 @@ def rebuilt_base(rebuilt: Rebuilt, members: Members) -> LogBase:
 def history_of(archive: Archive) -> History | None:
     """Return the history that the archive holds, or None if the archive is empty or corrupt."""
     try:
-        archive_state = archive.held()
+        archive_state = archive.inspect()
         return (
             History(archive_state.newest.bookmark, _epoch_table(archive, archive_state))
             if archive_state

@@ -89,7 +89,7 @@ class Retention:
             return RetentionResult()
         now = trusted
         try:
-            archive_state = self._archive.held()
+            archive_state = self._archive.inspect()
             base = self._base_snapshot(archive_state, now - self._seconds) if archive_state else None
             if base is not None and base.state.name != self.checked and self._has_older_objects(base):
                 check_snapshot(self._archive, base)

@@ -75,7 +75,7 @@ def restorable_range(archive: Archive) -> RestorableRange:
 
 
 def _inspect(archive: Archive) -> ArchiveState:
-    archive_state = archive.held()
+    archive_state = archive.inspect()
     if archive_state is None:
         raise Corrupt(
             "cold storage", f"database id {archive.database_id}", "no snapshot of this database was found"

@@ -59,20 +59,20 @@ class Follower(Service):
         region: str,
         directory: str,
         settings: Settings,
-        around: Surroundings,
+        surroundings: Surroundings,
         files: Files | None = None,
     ) -> None:
         """Start opening the journal in `directory`, which is relative to the node's data directory.
 
         `files` replaces the operating system's files as the journal's disk.
         """
-        super().__init__(name, region, settings, around)
+        super().__init__(name, region, settings, surroundings)
         self._directory, self._files = self.path(directory), files
         self._logs: LogStore | None = None
         self._open_error: Error | None = None
         self._open_attempted = asyncio.Event()
         self._next_check_at, self._check_lock, self._cold_storage_problem = 0.0, asyncio.Lock(), ""
-        self.hold(self._open())
+        self.spawn(self._open())
 
     async def endpoint(self) -> Endpoint:
         """Return the follower's address, once the journal is open or the first attempt to open it has failed."""
@@ -167,8 +167,8 @@ class Follower(Service):
                 journal = await self._open_journal(owner)
                 self._logs = LogStore(
                     journal,
-                    self.hold,
-                    self.around.crash,
+                    self.spawn,
+                    self.surroundings.crash,
                     self.cork,
                     lease_seconds=self.settings.config.lease_seconds,
                 )
@@ -182,10 +182,10 @@ class Follower(Service):
                 await asyncio.sleep(limits.FULL_RETRY_SECONDS)
         self._open_error = None
         self._open_attempted.set()
-        self.hold(self._report_silent_primaries(self._logs))
-        self.hold(self._remove_leftovers())
+        self.spawn(self._report_silent_primaries(self._logs))
+        self.spawn(self._remove_leftovers())
         if self.settings.cold:  # without cold storage, no log is ever compacted
-            self.hold(self._drop_obsolete_logs(self._logs))
+            self.spawn(self._drop_obsolete_logs(self._logs))
         await self._tick(self._logs)
 
     async def _open_journal(self, owner: JournalOwner) -> Journal:
@@ -228,7 +228,7 @@ class Follower(Service):
             missed = logs.silent_primaries(boottime(), lease_seconds)
             reported = [name for name in missed if name not in gone][: limits.REPORTED_DATABASES]
             if reported:
-                gone.update(await self.around.peers.report_silent(reported))
+                gone.update(await self.surroundings.peers.report_silent(reported))
                 await asyncio.sleep(lease_seconds)
 
     async def _drop_obsolete_logs(self, logs: LogStore) -> None:
@@ -245,7 +245,9 @@ class Follower(Service):
                     break
                 asked = leaderless[start : start + limits.MEMBERSHIP_CHECK_DATABASES]
                 with suppress(Error):  # the next round asks again
-                    for database in await self.around.peers.registrar().former_memberships(self.name, asked):
+                    for database in await self.surroundings.peers.registrar().former_memberships(
+                        self.name, asked
+                    ):
                         history = await asyncio.to_thread(self._archived_history, database)
                         if logs.is_leaderless(database, boottime(), seconds):
                             logs.drop_obsolete(database, history)

@@ -33,7 +33,7 @@ from raylite.actors.follower.pins import SegmentPins
 from raylite.actors.follower.records import POSITION_BYTES, RECORD_HEADER_BYTES, JournalRecord, StoreJoined
 from raylite.actors.platform import threads
 from raylite.actors.platform.machine import boottime, token_hex, wall_us
-from raylite.actors.service.service import Hold
+from raylite.actors.service.service import Spawn
 from raylite.actors.stream.codec import Payload
 from raylite.actors.stream.connection import Cork, DeferredReply
 from raylite.policies import limits
@@ -72,7 +72,7 @@ class LogStore:
     def __init__(
         self,
         journal: Journal,
-        hold: Hold,
+        spawn: Spawn,
         crash: Crash,
         cork: Cork,
         *,
@@ -80,7 +80,7 @@ class LogStore:
     ) -> None:
         """Take over the logs that the journal has recovered, all of which are durable."""
         self.full: Error | None = None
-        self.journal, self._hold, self._on_failure, self._cork = journal, hold, crash, cork
+        self.journal, self._spawn, self._on_failure, self._cork = journal, spawn, crash, cork
         self._failure: Error | None = None
         self._lease_seconds = lease_seconds
         self._logs = {
@@ -311,9 +311,9 @@ class LogStore:
             if isinstance(effect, core.SendReply):
                 self._answer(cast("DeferredReply[Payload]", effect.to), effect.message)
             elif isinstance(effect, core.ReadIndexed):
-                self._hold(self._read_indexed(log, effect))
+                self._spawn(self._read_indexed(log, effect))
             elif isinstance(effect, core.ReadUnindexed):
-                self._hold(self._read_unindexed(log, effect))
+                self._spawn(self._read_unindexed(log, effect))
 
     def _retire(self, log: core.FollowerLog) -> None:
         """Replace the log of a deleted database with a tombstone, or list a discarded log as corrupt."""

@@ -72,7 +72,7 @@ class _FollowerHeartbeat:
         self._link = Link(
             host, name, on_up=lambda _: self._check_soon(), on_down=lambda: None, handler=answers_nothing
         )
-        self._tasks = host.hold(self._send_heartbeats()), host.hold(self._repair())
+        self._tasks = host.spawn(self._send_heartbeats()), host.spawn(self._repair())
 
     @property
     def is_silent(self) -> bool:

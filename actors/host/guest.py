@@ -53,12 +53,12 @@ class Guest:
         self, host: Service, hosting: Hosting, ended: Callable[[Guest, BaseException | None], None]
     ) -> GuestService:
         """Start the service. `ended` is called when the service crashes, or leaves because it was fenced."""
-        around = GuestSurroundings(host.around, lambda error: ended(self, error))
+        surroundings = GuestSurroundings(host.surroundings, lambda error: ended(self, error))
         if isinstance(self.config, PrimaryConfig):
-            self.service = Primary(self.config, host.settings, around, hosting)
+            self.service = Primary(self.config, host.settings, surroundings, hosting)
         else:
-            self.service = Replica(self.config, host.settings, around, hosting)
-        self.service.served.join_host(host.served)
+            self.service = Replica(self.config, host.settings, surroundings, hosting)
+        self.service.responder.join_host(host.responder)
         self.state = GuestState.RUNNING
         self.left_waiting.set()
         return self.service

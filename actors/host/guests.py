@@ -182,7 +182,7 @@ class Guests:
     def _start(self, guest: Guest) -> None:
         guest.started_at = boottime()
         self._opening.add(guest)
-        self._host.hold(self._await_open(guest, guest.start(self._host, self._hosting, self._ended)))
+        self._host.spawn(self._await_open(guest, guest.start(self._host, self._hosting, self._ended)))
 
     async def _await_open(self, guest: Guest, service: GuestService) -> None:
         with contextlib.suppress(TimeoutError):
@@ -204,7 +204,7 @@ class Guests:
             guest.failures = 0
         delay = RESTART.delay(guest.failures, machine.here.random())
         guest.failures += 1
-        self._host.hold(self._ask_to_restart(guest, delay))
+        self._host.spawn(self._ask_to_restart(guest, delay))
 
     async def _ask_to_restart(self, guest: Guest, delay: float) -> None:
         await guest.stopped.wait()
@@ -222,7 +222,7 @@ class Guests:
         try:
             guest.fence()
         except Exception as error:  # noqa: BLE001 - a service that may still respond must not outlive this call
-            self._host.around.crash(error)
+            self._host.surroundings.crash(error)
         task = asyncio.get_running_loop().create_task(self._release(guest))
         self._stops.add(task)
         task.add_done_callback(self._stops.discard)
@@ -234,7 +234,7 @@ class Guests:
         except Error:  # a thread still uses the files, so the directory stays locked
             self._report_stuck(guest)
         except Exception as error:  # noqa: BLE001 - a bug has left the files in an unknown state
-            self._host.around.crash(error)
+            self._host.surroundings.crash(error)
         else:
             self.closed += 1
             if self._stopping.get(guest.name) is guest:

@@ -42,14 +42,14 @@ class Host(Service):
         name: The actor's name.
         region: The region of the host and of its guests.
         settings: The system's settings.
-        around: The cluster.
+        surroundings: The cluster.
         descriptors: The number of file descriptors that the guests may use. By default the host has its own process.
     """
 
     def __init__(
-        self, name: str, region: str, settings: Settings, around: Surroundings, descriptors: int = 0
+        self, name: str, region: str, settings: Settings, surroundings: Surroundings, descriptors: int = 0
     ) -> None:
-        super().__init__(name, region, settings, around)
+        super().__init__(name, region, settings, surroundings)
         descriptors = descriptors or machine.here.descriptor_limit() - _OWN_DESCRIPTORS
         self._capacity = max(1, min(settings.config.host_capacity, descriptors // GUEST_DESCRIPTORS))
         self._hosting = Hosting.shared(self)
@@ -58,9 +58,9 @@ class Host(Service):
         self._followers = FollowerWatch(self, self._primaries)
         self._load, self._bookmarks, self._monitor = LoadSampler(), BookmarkReporter(), GuestMonitor()
         self._needs_registry.set()
-        self.hold(self._followers.run())
-        self.hold(self._check_guests())
-        self.hold(self._release_memory())
+        self.spawn(self._followers.run())
+        self.spawn(self._check_guests())
+        self.spawn(self._release_memory())
 
     async def assign(self, change: Assignments) -> None:
         """Start and stop guests. Return once the closed guests have released their directories."""
@@ -110,7 +110,7 @@ class Host(Service):
             databases=len(self.guests),
             capacity=self._capacity,
             problems=self.port_problems(),
-            work=msgspec.structs.replace(self.served.work),
+            work=msgspec.structs.replace(self.responder.work),
         )
         return self._monitor.summarize(own)
 

@@ -41,7 +41,7 @@ class LoadSampler:
         )
         seconds_passed = boottime() - self._counted_at
         if seconds_passed >= _RATE_SECONDS:
-            before, self._queries = self._queries, {one.name: one.served.work.queries for one in running}
+            before, self._queries = self._queries, {one.name: one.responder.work.queries for one in running}
             rates = (
                 (name, added / seconds_passed)
                 for name, count in self._queries.items()

@@ -60,7 +60,7 @@ class GuestMonitor:
 
         def rank(one: GuestService) -> tuple[int, float]:
             last = self._last.get(one)
-            since_check = one.served.work.queries - (last.work.queries if last else 0)
+            since_check = one.responder.work.queries - (last.work.queries if last else 0)
             return self._recent_queries.get(one, 0) + since_check, -one.idleness.seconds
 
         running = [*services]

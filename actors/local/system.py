@@ -127,14 +127,16 @@ class LocalSystem:
         config = registry_config(record.registry_id, members, LOCAL_NODE)
         self.start_routing()
         self.start_actor(
-            REGISTRY, lambda around: Registry(config, settings, around, cluster, sites, record.rebuilt)
+            REGISTRY,
+            lambda surroundings: Registry(config, settings, surroundings, cluster, sites, record.rebuilt),
         )
         await self.call_process(REGISTRY, "ready", seconds=limits.START_SECONDS)
         return settings
 
     def _start_follower(self, name: str, settings: Settings) -> None:
         self.start_actor(
-            name, lambda around: Follower(name, LOCAL_NODE, follower_directory(name), settings, around)
+            name,
+            lambda surroundings: Follower(name, LOCAL_NODE, follower_directory(name), settings, surroundings),
         )
 
     async def _join(self, record: SystemRecord, names: Sequence[str]) -> Members:
@@ -168,14 +170,14 @@ class LocalSystem:
         if name in self._services:
             await self._fence(name).stop()
 
-    def leave(self, name: str, around: _Surroundings) -> None:
+    def leave(self, name: str, surroundings: _Surroundings) -> None:
         """Stop the actor that has these surroundings. A successor with the same name is left alone."""
-        if self._surroundings.get(name) is around:
+        if self._surroundings.get(name) is surroundings:
             self._spawn(self._fence(name).stop())
 
-    def crash(self, name: str, around: _Surroundings, error: BaseException) -> None:
+    def crash(self, name: str, surroundings: _Surroundings, error: BaseException) -> None:
         """Fence the actor that has these surroundings at once, as the end of its process would, and restart it."""
-        if self._surroundings.get(name) is around:
+        if self._surroundings.get(name) is surroundings:
             traceback.print_exception(error)
             make = self._factories[name]
             self._spawn(self._restart(name, self._fence(name), make))
@@ -303,7 +305,9 @@ class _Cluster:
     ) -> None:
         # The hosts share half of the process's file descriptors. The rest is for the program and the other actors.
         descriptors = machine.here.descriptor_limit() // 2 // self._settings.config.hosts_per_node
-        self._system.start_actor(name, lambda around: Host(name, region, self._settings, around, descriptors))
+        self._system.start_actor(
+            name, lambda surroundings: Host(name, region, self._settings, surroundings, descriptors)
+        )
 
     async def hosts(self) -> Sequence[str]:
         return self._system.hosts
@@ -312,7 +316,7 @@ class _Cluster:
         self, config: PrimaryConfig, avoid: str = "", *, strictly: bool = False, node: str = ""
     ) -> None:
         self._system.start_actor(
-            primary_name(config.database), lambda around: Primary(config, self._settings, around)
+            primary_name(config.database), lambda surroundings: Primary(config, self._settings, surroundings)
         )
 
     async def start_replica(
@@ -320,7 +324,8 @@ class _Cluster:
     ) -> None:
         config = replica_config(entry, region)
         self._system.start_actor(
-            replica_name(entry.name, region), lambda around: Replica(config, self._settings, around)
+            replica_name(entry.name, region),
+            lambda surroundings: Replica(config, self._settings, surroundings),
         )
 
     async def kill(self, actor: str) -> None:

@@ -75,7 +75,12 @@ class Dispatcher:
         assert core.queries is not None, "the takeover is complete"
         assert core.leader is not None, "the takeover is complete"
         self._name, self._gate, self._leader = core.name, core.queries, core.leader
-        self._service, self._served, self._replicator, self._file = service, service.served, replicator, file
+        self._service, self._responder, self._replicator, self._file = (
+            service,
+            service.responder,
+            replicator,
+            file,
+        )
         self._handoff, self._idleness, self._archiving = handoff, idleness, archiving
         self._report_corruption, self._max_seconds = report_corruption, config.max_query_seconds
         self._loop, self._cursors = asyncio.get_running_loop(), cursors
@@ -98,7 +103,7 @@ class Dispatcher:
             extensions=reader_extensions,
         )
         self.transactions = Transactions(core.name, self.writer, idleness, config)
-        self.checkpointer = Checkpointer(core.name, file, self.writer, self.reads, core.leader, service.hold)
+        self.checkpointer = Checkpointer(core.name, file, self.writer, self.reads, core.leader, service.spawn)
 
     # Requests
 
@@ -245,7 +250,7 @@ class Dispatcher:
                 Bookmark.parse(bookmark) if bookmark else None, now, in_transaction=in_transaction
             )
         except Error as error:
-            self._served.fail(error)
+            self._responder.fail(error)
             self._idleness.add(-1)
             raise
         self._admitted += 1
@@ -284,7 +289,7 @@ class Dispatcher:
             self.transactions.step_ended(request.transaction, error)
         self._end_query()
         if request in self._queries:
-            self._queries.pop(request).resolve(self._served.fail(error))
+            self._queries.pop(request).resolve(self._responder.fail(error))
         elif not (future := self._jobs.pop(request)).done():
             future.set_exception(error)
 
@@ -316,7 +321,9 @@ class Dispatcher:
         elif result.execution.forward:
             self._queries.pop(request).resolve(NEEDS_WRITER)
         else:
-            answer = self._served.answer(request.query, result.execution, bookmark, request.arrived, ran_at)
+            answer = self._responder.answer(
+                request.query, result.execution, bookmark, request.arrived, ran_at
+            )
             if type(answer) is Failure and isinstance(request, WriteJob):
                 answer = request.add_details(answer, result.execution)
             self._queries.pop(request).resolve(answer)
@@ -367,4 +374,4 @@ class Dispatcher:
 
     def crash(self, error: BaseException) -> None:
         """End the primary because of a bug."""
-        self._service.around.crash(error)
+        self._service.surroundings.crash(error)

@@ -59,5 +59,5 @@ def _in_local_files(directory: Path) -> list[Bookmark]:
 
 
 def _in_cold_storage(settings: Settings, database_id: str) -> list[Bookmark]:
-    held = open_archive(settings.cold, settings.system_id, database_id).held() if settings.cold else None
+    held = open_archive(settings.cold, settings.system_id, database_id).inspect() if settings.cold else None
     return [held.newest.bookmark] if held else []

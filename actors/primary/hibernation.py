@@ -76,7 +76,9 @@ class RestartTimer:
                 f"did not finish within {limits.QUIESCED_RESTART_SECONDS:g} s",
             )
             loop = asyncio.get_running_loop()
-            self._timer = loop.call_later(limits.QUIESCED_RESTART_SECONDS, self._primary.around.crash, error)
+            self._timer = loop.call_later(
+                limits.QUIESCED_RESTART_SECONDS, self._primary.surroundings.crash, error
+            )
 
     def close(self) -> None:
         """Cancel the timer permanently."""

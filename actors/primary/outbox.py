@@ -12,7 +12,7 @@ from raylite.actors.core.sending import SendAppend
 from raylite.actors.core.window import Window
 from raylite.actors.platform import threads
 from raylite.actors.platform.executor import DaemonExecutor
-from raylite.actors.service.service import Hold
+from raylite.actors.service.service import Spawn
 from raylite.policies.errors import Corrupt
 
 _readers = DaemonExecutor(2, "chunks")
@@ -27,8 +27,8 @@ class Outbox:
     Chunks that are not in memory are read off the event loop. `window` is the leader's, and holds only `NewChunk`s.
     """
 
-    def __init__(self, window: Window, send: Send, missing: Missing, hold: Hold) -> None:
-        self._window, self._send, self._missing, self._hold = window, send, missing, hold
+    def __init__(self, window: Window, send: Send, missing: Missing, spawn: Spawn) -> None:
+        self._window, self._send, self._missing, self._spawn = window, send, missing, spawn
         self._waiting: deque[SendAppend] = deque()
         self._draining = False
 
@@ -45,7 +45,7 @@ class Outbox:
         self._waiting.append(ship)
         if not self._draining:
             self._draining = True
-            self._hold(self._drain())
+            self._spawn(self._drain())
 
     def clear(self) -> None:
         """Drop the queued messages, because the connection was lost or the peer continues from another position."""

@@ -81,15 +81,19 @@ class Primary(Service):
     """One database's primary for one epoch, from its start until it is fenced or stopped."""
 
     def __init__(
-        self, config: PrimaryConfig, settings: Settings, around: Surroundings, hosting: Hosting | None = None
+        self,
+        config: PrimaryConfig,
+        settings: Settings,
+        surroundings: Surroundings,
+        hosting: Hosting | None = None,
     ) -> None:
         self.config = config
-        self.hosting = hosting or Hosting.dedicated(config.database, settings.config, around.crash)
+        self.hosting = hosting or Hosting.dedicated(config.database, settings.config, surroundings.crash)
         super().__init__(
-            self._actor_name(), config.region, settings, around, primary=True, host=self.hosting.host
+            self._actor_name(), config.region, settings, surroundings, primary=True, host=self.hosting.host
         )
         self._handoff = ChunkHandoff(self._replicate)
-        self._workers = Workers(config.database, around.crash, self.hosting.resources)
+        self._workers = Workers(config.database, surroundings.crash, self.hosting.resources)
         self._directory: DatabaseDirectory | None = None
         self.replicator: Replicator | None = None
         self._entry_writer: EntryWriter | None = None
@@ -116,9 +120,9 @@ class Primary(Service):
             cold=bool(settings.cold),
             archive=lambda: self.archiving,
             primary_directory=lambda database_id: self.path(copy_directory(database_id, "primary")),
-            hold=self.hold,
+            spawn=self.spawn,
         )
-        self.hold(self._start())
+        self.spawn(self._start())
 
     def _actor_name(self) -> str:
         return primary_name(self.config.database)
@@ -232,7 +236,7 @@ class Primary(Service):
                 self._restore_check.problem if self._restore_check else "",
             ],
             self.idleness.seconds,
-            self.served.work,
+            self.responder.work,
         )
         size = self._file.engine.known_bytes if self._file else 0
         return msgspec.structs.replace(found, database_bytes=size, under_way=len(self.under_way()))
@@ -248,9 +252,9 @@ class Primary(Service):
                 execution, goal = await self.past.read(
                     query, self._cursors.prepare(query) if self._cursors else None
                 )
-                return self.served.answer(query, execution, goal, began)
+                return self.responder.answer(query, execution, goal, began)
         if self._opening.problem is not None:
-            return self.served.fail(self._opening.problem)
+            return self.responder.fail(self._opening.problem)
         return await self._opening.submit(query, boottime() - began, caller)
 
     async def _locate(self, position: Bookmark) -> m.Chunks | m.PositionNotFound | None:
@@ -265,7 +269,7 @@ class Primary(Service):
 
     def registrar(self) -> Registrar:
         """Return the client of the registry. The catalogue's primary overrides this, because it is the registry."""
-        return self.around.peers.registrar()
+        return self.surroundings.peers.registrar()
 
     # Inspection and repair, for the registry and for operators
 
@@ -369,12 +373,16 @@ class Primary(Service):
         spool = Spool(self._directory.spool, clear=False)
         self._transfers = PrimaryTransfers(self.name, self.region, spool, self._opening)
         self._cursors = Cursors(
-            config.database, spool.folder, self.settings.config, self.served, self._opening.report_corruption
+            config.database,
+            spool.folder,
+            self.settings.config,
+            self.responder,
+            self._opening.report_corruption,
         )
         self.idleness.holds += self._transfers.any_open, self._cursors.any_open
         core = create_core(config, self._directory, self.settings.config.lease_seconds, hosted=self.is_guest)
         self.replicator = Replicator(self, self, core)
-        self.hold(MemberDiscovery(core.takeover, self.registrar(), self.ask_once).run())
+        self.spawn(MemberDiscovery(core.takeover, self.registrar(), self.ask_once).run())
 
     def begin(self, adopted: AdoptedLog) -> None:
         """Append the epoch's first entry to the adopted log, after a quorum has accepted this primary."""
@@ -389,7 +397,7 @@ class Primary(Service):
 
     def replay(self, position: Bookmark) -> None:
         """Open the database file at the epoch's first entry, which is now committed with all entries before it."""
-        self.hold(self._open(position))
+        self.spawn(self._open(position))
 
     async def _open(self, position: Bookmark) -> None:
         assert self._directory is not None, "the directory is claimed first"
@@ -424,7 +432,7 @@ class Primary(Service):
         self._calls = PrimaryCalls(
             CallContext(self.config.database, self.name, self.region, config, self.hosting.functions)
         )
-        indexing = VectorIndexing(database_id, self._file, self._opening, self.hold)
+        indexing = VectorIndexing(database_id, self._file, self._opening, self.spawn)
         self._dispatcher = Dispatcher(
             self,
             self.replicator,
@@ -451,14 +459,14 @@ class Primary(Service):
         """Start follower repair, the spare process, uploads and restore checks."""
         registered = self.config.members if self.is_guest else None
         self._replacer = FollowerReplacer(replicator, self.registrar(), self.ask_once, registered)
-        self.hold(FollowerRejoiner(replicator).run())
-        self.hold(self._replacer.run())
+        self.spawn(FollowerRejoiner(replicator).run())
+        self.spawn(self._replacer.run())
         if not self.is_guest:
-            self.hold(self.around.keep_spare(self.path("spare")))
+            self.spawn(self.surroundings.keep_spare(self.path("spare")))
         if self.archiving is not None:
-            self.hold(self.archiving.run(self.past.take))
+            self.spawn(self.archiving.run(self.past.take))
             self._restore_check = RestoreCheck(self.past.verify, directory.path / "drill", wall)
-            self.hold(self._restore_check.run())
+            self.spawn(self._restore_check.run())
 
     def _create_file(self, writer: EntryWriter, generation: Generation) -> PrimaryFile:
         return PrimaryFile(
@@ -481,14 +489,14 @@ class Primary(Service):
             if self._dispatcher is None or not self._dispatcher.writer.has_lost_commit:
                 return
         generation.invalidate()
-        self.around.crash(error)
+        self.surroundings.crash(error)
 
     async def on_open(self) -> None:
         """Start the hibernation timer, once queries can run. Subclasses can add their own work."""
         seconds = self.settings.hibernate_seconds
         if seconds and not self.is_guest:  # the registry learns of idle guests from their host
-            registrar = self.around.peers.registrar(2 * limits.QUIESCE_SECONDS)
-            self.hold(request_hibernation(self.idleness, registrar, self.config.database_id, seconds))
+            registrar = self.surroundings.peers.registrar(2 * limits.QUIESCE_SECONDS)
+            self.spawn(request_hibernation(self.idleness, registrar, self.config.database_id, seconds))
 
     async def quiesce(self, database_id: str, idle_seconds: float, compacts: bool) -> Members | None:
         """Stop serving before a hibernation or deletion, with every committed entry in cold storage, if that is on.
@@ -544,7 +552,7 @@ class Primary(Service):
         """Have the writer create an entry that changes the membership, so that it is ordered with all others."""
         assert self._file is not None, "the core proposes nothing before the file is open"
         assert self._dispatcher is not None, "the dispatcher is created with the file"
-        self.hold(self._propose(self._dispatcher.writer, self._file, members))
+        self.spawn(self._propose(self._dispatcher.writer, self._file, members))
 
     async def _propose(self, writer: Writer, file: PrimaryFile, members: Members) -> None:
         with contextlib.suppress(Unreachable):  # the writer has closed; the next primary continues the change
@@ -564,7 +572,7 @@ class Primary(Service):
     def fenced(self, epoch: int) -> None:
         """Terminate this actor without a restart, because another primary has taken over."""
         self._opening.close()
-        self.around.leave()
+        self.surroundings.leave()
 
     @property
     def position(self) -> Bookmark | None:

@@ -77,8 +77,8 @@ class Replicator:
         self.member_reviews: list[asyncio.Event] = []
         self._compaction = Compaction(self.core, self._link)
         self.read = LogReader(primary_core, self._link).read
-        service.hold(supply_evidence(primary_core.takeover, service, primary_core.name))
-        self._ticker = service.hold(self._tick())
+        service.spawn(supply_evidence(primary_core.takeover, service, primary_core.name))
+        self._ticker = service.spawn(self._tick())
 
     # Events from the database
 
@@ -204,7 +204,7 @@ class Replicator:
         except Error:
             del self._replicas[peer]
             raise
-        self._service.hold(self._watch(peer, connection))
+        self._service.spawn(self._watch(peer, connection))
         self._carry_out(effects)
 
     def _link(self, member: Member) -> Link:
@@ -259,7 +259,7 @@ class Replicator:
                     if effect.peer not in self._outboxes:
                         assert self.core.leader is not None, "only a leader ships chunks"
                         window = self.core.leader.window
-                        outbox = Outbox(window, self._append, self._missing, self._service.hold)
+                        outbox = Outbox(window, self._append, self._missing, self._service.spawn)
                         self._outboxes[effect.peer] = outbox
                     self._outboxes[effect.peer].ship(effect)
                 case RequestPromise():

@@ -64,7 +64,7 @@ class Resolution:
                 path = await self._save(follower, holding)
                 messages.append(
                     self._audit(
-                        f"saved the conflicting data of {follower} as {path} on {self._service.around.host()}"
+                        f"saved the conflicting data of {follower} as {path} on {self._service.surroundings.host()}"
                     )
                 )
                 await self._service.ask_once(follower, m.Join(holding.database, former=holding.incarnation))

@@ -37,7 +37,7 @@ class TimeTravel:
         cold: Whether the system has cold storage.
         archive: Returns the archive, or None before the primary is open.
         primary_directory: Returns the directory that the primary of a database id would use on this node.
-        hold: Starts a background task.
+        spawn: Starts a background task.
     """
 
     def __init__(
@@ -49,11 +49,11 @@ class TimeTravel:
         cold: bool,
         archive: Callable[[], Archiving | None],
         primary_directory: Callable[[str], Path],
-        hold: Callable[[Coroutine[object, object, None]], object],
+        spawn: Callable[[Coroutine[object, object, None]], object],
     ) -> None:
         self._database, self._database_id, self._cold = database, database_id, cold
         self._opening, self._archive = opening, archive
-        self._primary_directory, self._hold = primary_directory, hold
+        self._primary_directory, self._spawn = primary_directory, spawn
 
     def of(self, database_id: str) -> TimeTravel:
         """Return this object, or raise `DatabaseNotFound` if it belongs to a database with another id."""
@@ -117,7 +117,7 @@ class TimeTravel:
         A primary that finds no complete clone builds its file from cold storage.
         """
         primary_directory, base = self._primary_directory(fork_id), fork_base(fork_id, goal)
-        self._hold(_unseed_later(primary_directory))
+        self._spawn(_unseed_later(primary_directory))
         with contextlib.suppress(Error, OSError):
             await threads.run(Generation.seed, primary_directory, fork_id, base, snapshot.clone)
 

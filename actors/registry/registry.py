@@ -94,7 +94,7 @@ class Registry:
     Args:
         config: The configuration of the catalogue's primary.
         settings: The system's settings.
-        around: The cluster as an actor sees it.
+        surroundings: The cluster as an actor sees it.
         cluster: Starts, stops and calls actors.
         sites: Where the followers run.
         rebuilt: See `SystemRecord`.
@@ -104,14 +104,16 @@ class Registry:
         self,
         config: PrimaryConfig,
         settings: Settings,
-        around: Surroundings,
+        surroundings: Surroundings,
         cluster: Cluster,
         sites: Sequence[Site],
         rebuilt: Rebuilt | None = None,
     ) -> None:
-        self.primary = primary = CataloguePrimary(config, settings, around, self, self._open, self._problems)
+        self.primary = primary = CataloguePrimary(
+            config, settings, surroundings, self, self._open, self._problems
+        )
         self._id, self._settings, self._cluster = config.database_id, settings, cluster
-        self._was_never_rebuilt, hold = rebuilt is None, primary.hold
+        self._was_never_rebuilt, spawn = rebuilt is None, primary.spawn
         self._catalogue = catalogue = Catalogue(self._id, primary.execute)
         self._tokens = TokenStore(catalogue.run)
         self._versions = MessageVersions()
@@ -134,7 +136,7 @@ class Registry:
             followers,
             detector,
             settings,
-            hold,
+            spawn,
             self._on_host_report,
             self._unclosable_guests,
         )
@@ -147,21 +149,21 @@ class Registry:
             self._rebuilding,
             self._route_publisher,
             settings.config,
-            hold,
+            spawn,
         )
 
-        self._waking = DatabaseWaker(databases, reconciler, hold)
+        self._waking = DatabaseWaker(databases, reconciler, spawn)
         self._audit = FollowerAudit(
             catalogue.page, self._present_followers, followers.ask, self._repair, self._max_repairs
         )
         self._hibernation = Hibernation(
-            databases, reconciler, cluster, settings.hibernate_seconds, hold, self._audit.add_holder_set
+            databases, reconciler, cluster, settings.hibernate_seconds, spawn, self._audit.add_holder_set
         )
         self._membership = MembershipRepair(
-            databases, cluster, bootstrapper, self._waking, self._hibernation, hold
+            databases, cluster, bootstrapper, self._waking, self._hibernation, spawn
         )
         moves = Moves(databases, reconciler, hosts, cluster)
-        self._balancer = Balancer(databases, moves, cluster, surveyor, settings.config, hold)
+        self._balancer = Balancer(databases, moves, cluster, surveyor, settings.config, spawn)
         supervision = ActorSupervisor(
             cluster,
             primary_config,
@@ -183,19 +185,19 @@ class Registry:
         self._open_error: StorageFull | UnsupportedVersion | None = None
         self._undeleting, self._recovering = asyncio.Lock(), asyncio.Lock()
         self._upkeep = PeriodicChecks(
-            databases, reconciler, surveyor, self._route_publisher, self._removal, hold
+            databases, reconciler, surveyor, self._route_publisher, self._removal, spawn
         )
         self._drains = Drains(
             primary,
             surveyor,
-            Evacuation(databases, moves, hosts, surveyor, self._route_publisher, cluster, settings, hold),
+            Evacuation(databases, moves, hosts, surveyor, self._route_publisher, cluster, settings, spawn),
             Retirement(primary, databases, surveyor, self._waking, self._hibernation, cluster),
             self._audit,
             cluster,
             settings,
             self._upkeep.survey_soon,
         )
-        hold(self._upkeep.survey())
+        spawn(self._upkeep.survey())
 
     def __repr__(self) -> str:
         return repr(self.primary)
@@ -268,7 +270,7 @@ class Registry:
             self._audit.run(),
             self._drains.run(),
         ):
-            self.primary.hold(task)
+            self.primary.spawn(task)
 
     def _problems(self) -> tuple[str, ...]:
         error = self._open_error

@@ -25,10 +25,10 @@ class PeriodicChecks:
         surveyor: NodeSurveyor,
         route_publisher: RoutePublisher,
         removal: FollowerRemoval,
-        hold: Callable[[Coroutine[object, object, None]], asyncio.Task[None]],
+        spawn: Callable[[Coroutine[object, object, None]], asyncio.Task[None]],
     ) -> None:
         self._databases, self._reconciler, self._surveyor = databases, reconciler, surveyor
-        self._route_publisher, self._removal, self._hold = route_publisher, removal, hold
+        self._route_publisher, self._removal, self._spawn = route_publisher, removal, spawn
         self._is_open = False
         self._survey_due, self._removal_due = asyncio.Event(), asyncio.Event()
 
@@ -65,9 +65,9 @@ class PeriodicChecks:
             await self._surveyor.check_nodes()
             if self._is_open:
                 if checking is None or checking.done():
-                    checking = self._hold(self._route_publisher.check_routing())
+                    checking = self._spawn(self._route_publisher.check_routing())
                 if extending is None or extending.done():
-                    extending = self._hold(extend())
+                    extending = self._spawn(extend())
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(limits.PERIODIC_CHECK_SECONDS):
                     await self._survey_due.wait()

@@ -24,7 +24,7 @@ from raylite.actors.platform import threads
 from raylite.actors.platform.machine import boottime, wall
 from raylite.actors.platform.shutdown import Shutdown
 from raylite.actors.ports.cluster import Surroundings
-from raylite.actors.replica.copy import ReplicaDatabase, VisiblePosition
+from raylite.actors.replica.database import ReplicaDatabase, VisiblePosition
 from raylite.actors.replica.reads import PendingReads
 from raylite.actors.replica.subscription import LogSubscription
 from raylite.actors.scheduler.cursors import Cursor, Cursors
@@ -62,19 +62,23 @@ class Replica(Service):
     """A read replica of one database in one region. `_subscription` is set once its database file is open."""
 
     def __init__(
-        self, config: ReplicaConfig, settings: Settings, around: Surroundings, hosting: Hosting | None = None
+        self,
+        config: ReplicaConfig,
+        settings: Settings,
+        surroundings: Surroundings,
+        hosting: Hosting | None = None,
     ) -> None:
         self.config = config
-        self.hosting = hosting or Hosting.dedicated(config.database, settings.config, around.crash)
+        self.hosting = hosting or Hosting.dedicated(config.database, settings.config, surroundings.crash)
         super().__init__(
             replica_name(config.database, config.region),
             config.region,
             settings,
-            around,
+            surroundings,
             host=self.hosting.host,
         )
         self._reads = PendingReads(self.crash_soon)
-        workers = Workers(config.database, around.crash, self.hosting.resources)
+        workers = Workers(config.database, surroundings.crash, self.hosting.resources)
         self._local = ReplicaDatabase(config.database_id, config.database, settings, workers, self._reads)
         self._visible = VisiblePosition(origin(config.database_id))
         self._subscription: LogSubscription | None = None
@@ -84,7 +88,7 @@ class Replica(Service):
         self.watchers: Watchers | None = None
         self.idleness = IdleTimer()
         self._open_finished, self._shutdown = asyncio.Event(), Shutdown()
-        self.hold(self._start())
+        self.spawn(self._start())
 
     async def up(self) -> None:
         """Wait, for a limited time, until a guest's file has opened or failed. A host paces its guests by this."""
@@ -102,7 +106,7 @@ class Replica(Service):
             self._time_travel = ReplicaTimeTravel(self.settings, config.database_id, self.path("past"))
         self._exports = Exports(self.name, await threads.run(Spool, self._local.spool), self._snapshot)
         self._cursors = Cursors(
-            config.database, self._local.spool, self.settings.config, self.served, self._on_corrupt_cursor
+            config.database, self._local.spool, self.settings.config, self.responder, self._on_corrupt_cursor
         )
         self.idleness.holds += self._exports.any_open, self._cursors.any_open
         if not self.is_fenced:
@@ -187,7 +191,7 @@ class Replica(Service):
         arrived = boottime() - waited
         found = self._local.reads.read_inline(query, seconds - waited)
         if found is not None and not (found[0].forward or isinstance(found[0].error, Corrupt)):
-            return self.served.answer(query, *found, arrived)
+            return self.responder.answer(query, *found, arrived)
         return self._respond(Request(query, arrived, seconds), found)
 
     async def _respond(self, request: Request, found: ReadResult | None) -> Payload | None:
@@ -202,8 +206,8 @@ class Replica(Service):
             if execution.forward:
                 return await self._forward(query, request.deadline)
         except Error as failed:
-            return self.served.fail(failed)
-        return self.served.answer(query, execution, position, request.arrived)
+            return self.responder.fail(failed)
+        return self.responder.answer(query, execution, position, request.arrived)
 
     async def _wait_or_forward(self, query: Query) -> Payload | None:
         """Serve a query that must wait for its bookmark, reads a past state, or must be forwarded to the primary."""
@@ -213,7 +217,7 @@ class Replica(Service):
             if query.at and self._time_travel is not None and not query.primary:
                 found = await self._time_travel.read(query, deadline, self._cursor(query))
                 if found is not None:
-                    return self.served.answer(query, *found, deadline - query.seconds)
+                    return self.responder.answer(query, *found, deadline - query.seconds)
             if not (query.at or query.primary) and await self._has_reached(query.bookmark):
                 answer = self._try_read(query, boottime() - began)
                 if answer is not None:
@@ -221,14 +225,14 @@ class Replica(Service):
             try:
                 return await self._forward(query, deadline)
             except Error as failed:
-                return self.served.fail(failed)
+                return self.responder.fail(failed)
 
     async def _forward_and_rebuild(self, query: Query, deadline: float, error: Corrupt) -> Payload | None:
         """Forward a query that found corruption. Unless the primary finds it too, restart with an empty database."""
         answer = await self._forward(query, deadline)
         if not self.is_fenced and not (isinstance(answer, Failure) and answer.error == Corrupt.__name__):
             self._local.discard()
-            self.around.crash(error)
+            self.surroundings.crash(error)
         return answer
 
     def _cursor(self, query: Query) -> Cursor | None:
@@ -326,7 +330,7 @@ class Replica(Service):
     async def count_reads(self, database_id: str, counts: ReadCounts) -> None:
         """Add a client's in-process reads to the statistics, unless they are of an earlier database with this name."""
         if database_id == self.config.database_id:
-            self.served.count_reads(counts)
+            self.responder.count_reads(counts)
 
     def under_way(self) -> Collection[tuple[Query, float]]:
         """See `Service.under_way`."""
@@ -347,7 +351,7 @@ class Replica(Service):
         return ActorStatus(
             self.name, "replica", self.region, os.getpid(), "serving" if local.can_serve else "catching up",
             subscription.log.epoch if subscription else 0, str(self._visible.position), lag_ms, local.wal_bytes,
-            problems=problems, idle_seconds=self.idleness.seconds, work=self.served.work,
+            problems=problems, idle_seconds=self.idleness.seconds, work=self.responder.work,
             under_way=len(self.under_way()), confirm_lag_ms=self._visible.lag_ms,
         )  # fmt: skip
 

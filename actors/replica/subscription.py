@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from raylite.actors.core import messages as m
 from raylite.actors.core import replica as core
 from raylite.actors.platform.machine import boottime
-from raylite.actors.replica.copy import Change, ReplicaDatabase, VisiblePosition
+from raylite.actors.replica.database import Change, ReplicaDatabase, VisiblePosition
 from raylite.actors.service.links import Link
 from raylite.actors.service.service import Service
 from raylite.actors.stream.codec import Payload
@@ -49,7 +49,7 @@ class LogSubscription:
             backoff=GUEST_REDIAL if service.is_guest else None,
         )
         if not service.is_guest:  # clients never read a guest's file, and the registry supervises hosts
-            service.hold(self._send_heartbeats())
+            service.spawn(self._send_heartbeats())
 
     def close(self) -> None:
         """End the stream and stop dialling."""
@@ -140,7 +140,7 @@ class LogSubscription:
         if self._service.is_fenced:
             return None
         if isinstance(error, StorageFull):
-            self._service.hold(self._wait_for_space(error))
+            self._service.spawn(self._wait_for_space(error))
             return None
         if error is not None:
             if not self._local.closing:
@@ -152,7 +152,7 @@ class LogSubscription:
         if self._local.is_wal_over_limit:
             self._rebuild("a long-running read blocked checkpoints until the WAL reached its size limit")
         elif self._local.is_checkpoint_due:
-            self._service.hold(self._local.checkpoint())
+            self._service.spawn(self._local.checkpoint())
         return reply
 
     async def _wait_for_space(self, error: StorageFull) -> None:
@@ -172,12 +172,12 @@ class LogSubscription:
 
     def _crash(self, error: BaseException) -> None:
         """Crash the replica, because its log counts entries that the file lacks. Only a restart reconciles them."""
-        self._service.around.crash(error)
+        self._service.surroundings.crash(error)
 
     def _rebuild(self, reason: str) -> None:
         """Discard an unusable database file and crash the replica, whose next process starts with an empty file."""
         self._local.discard()
-        self._service.around.crash(
+        self._service.surroundings.crash(
             Unreachable(
                 self._service.name, reason, "The replica restarts and rebuilds its copy automatically."
             )
@@ -192,4 +192,4 @@ class LogSubscription:
                 continue
             if boottime() - self._heard_at > 2 * limits.LEASE_SECONDS:
                 self._heard_at = boottime()
-                await self._service.around.peers.report_missing(self._database)
+                await self._service.surroundings.peers.report_missing(self._database)

@@ -20,12 +20,14 @@ from raylite.policies.routes import RouteChanges, copies_of
 class Routing:
     """Holds the routes of all awake databases. The registry publishes them again after a restart of this actor."""
 
-    def __init__(self, around: RoutingSurroundings) -> None:
-        self._around = around
+    def __init__(self, surroundings: RoutingSurroundings) -> None:
+        self._surroundings = surroundings
         self._routes: dict[str, RouteEntry] = {}
         self._version, self._policy = 0, b""
         self._subscriptions = Subscriptions()
-        self._health = HealthWatch(around.peers, self._subscriptions.notify, self._subscriptions.notify_all)
+        self._health = HealthWatch(
+            surroundings.peers, self._subscriptions.notify, self._subscriptions.notify_all
+        )
         loop = asyncio.get_running_loop()
         self._loading, self._watch = (
             loop.create_task(self._load_policy()),
@@ -61,13 +63,13 @@ class Routing:
     async def set_policy(self, policy: bytes) -> None:
         """Store a pickled routing policy and send it to every client. b"" selects the default."""
         await asyncio.shield(self._loading)
-        await self._around.store_policy(policy)
+        await self._surroundings.store_policy(policy)
         self._policy = policy
         self._subscriptions.notify_all(policy=True)
 
     async def replace_registry(self, node: str) -> None:
         """Move the registry off a draining node. An actor cannot start a successor that has its own name."""
-        await self._around.replace_registry(node)
+        await self._surroundings.replace_registry(node)
 
     async def pid(self) -> int:
         """Return the id of the actor's process."""
@@ -75,7 +77,7 @@ class Routing:
 
     async def endpoint_of(self, actor: str) -> Endpoint:
         """Return where an actor listens, for a process that cannot look the actor up because Ray's head is down."""
-        return await self._around.peers.ask_endpoint(actor)
+        return await self._surroundings.peers.ask_endpoint(actor)
 
     async def subscribe(
         self, subscription: str, sequence: int, add: Sequence[str], remove: Sequence[str]
@@ -108,8 +110,8 @@ class Routing:
         await asyncio.gather(self._watch, self._loading, return_exceptions=True)
 
     async def _load_policy(self) -> None:
-        self._policy = await self._around.load_policy()
+        self._policy = await self._surroundings.load_policy()
 
     def _crash_on_error(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled() and (error := task.exception()) is not None:
-            self._around.crash(error)
+            self._surroundings.crash(error)

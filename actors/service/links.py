@@ -41,7 +41,7 @@ class Link:
         self.actor = actor
         self.connection: Connection | None = None
         self._service, self._on_up, self._on_down, self._handler = service, on_up, on_down, handler
-        self._task = service.hold(self._run())
+        self._task = service.spawn(self._run())
 
     def want(self) -> None:
         """Allow an on-demand link one more attempt, if it has no connection."""

@@ -30,7 +30,7 @@ from raylite.policies.query import Failure, Query, to_failure
 from raylite.policies.status import ActorStatus, QueryInFlight, StatementTotals
 from raylite.policies.system import Settings, database_of
 
-Hold = Callable[[Coroutine[object, object, None]], object]
+Spawn = Callable[[Coroutine[object, object, None]], object]
 """Starts a background task of an actor. If the task fails, the actor crashes."""
 _RESPONSE_TURNS: Final = 2
 """Turns of the event loop in which an error from `fence` wakes a handler's task and then reaches its connection."""
@@ -42,7 +42,7 @@ class Service:
     A guest has no socket of its own. Its host's server accepts its connections, and it dials over its host's trunks.
 
     Attributes:
-        served: Builds query responses and keeps their statistics.
+        responder: Builds query responses and keeps their statistics.
         is_guest: Whether the service runs in a host.
         is_fenced: Whether `fence` was called.
     """
@@ -52,18 +52,18 @@ class Service:
         name: str,
         region: str,
         settings: Settings,
-        around: Surroundings,
+        surroundings: Surroundings,
         *,
         primary: bool = False,
         host: Service | None = None,
     ) -> None:
-        self.name, self.region, self.settings, self.around = name, region, settings, around
+        self.name, self.region, self.settings, self.surroundings = name, region, settings, surroundings
         self.is_guest, self.is_fenced = host is not None, False
-        self.served = Responder(name, region, primary=primary)
+        self.responder = Responder(name, region, primary=primary)
         self.identity = Identity(name, region, settings.key)
         self.distance = distance_of(settings)
-        around.keep_log(self.path("logs"), name)
-        self._party = LocalActor(self.identity, self.handle, around.crash)
+        surroundings.keep_log(self.path("logs"), name)
+        self._party = LocalActor(self.identity, self.handle, surroundings.crash)
         self._tasks: dict[asyncio.Task[Any], None] = {}
         self._is_stopping = self._has_stopped = self._has_failed_dial = False
         if host is None:
@@ -72,14 +72,14 @@ class Service:
             self.cork: Cork = Cork(loop)
             self._trunks: TrunkPool = TrunkPool(
                 self.identity,
-                around.peers.endpoint,
+                surroundings.peers.endpoint,
                 self.cork,
                 tls=self.tls,
                 distance=self.distance,
             )
             self._server: asyncio.Task[Server] = loop.create_task(self._listen())
             self._server.add_done_callback(self._finished)
-            self.hold(self._report_periodically())
+            self.spawn(self._report_periodically())
         else:
             self.tls, self.cork, self._trunks, self._server = host.tls, host.cork, host._trunks, host._server
 
@@ -109,7 +109,7 @@ class Service:
 
     async def leave(self) -> None:
         """Terminate the actor without a restart. `Surroundings.leave` calls this as an actor method."""
-        self.around.exit()
+        self.surroundings.exit()
 
     async def ask(self, encoded: bytes) -> bytes:
         """Handle one encoded request from a caller that has no stream connection."""
@@ -122,7 +122,7 @@ class Service:
         except Error as error:
             answer = to_failure(error)
         except Exception as error:
-            self.around.crash(error)  # A bug leaves the actor's state unknown.
+            self.surroundings.crash(error)  # A bug leaves the actor's state unknown.
             raise
         if self.is_fenced and not isinstance(answer, Failure):
             answer = to_failure(stopped_before_reply())
@@ -151,9 +151,9 @@ class Service:
     async def _connect(self, actor: str, handler: Handler) -> Connection:
         return await connect(
             self.identity,
-            await self.around.peers.endpoint(actor),
+            await self.surroundings.peers.endpoint(actor),
             handler,
-            on_crash=self.around.crash,
+            on_crash=self.surroundings.crash,
             tls=self.tls,
             distance=self.distance,
             cork=self.cork,
@@ -163,7 +163,7 @@ class Service:
     async def _open_channel(self, actor: str, handler: Handler) -> Connection:
         process = actor
         if is_copy(actor):  # a failed attempt may mean that it has moved
-            process = await self.around.peers.process_of(actor, refresh=self._has_failed_dial)
+            process = await self.surroundings.peers.process_of(actor, refresh=self._has_failed_dial)
         self._has_failed_dial = True
         trunk = await self._trunks.to_process(process)
         connection = await trunk.open(actor, replace(self._party, handler=handler), Connection)
@@ -184,11 +184,11 @@ class Service:
 
     async def insights(self) -> dict[str, StatementTotals]:
         """Return the statistics of each statement since the process started."""
-        return {**self.served.tallies}  # Ray pickles it on another thread
+        return {**self.responder.tallies}  # Ray pickles it on another thread
 
     async def metrics(self) -> list[Metric]:
         """Return the actor's current metrics."""
-        return [*actor_metrics(await self.status(), self.served)]
+        return [*actor_metrics(await self.status(), self.responder)]
 
     def under_way(self) -> Collection[tuple[Query, float]]:
         """Return the queries in progress with their arrival times."""
@@ -213,11 +213,11 @@ class Service:
             now = await self.status()
             for event in log.changes(before, now):
                 log.write_event(event)
-            for name, value, tags in actor_metrics(now, self.served):
-                self.around.gauge(name, value, **tags)
+            for name, value, tags in actor_metrics(now, self.responder):
+                self.surroundings.gauge(name, value, **tags)
             before = now
 
-    def hold(self, work: Coroutine[object, object, None]) -> asyncio.Task[None]:
+    def spawn(self, work: Coroutine[object, object, None]) -> asyncio.Task[None]:
         """Start a background task. If the task fails, the actor crashes."""
         task = asyncio.get_running_loop().create_task(work)
         self._tasks[task] = None
@@ -228,7 +228,7 @@ class Service:
 
     def crash_soon(self, error: Error) -> None:
         """Crash after a short delay, so that pending responses are sent first."""
-        asyncio.get_running_loop().call_later(limits.EXIT_GRACE_SECONDS, self.around.crash, error)
+        asyncio.get_running_loop().call_later(limits.EXIT_GRACE_SECONDS, self.surroundings.crash, error)
 
     def fence(self) -> None:
         """Stop serving at once, as the end of the process would. Safe to repeat, and to call from any callback.
@@ -272,8 +272,8 @@ class Service:
         return await Server.start(
             self.identity,
             self.handle,
-            self.around.host(),
-            on_crash=self.around.crash,
+            self.surroundings.host(),
+            on_crash=self.surroundings.crash,
             tls=self.tls,
             distance=self.distance,
             cork=self.cork,
@@ -290,7 +290,7 @@ class Service:
         self._tasks.pop(task, None)
         error = None if task.cancelled() else task.exception()
         if error is not None:
-            self.around.crash(error)
+            self.surroundings.crash(error)
 
 
 def _first_sql(query: Query) -> str:

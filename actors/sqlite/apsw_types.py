@@ -174,6 +174,6 @@ class Connection(Protocol):
         ...
 
 
-def viewed(connection: apsw.Connection) -> Connection:
+def typed_connection(connection: apsw.Connection) -> Connection:
     """Return an APSW connection typed as `Connection`."""
     return connection

@@ -17,7 +17,7 @@ from uuid import uuid4
 import apsw
 
 from raylite.actors.platform.machine import token_hex, wall
-from raylite.actors.sqlite.apsw_types import Connection, viewed
+from raylite.actors.sqlite.apsw_types import Connection, typed_connection
 from raylite.policies import limits
 
 _DJANGO_SCALARS: Final = {
@@ -139,7 +139,7 @@ class _FunctionCollector:
 
     def execute(self, sql: str) -> Any:
         """Run the query with which Django asks which functions SQLite has."""
-        return viewed(apsw.Connection(":memory:")).execute(sql)
+        return typed_connection(apsw.Connection(":memory:")).execute(sql)
 
 
 def _call_within_limits(name: str, *values: Any) -> Any:

@@ -12,7 +12,7 @@ import apsw
 
 from raylite.actors.platform import machine
 from raylite.actors.platform.transfer_files import translated
-from raylite.actors.sqlite.apsw_types import Connection, viewed
+from raylite.actors.sqlite.apsw_types import Connection, typed_connection
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.errors import translate
 from raylite.actors.storage.wal_format import PAGE_SIZE
@@ -65,7 +65,7 @@ class Snapshot:
         try:
             self._connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
             self._connection.set_busy_timeout(1000)
-            view = viewed(self._connection)
+            view = typed_connection(self._connection)
             view.execute("BEGIN")
             self.size = PAGE_SIZE * _number(view, "PRAGMA page_count")
         except apsw.Error as error:
@@ -162,7 +162,7 @@ class Snapshots:
 
 def _copy(source: apsw.Connection, target: Path, on_progress: Callable[[int], None]) -> None:
     connection = apsw.Connection(str(target))
-    view = viewed(connection)
+    view = typed_connection(connection)
     try:
         view.execute("PRAGMA journal_mode=OFF; PRAGMA synchronous=OFF; PRAGMA locking_mode=EXCLUSIVE")
         with connection.backup("main", source, "main") as backup:

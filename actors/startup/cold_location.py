@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from raylite.actors.cold import marker
-from raylite.actors.cold.folder import open_store
+from raylite.actors.cold.folder_store import open_store
 from raylite.actors.cold.marker import Marker
 from raylite.actors.startup.data_directory import DataDirectory
 from raylite.policies.errors import NotAllowed

@@ -7,7 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from raylite.actors.cold import marker
-from raylite.actors.cold.folder import open_existing
+from raylite.actors.cold.folder_store import open_existing
 from raylite.actors.startup.data_directory import DataDirectory
 from raylite.policies import limits
 from raylite.policies.errors import Corrupt, NotAllowed, ParameterError, Unavailable, UnsupportedVersion

@@ -7,7 +7,7 @@ from functools import partial
 
 from raylite.actors.core.leader import Leader
 from raylite.actors.scheduler.read_pool import ReadPool
-from raylite.actors.service.service import Hold
+from raylite.actors.service.service import Spawn
 from raylite.actors.writer.file import PrimaryFile
 from raylite.actors.writer.writer import Writer, WriterState
 from raylite.policies import limits
@@ -23,11 +23,11 @@ class Checkpointer:
     """
 
     def __init__(
-        self, name: str, file: PrimaryFile, writer: Writer, reads: ReadPool, leader: Leader, hold: Hold
+        self, name: str, file: PrimaryFile, writer: Writer, reads: ReadPool, leader: Leader, spawn: Spawn
     ) -> None:
         self.full: StorageFull | None = None
         self._name, self._file, self._writer, self._reads = name, file, writer, reads
-        self._leader, self._hold = leader, hold
+        self._leader, self._spawn = leader, spawn
         self._is_running = False
 
     def refusal(self) -> StorageFull | Overloaded | None:
@@ -50,7 +50,7 @@ class Checkpointer:
             return
         if not self._leader.commit_index.uncommitted and self._writer.state is not WriterState.CLOSED:
             self._is_running, committed = True, self._leader.committed
-            self._hold(
+            self._spawn(
                 self._await_checkpoint(
                     self._writer.maintain(partial(self._file.checkpoint, committed)), committed
                 )

@@ -36,7 +36,7 @@ def open_handle(runtime: Runtime, entry: DatabaseEntry, region: str) -> AsyncDat
 
 
 class DatabaseAdmin:
-    """Implements `Desk` with calls to the registry and the primary, through the runtime of a handle's router.
+    """Implements `AdminOperations` with calls to the registry and the primary.
 
     Every call compares the database id, because another database may have the handle's name by now.
     """

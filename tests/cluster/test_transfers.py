@@ -7,7 +7,7 @@ from pathlib import Path
 import apsw
 
 import raylite
-from raylite.actors.sqlite.apsw_types import viewed
+from raylite.actors.sqlite.apsw_types import typed_connection
 from raylite.router.cli import dataset
 
 TABLES = ("countries", "cities")
@@ -47,6 +47,6 @@ def test_what_is_exported_comes_back_the_same(database: raylite.Database, tmp_pa
     for region in ("enam", "weur", "apac"):
         there = raylite.connect(third.name, region=region)
         assert content(there, adopted.bookmark) == before
-    sqlite = viewed(apsw.Connection(whole.path))
+    sqlite = typed_connection(apsw.Connection(whole.path))
     assert [list(row) for row in sqlite.execute("SELECT * FROM cities ORDER BY 1")] == before[1]
     sqlite.close()

@@ -15,7 +15,7 @@ import pytest
 from tests.cluster.test_restart import cluster_of, family, keep, raylite
 
 from raylite.actors.cold.archive import Archive
-from raylite.actors.cold.folder import open_store
+from raylite.actors.cold.folder_store import open_store
 from raylite.actors.cold.restore import restore
 from raylite.actors.startup.data_directory import DataDirectory
 from raylite.actors.storage.files import RealFiles
@@ -53,7 +53,7 @@ def catalogue_is_uploaded(directory: Path) -> None:
     archive = Archive(open_store(str(directory / "cold")), record.registry_id)
     deadline = time.monotonic() + 60
     while time.monotonic() < deadline:
-        held = archive.held()
+        held = archive.inspect()
         if held is not None:
             restore(archive, held.newest.bookmark, RealFiles(), directory / "catalogue")
             with closing(sqlite3.connect(f"file:{directory}/catalogue?immutable=1", uri=True)) as connection:

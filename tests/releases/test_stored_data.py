@@ -10,7 +10,7 @@ from tests.releases.stored import READ, RELEASES, rows_of, run, unpack
 import raylite
 from raylite.actors.cold import backup, codec, marker
 from raylite.actors.cold.archive import Archive
-from raylite.actors.cold.folder import open_store
+from raylite.actors.cold.folder_store import open_store
 from raylite.actors.cold.recovery import rebuilt_base
 from raylite.actors.cold.restore import restore
 from raylite.actors.local.system import LOCAL_NODE
@@ -80,7 +80,7 @@ def test_backup_restores_every_database(release, tmp_path):
 
     def restored(database_id):
         archive, path = Archive(store, database_id), tmp_path / database_id
-        restore(archive, archive.held().newest.bookmark, RealFiles(), path)
+        restore(archive, archive.inspect().newest.bookmark, RealFiles(), path)
         return path
 
     catalogue = rows_of(

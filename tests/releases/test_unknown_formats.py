@@ -10,7 +10,7 @@ from tests.releases.stored import run, unpack
 
 from raylite.actors.cold import backup, codec, marker
 from raylite.actors.cold.catch_up import open_archive
-from raylite.actors.cold.folder import open_store
+from raylite.actors.cold.folder_store import open_store
 from raylite.actors.follower import records
 from raylite.actors.registry.catalogue import schema
 from raylite.policies import limits

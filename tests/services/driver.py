@@ -25,7 +25,7 @@ PRIMARY = "primary:shop"
 
 
 class Driver:
-    """A `Transport`, `Directory` and `Desk` of one region, for one database. lost: answers to these never arrive.
+    """A `Transport`, `Directory` and `AdminOperations` of one region, for one database. lost: answers to these never arrive.
 
     stuck: these wait until nobody waits for them any more.
     """
@@ -44,7 +44,7 @@ class Driver:
     def database(self) -> AsyncDatabase:
         return AsyncDatabase(Router(self._name, self._region, self, self), self._id, self)
 
-    # Desk
+    # AdminOperations
 
     async def describe(self) -> DatabaseInfo:
         return DatabaseInfo(self._name, self._id, "enam", (), ())
@@ -65,7 +65,7 @@ class Driver:
         return await self._primary().span(self._id)
 
     def _primary(self) -> Primary:
-        found = self._system.around.services[primary_name(self._name)]
+        found = self._system.surroundings.services[primary_name(self._name)]
         assert isinstance(found, Primary)
         return found
 
@@ -77,7 +77,9 @@ class Driver:
 
     def cancel(self, actors: Sequence[str], number: int) -> None:
         for actor in actors:
-            self._cancels.append(asyncio.ensure_future(self._system.around.services[actor].cancel(number)))
+            self._cancels.append(
+                asyncio.ensure_future(self._system.surroundings.services[actor].cancel(number))
+            )
 
     async def ask(self, actor: str, query: Query, seconds: float) -> Answer | Failure:
         answer = await (await self._connection(actor)).request(query, seconds)
@@ -102,7 +104,7 @@ class Driver:
         primary = primary_name(self._name)
         copies = [
             Candidate(one, one.rpartition(":")[2], primary=one == primary)
-            for one in self._system.around.services
+            for one in self._system.surroundings.services
             if one == primary or one.startswith(f"replica:{self._name}:")
         ]
         policy = Nearest(self._system.settings.regions)
@@ -131,7 +133,7 @@ class Driver:
         held = self._connections.get(actor)
         if held is None or not held.is_open:
             try:
-                endpoint = await self._system.around.endpoint(actor)
+                endpoint = await self._system.surroundings.endpoint(actor)
                 held = await connect(
                     Identity("driver", "weur", self._system.settings.key), endpoint, _nothing
                 )

@@ -95,24 +95,24 @@ class LocalSurroundings:
 class LocalRegistrar:
     """Chooses any follower that is there, and notes members."""
 
-    def __init__(self, around: LocalSurroundings) -> None:
-        self._around = around
+    def __init__(self, surroundings: LocalSurroundings) -> None:
+        self._surroundings = surroundings
 
     async def substitute(self, database_id: str, beside: Sequence[str], without: Sequence[str]) -> str:
-        names = [name for name in self._around.services if name.startswith("follower:")]
+        names = [name for name in self._surroundings.services if name.startswith("follower:")]
         return next((name for name in names if name not in (*beside, *without)), "")
 
     async def record_members(self, database_id: str, members: Members) -> None:
-        self._around.members[database_id] = members
+        self._surroundings.members[database_id] = members
 
     async def members_of(self, database_id: str) -> Members | None:
-        return self._around.members.get(database_id)
+        return self._surroundings.members.get(database_id)
 
     async def former_memberships(self, follower: str, database_ids: Sequence[str]) -> Sequence[str]:
         return ()
 
     async def hibernate_if_idle(self, database_id: str) -> bool:
-        self._around.resting.append(database_id)
+        self._surroundings.resting.append(database_id)
         return False
 
 
@@ -121,7 +121,7 @@ class LocalSystem:
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
-        self.around = LocalSurroundings()
+        self.surroundings = LocalSurroundings()
         self.settings = Settings("system", str(directory), secrets.token_bytes(32), Regions())
         self.database_id = "0123456789abcdef"
         self.members = Members(())
@@ -149,31 +149,31 @@ class LocalSystem:
         members = await self._found(entry.database_id, partial(base, entry))
         directory = copy_directory(entry.database_id, "primary")
         config = PrimaryConfig(entry.database_id, entry.name, members, "enam", directory)
-        primary = Primary(config, self.settings, self.around)
-        self.around.services[primary.name] = primary
+        primary = Primary(config, self.settings, self.surroundings)
+        self.surroundings.services[primary.name] = primary
         self.forget_connections()
         return primary
 
     def start_follower(self, index: int, files: Files | None = None) -> Follower:
         directory = str(self.directory / f"follower-{index}")
         follower = Follower(
-            f"follower:{index}", REGIONS[index % 3], directory, self.settings, self.around, files
+            f"follower:{index}", REGIONS[index % 3], directory, self.settings, self.surroundings, files
         )
-        self.around.services[follower.name] = follower
+        self.surroundings.services[follower.name] = follower
         return follower
 
     def start_primary(self, directory: str = "primary") -> Primary:
         config = PrimaryConfig(
             self.database_id, "shop", self.members, "enam", str(self.directory / directory)
         )
-        primary = Primary(config, self.settings, self.around)
-        self.around.services[primary.name] = primary
+        primary = Primary(config, self.settings, self.surroundings)
+        self.surroundings.services[primary.name] = primary
         return primary
 
     def start_replica(self, region: str) -> Replica:
         config = ReplicaConfig(self.database_id, "shop", region, str(self.directory / f"replica-{region}"))
-        replica = Replica(config, self.settings, self.around)
-        self.around.services[replica.name] = replica
+        replica = Replica(config, self.settings, self.surroundings)
+        self.surroundings.services[replica.name] = replica
         return replica
 
     async def query(
@@ -233,7 +233,7 @@ class LocalSystem:
         held = self._connections.get(actor)
         if held is None or not held.is_open:
             identity = Identity("driver", "enam", self.settings.key)
-            endpoint = await self.around.endpoint(actor)
+            endpoint = await self.surroundings.endpoint(actor)
             held = self._connections[actor] = await connect(
                 identity, endpoint, lambda connection, payload: None
             )
@@ -247,13 +247,13 @@ class LocalSystem:
 
     async def end(self, name: str) -> None:
         """Stop one service; its name is free then."""
-        await self.around.services.pop(name).stop()
+        await self.surroundings.services.pop(name).stop()
         if connection := self._connections.pop(name, None):  # this side may not have noticed yet
             connection.close()
 
     async def stop(self) -> None:
         for connection in self._connections.values():
             await connection.stop()
-        for service in reversed(list(self.around.services.values())):
+        for service in reversed(list(self.surroundings.services.values())):
             await service.stop()
-        assert not self.around.crashes, self.around.crashes
+        assert not self.surroundings.crashes, self.surroundings.crashes

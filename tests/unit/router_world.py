@@ -107,7 +107,7 @@ class World:
     def replica_file(self, route: Route) -> None:
         """There is no copy on this node."""
 
-    # Desk
+    # AdminOperations
 
     async def describe(self) -> DatabaseInfo:
         return DatabaseInfo(NAME, DATABASE, "enam", ("weur", "apac"), ())

@@ -12,7 +12,7 @@ import pytest
 from moto.s3.models import s3_backends
 from moto.server import ThreadedMotoServer
 
-from raylite.actors.cold.folder import open_store
+from raylite.actors.cold.folder_store import open_store
 from raylite.actors.cold.store import Store
 
 _PREFIX = "some/prefix"

@@ -5,13 +5,13 @@ from __future__ import annotations
 import apsw
 
 from raylite.actors.features.vectors import vec1
-from raylite.actors.sqlite.apsw_types import viewed
+from raylite.actors.sqlite.apsw_types import typed_connection
 from raylite.actors.sqlite.connection import load_regexp
 from raylite.actors.sqlite.functions import add_functions
 
 
 def add_file_functions(connection: apsw.Connection) -> None:
     """Add the functions that an actor lets a constraint or an index call. vec1's virtual tables stay unavailable."""
-    add_functions(viewed(connection))
+    add_functions(typed_connection(connection))
     load_regexp(connection)
     vec1.add_scalars(connection)

@@ -11,7 +11,7 @@ from raylite.actors.features.files.functions import add_file_functions
 from raylite.actors.features.files.load_state import Load
 from raylite.actors.features.vectors.files import check_definitions, reduce_indexes
 from raylite.actors.platform.transfer_files import translated
-from raylite.actors.sqlite.apsw_types import Connection, viewed
+from raylite.actors.sqlite.apsw_types import Connection, typed_connection
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.policies.errors import Error, ParameterError
@@ -70,10 +70,12 @@ def _prepare(load: Load, source: apsw.Connection) -> None:
     source.set_progress_handler(check, _PROGRESS_STEPS)
     add_file_functions(source)
     try:
-        _check_content(viewed(source))
-        remove_feed(viewed(source))  # the writer trusts the feed's tables, so a file must not supply them
-        reduce_indexes(viewed(source))
-        check_definitions(viewed(source))
+        _check_content(typed_connection(source))
+        remove_feed(
+            typed_connection(source)
+        )  # the writer trusts the feed's tables, so a file must not supply them
+        reduce_indexes(typed_connection(source))
+        check_definitions(typed_connection(source))
     except (apsw.CorruptError, apsw.NotADBError) as error:
         raise ParameterError(f"the SQLite file is corrupt: {error}", IMPORT_INTACT) from error
     except apsw.InterruptError:

@@ -154,7 +154,7 @@ class Watchers:
         key = msgspec.msgpack.encode(shared)  # Python's own comparison would confuse 1 and 1.0
         if (group := self._groups.get(key)) is None:
             group = self._groups[key] = _Group(key, shared)
-            group.task = self._service.hold(self._serve(group))
+            group.task = self._service.spawn(self._serve(group))
             self._idleness.add(1)
         if group.linger is not None:
             group.linger.cancel()
@@ -257,7 +257,7 @@ class Watchers:
                 run.answer = await self._read(replace(group.query, bookmark=run.seen, number=number))
                 run.seconds = boottime() - began
 
-            reading = self._service.hold(read())
+            reading = self._service.spawn(read())
             await asyncio.wait([reading], timeout=SLOW_RUN_SECONDS)
             group.is_slow = not reading.done()
             if group.is_slow and lane is lanes.fast:

@@ -7,7 +7,7 @@ from typing import Final
 
 from raylite.actors.features.vectors.extension import VectorExtension
 from raylite.actors.platform import machine
-from raylite.actors.service.service import Hold
+from raylite.actors.service.service import Spawn
 from raylite.actors.writer.file import JobResult, PrimaryFile
 from raylite.actors.writer.jobs import FileJob, JobRunner
 from raylite.policies import limits
@@ -30,8 +30,8 @@ class IndexStep(FileJob):
 class VectorIndexing:
     """Queues one step at a time like any other write, so that clients' writes run between the steps."""
 
-    def __init__(self, database_id: str, file: PrimaryFile, runner: JobRunner, hold: Hold) -> None:
-        self._database_id, self._runner, self._hold = database_id, runner, hold
+    def __init__(self, database_id: str, file: PrimaryFile, runner: JobRunner, spawn: Spawn) -> None:
+        self._database_id, self._runner, self._spawn = database_id, runner, spawn
         self._vectors = file.engine.extension(VectorExtension)
         self._is_running = False
 
@@ -39,7 +39,7 @@ class VectorIndexing:
         """Start working if the last write, or the opening of the database, left work."""
         if self._vectors.is_due and not self._is_running:
             self._is_running = True
-            self._hold(self._work())
+            self._spawn(self._work())
 
     async def _work(self) -> None:
         failures = 0

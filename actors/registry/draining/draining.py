@@ -58,7 +58,7 @@ class Drains:
 
     async def run(self) -> None:
         """Check for drains until cancelled."""
-        self._primary.hold(self._retirement.run(self._evacuation.is_quiet))
+        self._primary.spawn(self._retirement.run(self._evacuation.is_quiet))
         while True:
             self._due.clear()
             with contextlib.suppress(Error):  # the next check tries again

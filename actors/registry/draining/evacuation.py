@@ -22,7 +22,7 @@ from raylite.actors.registry.placement.hosts import Hosts
 from raylite.actors.registry.placement.moves import DRAIN_SECONDS, Moves
 from raylite.actors.registry.placement.route_publisher import RoutePublisher
 from raylite.actors.routing.routing import Routing
-from raylite.actors.service.service import Hold
+from raylite.actors.service.service import Spawn
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Error, Unreachable
@@ -59,14 +59,14 @@ class Evacuation:
         route_publisher: RoutePublisher,
         cluster: Cluster,
         settings: Settings,
-        hold: Hold,
+        spawn: Spawn,
     ) -> None:
         self._databases, self._moves, self._hosts, self._surveyor = databases, moves, hosts, surveyor
-        self._route_publisher, self._cluster, self._settings, self._hold = (
+        self._route_publisher, self._cluster, self._settings, self._spawn = (
             route_publisher,
             cluster,
             settings,
-            hold,
+            spawn,
         )
         self._moving: set[str] = set()
         self._is_uploading = False
@@ -80,7 +80,7 @@ class Evacuation:
         """Have every awake database upload its log, in the background. Any of them may have followers on the node."""
         if self._settings.cold and not self._is_uploading:
             self._is_uploading = True
-            self._hold(self._upload())
+            self._spawn(self._upload())
 
     async def _upload(self) -> None:
         seconds = limits.COLD_FLUSH_SECONDS
@@ -100,7 +100,7 @@ class Evacuation:
         for actor, node in actors.items():
             if actor not in self._moving and (_move_order(actor) <= stage or actor in self.problems):
                 self._moving.add(actor)
-                self._hold(self._attempt(actor, node, moved))
+                self._spawn(self._attempt(actor, node, moved))
         self._update_quiet()
 
     def _update_quiet(self) -> None:

@@ -13,7 +13,7 @@ from raylite.actors.ports.cluster import Cluster
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.catalogue.databases import Databases
 from raylite.actors.registry.placement.reconciler import Reconciler, has_static_replicas
-from raylite.actors.service.service import Hold, Service
+from raylite.actors.service.service import Service, Spawn
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, DatabaseState
 from raylite.policies.errors import Error
@@ -47,11 +47,11 @@ class Hibernation:
         reconciler: Reconciler,
         cluster: Cluster,
         seconds: float,
-        hold: Hold,
+        spawn: Spawn,
         on_hibernated: Callable[[Members], None],
     ) -> None:
         self._databases, self._reconciler, self._cluster = databases, reconciler, cluster
-        self.seconds, self._hold, self._on_hibernated = seconds, hold, on_hibernated
+        self.seconds, self._spawn, self._on_hibernated = seconds, spawn, on_hibernated
         self._closing: dict[str, set[str]] = {}
         self._slots: dict[str, asyncio.Semaphore] = {}
         self._retry_at: dict[str, dict[str, float]] = {}
@@ -130,7 +130,7 @@ class Hibernation:
             if (is_due or is_evicted) and len(closing) < _CLOSING_PER_HOST:
                 excess -= 1
                 closing.add(actor)
-                self._hold(self._close(host, entry, actor, idle_seconds, is_evicted=is_evicted))
+                self._spawn(self._close(host, entry, actor, idle_seconds, is_evicted=is_evicted))
 
     async def _close(
         self, host: str, entry: DatabaseEntry, actor: str, idle_seconds: float, *, is_evicted: bool

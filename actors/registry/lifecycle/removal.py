@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Collection
 
 from raylite.actors.cold import marker
 from raylite.actors.cold.archive import Archive
-from raylite.actors.cold.folder import open_store
+from raylite.actors.cold.folder_store import open_store
 from raylite.actors.cold.fork import fork
 from raylite.actors.cold.retention import delete_archive, orphaned_forks, trusted_time
 from raylite.actors.cold.store import Store
@@ -173,7 +173,7 @@ class ColdRemoval:
         def make() -> Fork:
             archive = Archive(self._open(), former.deleted.database_id)
             seconds = (self._clock_us() - former.deleted.deleted_us) / 1e6
-            held = archive.held() if seconds < self._settings.retention_seconds else None
+            held = archive.inspect() if seconds < self._settings.retention_seconds else None
             if held is None:
                 raise NotAllowed(
                     f"undeleting database {former.name!r}, which has no data in cold storage,",

@@ -7,7 +7,7 @@ from typing import Final
 
 from raylite.actors.registry.catalogue.databases import Databases
 from raylite.actors.registry.placement.reconciler import Reconciler, has_static_replicas
-from raylite.actors.service.service import Hold
+from raylite.actors.service.service import Spawn
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Error, Overloaded, Unreachable
@@ -26,8 +26,8 @@ WakeOutcome = asyncio.Future[DatabaseEntry | Error]
 class DatabaseWaker:
     """Wakes databases. A wake goes on if its caller gives up, and concurrent callers share it."""
 
-    def __init__(self, databases: Databases, reconciler: Reconciler, hold: Hold) -> None:
-        self._databases, self._reconciler, self._hold = databases, reconciler, hold
+    def __init__(self, databases: Databases, reconciler: Reconciler, spawn: Spawn) -> None:
+        self._databases, self._reconciler, self._spawn = databases, reconciler, spawn
         self._outcomes: dict[str, WakeOutcome] = {}
         self._slots = asyncio.Semaphore(_WAKES_AT_ONCE)
 
@@ -40,7 +40,7 @@ class DatabaseWaker:
             if len(self._outcomes) >= _MAX_WAITING_WAKES:
                 raise Overloaded(f"{_MAX_WAITING_WAKES:,} databases are waiting to wake.", _MAX_WAITING_WAKES)
             self._outcomes[name] = asyncio.get_running_loop().create_future()
-            self._hold(self._wake(name, briefly=briefly))
+            self._spawn(self._wake(name, briefly=briefly))
         awaited = "a host"
         try:
             async with asyncio.timeout(_WAIT_SECONDS):

@@ -14,7 +14,7 @@ from raylite.actors.registry.catalogue.databases import Databases
 from raylite.actors.registry.followers.surveyor import NodeSurveyor
 from raylite.actors.registry.placement.host_supervisor import HostSupervisor
 from raylite.actors.registry.placement.moves import Moves
-from raylite.actors.service.service import Hold, Service
+from raylite.actors.service.service import Service, Spawn
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.config import Config
@@ -40,10 +40,10 @@ class Balancer:
         cluster: Cluster,
         surveyor: NodeSurveyor,
         config: Config,
-        hold: Hold,
+        spawn: Spawn,
     ) -> None:
         self._databases, self._moves, self._cluster, self._surveyor = databases, moves, cluster, surveyor
-        self._config, self._hold = config, hold
+        self._config, self._spawn = config, spawn
         self._busy = promotion.BusyDatabases()
         self._to_check: dict[str, None] = {}
         self._retry_at: dict[str, float] = {}
@@ -62,7 +62,7 @@ class Balancer:
             self._due.set()
         if report.stuck and not host.is_stuck:
             host.is_stuck = True
-            self._hold(self._retire(host, report.stuck))
+            self._spawn(self._retire(host, report.stuck))
 
     async def run(self) -> None:
         """Move databases until cancelled."""

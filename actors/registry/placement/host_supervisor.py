@@ -18,7 +18,7 @@ from raylite.actors.registry.followers.surveyor import NodeSurveyor
 from raylite.actors.registry.placement.versions import MessageVersions
 from raylite.actors.registry.supervision import restarts
 from raylite.actors.registry.supervision.liveness import FailureDetector
-from raylite.actors.service.service import Hold
+from raylite.actors.service.service import Spawn
 from raylite.policies import limits
 from raylite.policies.errors import Error
 from raylite.policies.hosting import Assignments, GuestConfig, HostReport
@@ -58,7 +58,7 @@ class HostContext:
     surveyor: NodeSurveyor
     followers: FollowerCalls
     detector: FailureDetector
-    hold: Hold
+    spawn: Spawn
     on_report: Callable[[HostSupervisor, HostReport], None]
     unclosable_guests: Callable[[str], tuple[str, ...]]
     on_capacity_change: Callable[[], None]
@@ -87,7 +87,7 @@ class HostSupervisor:
         self._relocate_after = 0.0
         self._replacing = asyncio.Lock()
         self._is_stopped = asyncio.Event()
-        context.hold(self._run())
+        context.spawn(self._run())
 
     @property
     def is_draining(self) -> bool:
@@ -134,7 +134,7 @@ class HostSupervisor:
                 self._request_sync()
             done.set()
 
-        self._context.hold(send())
+        self._context.spawn(send())
         try:
             async with asyncio.timeout(_ASSIGN_SECONDS):
                 await done.wait()
@@ -237,7 +237,7 @@ class HostSupervisor:
         seconds = REPORT_SECONDS if self._is_responding else 0.0
         eager_until = boottime() + seconds + _OVERDUE_SECONDS + _SILENT_SECONDS
         while True:
-            self._context.hold(ask(seconds))
+            self._context.spawn(ask(seconds))
             await asyncio.sleep(seconds + _PROBE_SECONDS if boottime() < eager_until else REPORT_SECONDS)
             seconds = 0.0
 

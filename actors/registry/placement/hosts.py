@@ -16,7 +16,7 @@ from raylite.actors.registry.followers.surveyor import NodeSurveyor
 from raylite.actors.registry.placement.host_supervisor import HostContext, HostSupervisor
 from raylite.actors.registry.placement.versions import MessageVersions
 from raylite.actors.registry.supervision.liveness import FailureDetector
-from raylite.actors.service.service import Hold
+from raylite.actors.service.service import Spawn
 from raylite.policies import limits
 from raylite.policies.errors import Overloaded, Unreachable
 from raylite.policies.hosting import HostReport, host_name
@@ -50,7 +50,7 @@ class Hosts:
         followers: FollowerCalls,
         detector: FailureDetector,
         settings: Settings,
-        hold: Hold,
+        spawn: Spawn,
         on_report: Callable[[HostSupervisor, HostReport], None],
         unclosable_guests: Callable[[str], tuple[str, ...]],
     ) -> None:
@@ -61,7 +61,7 @@ class Hosts:
             surveyor,
             followers,
             detector,
-            hold,
+            spawn,
             on_report,
             unclosable_guests,
             self.notify_waiters,
@@ -166,7 +166,7 @@ class Hosts:
         for one in loads:
             if one.capacity and boottime() - self._refreshed_at.get(one.name, 0.0) >= _EVICTION_SECONDS:
                 self._refreshed_at[one.name] = boottime()
-                self._context.hold(self[one.name].refresh())  # its report starts evictions
+                self._context.spawn(self[one.name].refresh())  # its report starts evictions
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_EVICTION_SECONDS):
                 await changed.wait()

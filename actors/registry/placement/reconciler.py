@@ -21,7 +21,7 @@ from raylite.actors.registry.followers.surveyor import NodeSurveyor
 from raylite.actors.registry.placement.hosts import Hosts
 from raylite.actors.registry.placement.route_publisher import RoutePublisher
 from raylite.actors.registry.placement.start_queue import STARTS_PER_NODE, StartQueue
-from raylite.actors.service.service import Hold
+from raylite.actors.service.service import Spawn
 from raylite.policies import limits
 from raylite.policies.backoff import Backoff
 from raylite.policies.catalogue import DatabaseEntry, DatabaseState
@@ -64,16 +64,16 @@ class Reconciler:
         rebuilding: DatabaseRebuilder,
         route_publisher: RoutePublisher,
         config: Config,
-        hold: Hold,
+        spawn: Spawn,
     ) -> None:
         self._databases, self._awake, self._cluster, self._hosts = databases, databases.awake, cluster, hosts
         self._surveyor, self._bootstrapper, self._rebuilding = surveyor, bootstrapper, rebuilding
-        self._route_publisher, self._config, self._hold = route_publisher, config, hold
+        self._route_publisher, self._config, self._spawn = route_publisher, config, spawn
         self._instances: dict[str, list[ActorInstance]] = {}
         self._scheduled: dict[str, bool] = {}
         self._failures: dict[str, str] = {}
         self._slots = asyncio.Semaphore(limits.RECONCILED_AT_ONCE)
-        self._starts = StartQueue(cluster, self.schedule, hold)
+        self._starts = StartQueue(cluster, self.schedule, spawn)
 
     @property
     def problems(self) -> tuple[str, ...]:
@@ -122,7 +122,7 @@ class Reconciler:
     def schedule(self, name: str) -> None:
         """Reconcile a database in the background, and retry until that succeeds."""
         if name not in self._scheduled:
-            self._hold(self._retry(name))
+            self._spawn(self._retry(name))
         self._scheduled[name] = True
 
     async def _retry(self, name: str) -> None:

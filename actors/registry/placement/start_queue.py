@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Final
 
 from raylite.actors.ports.cluster import Cluster
-from raylite.actors.service.service import Hold, Service
+from raylite.actors.service.service import Service, Spawn
 from raylite.policies import limits
 from raylite.policies.errors import Error
 from raylite.policies.system import database_of, primary_name
@@ -28,11 +28,11 @@ class StartQueue:
     Args:
         cluster: Calls the actors.
         retry: Called with the name of a database when one of its actors may take its turn.
-        hold: Starts a background task.
+        spawn: Starts a background task.
     """
 
-    def __init__(self, cluster: Cluster, retry: Callable[[str], None], hold: Hold) -> None:
-        self._cluster, self._retry, self._hold = cluster, retry, hold
+    def __init__(self, cluster: Cluster, retry: Callable[[str], None], spawn: Spawn) -> None:
+        self._cluster, self._retry, self._spawn = cluster, retry, spawn
         self._max_starts = 1
         self._waiting: dict[str, None] = {}
         self._starting: dict[str, object] = {}
@@ -59,7 +59,7 @@ class StartQueue:
             if self._starting.get(actor) is turn:
                 self.remove(actor)
 
-        self._hold(wait())
+        self._spawn(wait())
 
     def remove(self, actor: str) -> None:
         """Take an actor out of the queue, or end its turn."""

@@ -14,7 +14,7 @@ from raylite.actors.registry.followers.bootstrap import LogBootstrapper
 from raylite.actors.registry.lifecycle.hibernation import Hibernation
 from raylite.actors.registry.lifecycle.waking import DatabaseWaker
 from raylite.actors.registry.repair.audit import followers_of
-from raylite.actors.service.service import Hold
+from raylite.actors.service.service import Spawn
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Error
@@ -34,10 +34,10 @@ class MembershipRepair:
         bootstrapper: LogBootstrapper,
         waking: DatabaseWaker,
         hibernation: Hibernation,
-        hold: Hold,
+        spawn: Spawn,
     ) -> None:
         self._databases, self._cluster, self._bootstrapper = databases, cluster, bootstrapper
-        self._waking, self._hibernation, self._hold = waking, hibernation, hold
+        self._waking, self._hibernation, self._spawn = waking, hibernation, spawn
         self._bootstrapping: set[str] = set()
 
     async def is_former_member(self, follower: str, entry: DatabaseEntry) -> bool:
@@ -57,7 +57,7 @@ class MembershipRepair:
         """
         if entry.database_id not in self._bootstrapping and len(self._bootstrapping) < _BOOTSTRAPS_AT_ONCE:
             self._bootstrapping.add(entry.database_id)
-            self._hold(self._bootstrap(entry))
+            self._spawn(self._bootstrap(entry))
 
     async def _bootstrap(self, entry: DatabaseEntry) -> None:
         with contextlib.suppress(Error):

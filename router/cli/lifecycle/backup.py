@@ -14,7 +14,7 @@ from raylite.actors.cluster import ray_calls
 from raylite.actors.cluster.primaries import for_each_primary
 from raylite.actors.cold import marker, names
 from raylite.actors.cold.backup import VerifiedBackup, copy_store, verify_backup
-from raylite.actors.cold.folder import open_store
+from raylite.actors.cold.folder_store import open_store
 from raylite.actors.cold.store import Store
 from raylite.actors.features.extensions import READER_EXTENSIONS
 from raylite.actors.platform.paths import data_directory

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import apsw
 
-from raylite.actors.sqlite.apsw_types import Connection, viewed
+from raylite.actors.sqlite.apsw_types import Connection, typed_connection
 from raylite.actors.sqlite.functions import add_functions
 from raylite.policies.sql.tokens import quoted
 from raylite.router.dbapi.parameters import without_values
@@ -78,7 +78,7 @@ def suggest_indexes(texts: Iterable[str], schema: Sequence[tuple[str, str]]) -> 
     """
     module, made = _RecordingModule(), apsw.Connection(":memory:")
     made.create_module("asked", module, use_bestindex_object=True)  # type: ignore[arg-type]  # only to be planned for
-    plain, recording = viewed(apsw.Connection(":memory:")), viewed(made)
+    plain, recording = typed_connection(apsw.Connection(":memory:")), typed_connection(made)
     add_functions(plain)
     add_functions(recording)
     for name, sql in schema:

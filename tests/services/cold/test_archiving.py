@@ -13,7 +13,7 @@ from tests.services.local_system import LocalSystem
 
 from raylite.actors.cold import marker
 from raylite.actors.cold.archive import Archive
-from raylite.actors.cold.folder import open_store
+from raylite.actors.cold.folder_store import open_store
 from raylite.actors.cold.marker import Marker
 from raylite.actors.cold.restore import restore
 from raylite.actors.core import messages as m
@@ -361,7 +361,7 @@ def test_a_restore_is_a_write_that_replicas_and_sessions_follow_and_that_can_be_
             answer = await system.query(actor, "SELECT count(*), max(n) FROM t", bookmark=undone.bookmark)
             assert answer.results[0].rows == [(3001, 3001)]
         await system.query("primary:shop", "SELECT * FROM later")
-        copies = [one for one in system.around.services.values() if isinstance(one, Primary | Replica)]
+        copies = [one for one in system.surroundings.services.values() if isinstance(one, Primary | Replica)]
 
         async def at_one_bookmark() -> bool:
             checks[:] = [await one.check() for one in copies]

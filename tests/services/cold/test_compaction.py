@@ -214,7 +214,7 @@ def test_a_follower_that_does_not_see_the_store_keeps_everything(tmp_path: Path)
         ):
             await system.ask_follower(0, m.Compact(system.database_id, member.incarnation, place))
         assert (await missing(system, 0)).base.sequence == 0
-        follower = system.around.services["follower:0"]
+        follower = system.surroundings.services["follower:0"]
         assert isinstance(follower, Follower)
         assert any("cannot compact its journal" in one for one in (await follower.status()).problems)
 

@@ -12,7 +12,7 @@ import pytest
 from tests.services.cold.test_archiving import ColdSystem, archiving_of, until
 
 from raylite.actors.cold.archive import Archive
-from raylite.actors.cold.folder import open_store
+from raylite.actors.cold.folder_store import open_store
 from raylite.actors.cold.fork import fork_base
 from raylite.actors.cold.restore import restore
 from raylite.actors.core import messages as m
@@ -308,8 +308,8 @@ def test_a_fork_lives_on_when_its_parent_is_deleted(tmp_path: Path) -> None:
             await system.ask_follower(index, m.Drop(system.database_id))
         shutil.rmtree(system.directory / "databases" / COPY)
         system.forget_connections()
-        again = Primary(copy.config, system.settings, system.around)
-        system.around.services[again.name] = again
+        again = Primary(copy.config, system.settings, system.surroundings)
+        system.surroundings.services[again.name] = again
         assert await rows(system, "primary:copy", COPY) == [1]
 
     run(tmp_path, case)

@@ -15,7 +15,7 @@ from tests.unit.cluster_world import FakeCluster
 
 from raylite.actors.cluster import recovery
 from raylite.actors.cold import marker
-from raylite.actors.cold.folder import open_store
+from raylite.actors.cold.folder_store import open_store
 from raylite.actors.cold.marker import Marker
 from raylite.actors.cold.names import snapshot_folder
 from raylite.actors.cold.recovery import rebuilt_base
@@ -51,9 +51,9 @@ class LocalCluster(FakeCluster):
 
     async def start_primary(self, config: PrimaryConfig, avoid: str = "", *, strictly: bool = False) -> None:
         await super().start_primary(config, avoid, strictly=strictly)
-        services = self._system.around.services
+        services = self._system.surroundings.services
         if primary_name(config.database) not in services:
-            made = Primary(config, self._system.settings, self._system.around)
+            made = Primary(config, self._system.settings, self._system.surroundings)
             services[made.name] = made
 
 
@@ -78,18 +78,18 @@ class WholeSystem(LocalSystem):
     def start_registry(self) -> Registry:
         config = PrimaryConfig(self.database_id, REGISTRY_DATABASE, self.members, "enam", "registry")
         sites = [Site(f"follower:{node.id}", node.id, node.region) for node in NODES]
-        made = Registry(config, self.settings, self.around, self.cluster, sites, self.record.rebuilt)
-        self.around.services[REGISTRY] = made
+        made = Registry(config, self.settings, self.surroundings, self.cluster, sites, self.record.rebuilt)
+        self.surroundings.services[REGISTRY] = made
         return made
 
     @property
     def registry(self) -> Registry:
-        found = self.around.services[REGISTRY]
+        found = self.surroundings.services[REGISTRY]
         assert isinstance(found, Registry)
         return found
 
     def primary(self, name: str) -> Primary:
-        found = self.around.services[primary_name(name)]
+        found = self.surroundings.services[primary_name(name)]
         assert isinstance(found, Primary)
         return found
 
@@ -114,7 +114,7 @@ class WholeSystem(LocalSystem):
 
     async def uploaded(self) -> None:
         """All that was acknowledged is held."""
-        for one in (self.registry.primary, *self.around.services.values()):
+        for one in (self.registry.primary, *self.surroundings.services.values()):
             if isinstance(one, Primary):
                 archiving = archiving_of(one)
                 await until(partial(has_begun, archiving))
@@ -241,7 +241,7 @@ def test_cut_after_each_step_the_next_start_goes_on_and_nothing_is_rebuilt_twice
         await new.registry.ready()
 
     async def answers(name: str) -> bool:
-        return primary_name(name) in new.around.services
+        return primary_name(name) in new.surroundings.services
 
     old = first(tmp_path)
     asyncio.run(within(old, live))

@@ -59,12 +59,12 @@ def test_status_says_how_long_ago_it_was_also_after_a_restart(
 def test_its_age_is_a_metric(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def case(system: ColdSystem, primary: Primary) -> None:
         async def exported() -> bool:
-            return ("raylite_cold_verified_age_seconds", "primary:shop") in system.around.gauges
+            return ("raylite_cold_verified_age_seconds", "primary:shop") in system.surroundings.gauges
 
         await system.query("primary:shop", "CREATE TABLE t (n INTEGER)")
         await verified(primary)
         await until(exported)
-        age = system.around.gauges["raylite_cold_verified_age_seconds", "primary:shop"]
+        age = system.surroundings.gauges["raylite_cold_verified_age_seconds", "primary:shop"]
         assert 0 <= age < 60
 
     monkeypatch.setattr(limits, "METRICS_SECONDS", 0.02)

@@ -21,7 +21,9 @@ NAMES = ("a", "b", "c")
 async def hosted(path):
     system = LocalSystem(path)
     await system.start()
-    host = system.around.services["host:enam:0"] = Host("host:enam:0", "enam", system.settings, system.around)
+    host = system.surroundings.services["host:enam:0"] = Host(
+        "host:enam:0", "enam", system.settings, system.surroundings
+    )
     configs = [
         PrimaryConfig(
             name * 16, name, await system._found(name * 16, lambda _: None), "enam", str(path / name)
@@ -32,11 +34,11 @@ async def hosted(path):
 
     async def query(name, sql):
         guest = host.guests.find(f"primary:{name}")
-        system.around.services[guest.name] = guest
+        system.surroundings.services[guest.name] = guest
         try:
             return await system.query(guest.name, sql, database_id=name * 16, seconds=60.0)
         finally:
-            del system.around.services[guest.name]
+            del system.surroundings.services[guest.name]
 
     try:
         for name in NAMES:

@@ -117,18 +117,18 @@ def test_an_actor_that_fails_begins_anew_unless_the_system_ends(tmp_path: Path) 
     async def use() -> None:
         system = LocalSystem(tmp_path)
         settings = await system.start()
-        around = Peers(system.call_process)
+        surroundings = Peers(system.call_process)
         runtime = Runtime(
-            msgspec.structs.replace(settings, data_dir=str(tmp_path / "elsewhere")), peers=around
+            msgspec.structs.replace(settings, data_dir=str(tmp_path / "elsewhere")), peers=surroundings
         )
-        entry = await around.call(REGISTRY, "create", "shop", "", LOCAL_NODE, "auto")
+        entry = await surroundings.call(REGISTRY, "create", "shop", "", LOCAL_NODE, "auto")
         database = open_handle(runtime, entry, LOCAL_NODE)
         await database.exec("CREATE TABLE t (n); INSERT INTO t VALUES (1)")
-        system._services[primary_name("shop")].around.crash(RuntimeError("a fault"))
+        system._services[primary_name("shop")].surroundings.crash(RuntimeError("a fault"))
         await database.prepare("INSERT INTO t VALUES (2)").run()
         assert await database.prepare("SELECT n FROM t").raw() == [[1], [2]]
         await runtime.close()
-        system._services[primary_name("shop")].around.crash(RuntimeError("another one"))
+        system._services[primary_name("shop")].surroundings.crash(RuntimeError("another one"))
         await system.stop()
         assert not system.copies
 
@@ -139,12 +139,14 @@ class World:
     """A system, and a client that reads no copy's file."""
 
     def __init__(self, system: LocalSystem, settings: Settings, elsewhere: Path) -> None:
-        self.around = Peers(system.call_process)
-        self.runtime = Runtime(msgspec.structs.replace(settings, data_dir=str(elsewhere)), peers=self.around)
+        self.surroundings = Peers(system.call_process)
+        self.runtime = Runtime(
+            msgspec.structs.replace(settings, data_dir=str(elsewhere)), peers=self.surroundings
+        )
 
     async def ask(self, method: str, *arguments: str) -> Any:
         """The registry's answer."""
-        return await self.around.call(REGISTRY, method, *arguments, seconds=60)
+        return await self.surroundings.call(REGISTRY, method, *arguments, seconds=60)
 
     async def rows(self, entry: DatabaseEntry) -> set[Any]:
         """What the table of this database has."""
@@ -176,7 +178,7 @@ def test_a_fork_of_now_opens_though_its_first_answer_was_lost(
             world.runtime, await world.ask("create", "shop", "", LOCAL_NODE, "auto"), LOCAL_NODE
         )
         await database.exec("CREATE TABLE t (n)")
-        call, numbers = world.around.call, itertools.count()
+        call, numbers = world.surroundings.call, itertools.count()
 
         async def lossy(actor: str, method: str, *arguments: object, **options: Any) -> Any:
             found = await call(actor, method, *arguments, **options)
@@ -185,7 +187,7 @@ def test_a_fork_of_now_opens_though_its_first_answer_was_lost(
                 raise Unreachable(actor, "its process has ended")
             return found
 
-        monkeypatch.setattr(world.around, "call", lossy)
+        monkeypatch.setattr(world.surroundings, "call", lossy)
         for number in range(4):
             fork = await database.fork(f"copy-{number}")
             found = await fork.prepare("SELECT count(*) AS n FROM t").first("n", timeout=10.0)

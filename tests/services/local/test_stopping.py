@@ -146,7 +146,7 @@ def test_stopped_service_runs_no_new_task_and_can_be_stopped_again(tmp_path):
         await follower.endpoint()
         await follower.stop()
         with pytest.raises(asyncio.CancelledError):
-            await follower.hold(asyncio.sleep(0))
+            await follower.spawn(asyncio.sleep(0))
         await follower.stop()
 
     run(tmp_path, case)

@@ -44,7 +44,7 @@ def run(tmp_path: Path, scenario: Scenario) -> None:
 async def found(system: LocalSystem) -> tuple[Service, QueryInFlight]:
     """A query that has been under way for a while, and who runs it."""
     for _ in itertools.count():
-        for service in (*system.around.services.values(),):
+        for service in (*system.surroundings.services.values(),):
             for one in await service.queries():
                 if one.seconds > limits.SLOW_SECONDS:
                     return service, one
@@ -54,7 +54,7 @@ async def found(system: LocalSystem) -> tuple[Service, QueryInFlight]:
 
 async def gone(system: LocalSystem) -> None:
     """Returns once nothing is under way."""
-    while any([await one.queries() for one in system.around.services.values()]):
+    while any([await one.queries() for one in system.surroundings.services.values()]):
         await asyncio.sleep(0.01)
 
 
@@ -96,7 +96,7 @@ def test_a_transaction_that_waits_for_its_caller_is_shown_and_can_be_ended(tmp_p
     """All others wait for it, and were shown alone."""
 
     async def scenario(system: LocalSystem, database: AsyncDatabase) -> None:
-        service = system.around.services["primary:shop"]
+        service = system.surroundings.services["primary:shop"]
         tx = database.transaction()
         await tx.prepare("INSERT INTO t (a) VALUES (?)").bind(1).run()
         (one,) = await service.queries()

@@ -35,7 +35,7 @@ async def shrink(system: LocalSystem, index: int, room: int) -> SmallDisk:
 
 
 async def status_of(system: LocalSystem, name: str) -> ActorStatus:
-    service = system.around.services[name]
+    service = system.surroundings.services[name]
     assert isinstance(service, Primary | Follower)
     return await service.status()
 
@@ -212,7 +212,7 @@ def test_a_replica_without_room_shows_what_it_has_and_goes_on_by_itself(tmp_path
         new = await system.query(REPLICA, "SELECT count(*) FROM t", bookmark=last.bookmark)
         assert (new.results[0].rows, new.primary) == ([(59,)], True)
         disk.free()
-        primary = system.around.services[PRIMARY]
+        primary = system.surroundings.services[PRIMARY]
         assert isinstance(primary, Primary)
         await copies_agree(primary, replica)
         assert not (await replica.status()).problems
@@ -223,7 +223,7 @@ def test_a_replica_without_room_shows_what_it_has_and_goes_on_by_itself(tmp_path
 
 def test_a_replica_without_room_hears_that_it_must_begin_anew(tmp_path: Path) -> None:
     async def case(system: LocalSystem) -> None:
-        replica, primary = system.start_replica("weur"), system.around.services[PRIMARY]
+        replica, primary = system.start_replica("weur"), system.surroundings.services[PRIMARY]
         assert isinstance(primary, Primary)
         await copies_agree(primary, replica)
         replica._local.disk_full = StorageFull("its disk", "no room")  # pyright: ignore[reportPrivateUsage]
@@ -231,10 +231,10 @@ def test_a_replica_without_room_hears_that_it_must_begin_anew(tmp_path: Path) ->
         primary.replicator._diverge(REPLICA)  # pyright: ignore[reportPrivateUsage]
 
         async def ended() -> bool:
-            return bool(system.around.crashes)
+            return bool(system.surroundings.crashes)
 
         await until(ended)
-        assert "does not have this replica's last log entry" in str(system.around.crashes.pop())
+        assert "does not have this replica's last log entry" in str(system.surroundings.crashes.pop())
         await system.end(REPLICA)
         await copies_agree(primary, system.start_replica("weur"))
 
@@ -243,7 +243,7 @@ def test_a_replica_without_room_hears_that_it_must_begin_anew(tmp_path: Path) ->
 
 def test_a_replica_that_cannot_checkpoint_for_lack_of_room_loses_nothing(tmp_path: Path) -> None:
     async def case(system: LocalSystem) -> None:
-        replica, primary = system.start_replica("weur"), system.around.services[PRIMARY]
+        replica, primary = system.start_replica("weur"), system.surroundings.services[PRIMARY]
         assert isinstance(primary, Primary)
         for a in range(1000):
             await system.query(PRIMARY, "INSERT INTO t VALUES (?, randomblob(20000))", a)
@@ -253,7 +253,7 @@ def test_a_replica_that_cannot_checkpoint_for_lack_of_room_loses_nothing(tmp_pat
             raise AssertionError("the disk never filled up")
         last = await system.query(PRIMARY, "DELETE FROM t WHERE a > 10")
         await system.query(REPLICA, "SELECT count(*) FROM t", bookmark=last.bookmark)
-        assert not system.around.crashes
+        assert not system.surroundings.crashes
 
     with small_mount(tmp_path / "replica-weur", 12 << 20):
         run(tmp_path, case)
@@ -277,7 +277,7 @@ def test_a_primary_without_room_refuses_writes_answers_reads_and_goes_on_by_itse
         disk.free()
         replica = system.start_replica("weur")
         await writes_again(system, 1000)
-        primary = system.around.services[PRIMARY]
+        primary = system.surroundings.services[PRIMARY]
         assert isinstance(primary, Primary)
         await copies_agree(primary, replica)
 

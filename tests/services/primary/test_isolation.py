@@ -19,7 +19,7 @@ from tests.services.local_system import LocalSystem
 from raylite.actors.features.calls.pool import FunctionPool
 from raylite.actors.hosting import Hosting
 from raylite.actors.primary.primary import Primary
-from raylite.actors.replica.copy import ChangeApplier
+from raylite.actors.replica.database import ChangeApplier
 from raylite.actors.scheduler import memory
 from raylite.actors.scheduler import resources as shared
 from raylite.actors.scheduler.resources import Resources
@@ -62,7 +62,7 @@ async def tenants(
 ) -> AsyncIterator[Tenants]:
     system = LocalSystem(path)
     system.settings = replace(system.settings, config=config)
-    resources = Resources.shared("host", config, system.around.crash)
+    resources = Resources.shared("host", config, system.surroundings.crash)
     patch.setattr(Hosting, "dedicated", lambda *_: Hosting(None, resources, FunctionPool(config, 1)))
     patch.setattr(Hosting, "release", lambda hosting: hosting.functions.stop())
     try:

@@ -22,11 +22,11 @@ from raylite.policies.errors import Corrupt, ForeignDirectory
 def test_followers_report_a_primary_that_ended_without_a_word(tmp_path: Path) -> None:
     async def case(system: LocalSystem) -> None:
         await system.query(PRIMARY, "INSERT INTO t VALUES (1, 'before')")
-        primary = system.around.services[PRIMARY]
+        primary = system.surroundings.services[PRIMARY]
         await Service.stop(primary)  # as when its process is stopped: no lease is released
 
         async def is_reported() -> bool:
-            return system.around.missing.count(system.database_id) >= 5
+            return system.surroundings.missing.count(system.database_id) >= 5
 
         await until(is_reported, 15)
 
@@ -35,12 +35,12 @@ def test_followers_report_a_primary_that_ended_without_a_word(tmp_path: Path) ->
 
 def test_followers_forget_a_primary_whose_database_is_gone(tmp_path: Path) -> None:
     async def case(system: LocalSystem) -> None:
-        system.around.gone.add(system.database_id)
+        system.surroundings.gone.add(system.database_id)
         await system.query(PRIMARY, "INSERT INTO t VALUES (1, 'before')")
-        await Service.stop(system.around.services[PRIMARY])
+        await Service.stop(system.surroundings.services[PRIMARY])
 
         async def is_reported() -> bool:
-            return len(system.around.missing) >= 5
+            return len(system.surroundings.missing) >= 5
 
         await until(is_reported, 15)
         last = boottime()
@@ -49,7 +49,7 @@ def test_followers_forget_a_primary_whose_database_is_gone(tmp_path: Path) -> No
             return boottime() - last > 2 * limits.LEASE_SECONDS
 
         await until(would_be_reported_again, 15)
-        assert len(system.around.missing) == 5
+        assert len(system.surroundings.missing) == 5
 
     run(tmp_path, case)
 

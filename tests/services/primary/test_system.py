@@ -82,7 +82,7 @@ def test_a_replica_shows_a_write_at_its_bookmark(tmp_path: Path) -> None:
 
 def test_a_replica_that_comes_late_reads_the_log_from_a_follower(tmp_path: Path) -> None:
     async def case(system: LocalSystem) -> None:
-        primary = system.around.services[PRIMARY]
+        primary = system.surroundings.services[PRIMARY]
         assert isinstance(primary, Primary)
         for a in range(30):
             await system.query(PRIMARY, "INSERT INTO t VALUES (?, randomblob(9000))", a)
@@ -127,7 +127,7 @@ def test_a_new_replica_answers_nothing_itself_before_it_has_all_that_was_committ
 
 def test_a_transaction_of_many_chunks_arrives_whole(tmp_path: Path) -> None:
     async def case(system: LocalSystem) -> None:
-        primary = system.around.services[PRIMARY]
+        primary = system.surroundings.services[PRIMARY]
         assert isinstance(primary, Primary)
         replica = system.start_replica("weur")
         script = "WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 3000) "
@@ -185,7 +185,7 @@ def test_everything_acknowledged_survives_the_end_of_all_processes(tmp_path: Pat
 
 def test_a_second_primary_fences_the_first_and_has_all_that_it_acknowledged(tmp_path: Path) -> None:
     async def case(system: LocalSystem) -> None:
-        first = system.around.services.pop(PRIMARY)
+        first = system.surroundings.services.pop(PRIMARY)
         await system.query(PRIMARY, "INSERT INTO t VALUES (1, 'first')")
         second = system.start_primary("another-directory")
         await until(lambda: is_open(second), seconds=20)
@@ -205,7 +205,7 @@ async def is_open(primary: Primary) -> bool:
 
 
 async def has_left(system: LocalSystem) -> bool:
-    return bool(system.around.left)
+    return bool(system.surroundings.left)
 
 
 def test_bookmarks_that_do_not_belong_are_refused_everywhere(tmp_path: Path) -> None:
@@ -226,7 +226,7 @@ def test_bookmarks_that_do_not_belong_are_refused_everywhere(tmp_path: Path) -> 
 
 def test_the_wal_is_checkpointed_under_steady_writes(tmp_path: Path) -> None:
     async def case(system: LocalSystem) -> None:
-        primary = system.around.services[PRIMARY]
+        primary = system.surroundings.services[PRIMARY]
         assert isinstance(primary, Primary)
         replica = system.start_replica("weur")
 

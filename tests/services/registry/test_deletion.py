@@ -28,10 +28,10 @@ def test_a_dropped_database_stays_dropped_through_restarts_and_late_messages(tmp
                 system.database_id
             )
         assert not copies.exists()
-        primary = system.around.services[PRIMARY]
+        primary = system.surroundings.services[PRIMARY]
         assert isinstance(primary, Primary)
         await until(lambda: is_over(primary))
-        assert system.around.left, "the primary's process ends, and is not started again"
+        assert system.surroundings.left, "the primary's process ends, and is not started again"
         for index in range(5):
             await system.end(f"follower:{index}")
             follower = system.start_follower(index)
@@ -57,7 +57,7 @@ async def is_over(primary: Primary) -> bool:
 
 def test_a_replica_of_an_earlier_database_of_that_name_gets_nothing_of_this_one(tmp_path: Path) -> None:
     async def case(system: LocalSystem) -> None:
-        follower = system.around.services["follower:0"]
+        follower = system.surroundings.services["follower:0"]
         connection = await follower.dial(PRIMARY, lambda connection, payload: None)
         earlier = m.Follow("another", "replica:shop:weur", "weur", origin("another"), 0)
         with pytest.raises(NotPrimary):
@@ -79,7 +79,7 @@ def holding(path: Path) -> Generator[None]:
 
 def test_a_copy_in_use_is_left_alone_until_it_is_free(tmp_path: Path) -> None:
     async def case(system: LocalSystem) -> None:
-        follower = system.around.services["follower:0"]
+        follower = system.surroundings.services["follower:0"]
         assert isinstance(follower, Follower)
         system.database_id = "another"
         used = tmp_path / "databases" / "another" / "primary"

@@ -15,7 +15,7 @@ from tests.services.primary.test_system import run as run_system
 from tests.services.registry.test_registry import World, run
 
 from raylite.actors.cold import marker
-from raylite.actors.cold.folder import open_store
+from raylite.actors.cold.folder_store import open_store
 from raylite.actors.core import messages as m
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.lifecycle import waking
@@ -254,7 +254,7 @@ def test_an_idle_primary_asks_for_rest_and_gives_everything_up_when_it_is_told_t
         await system.query("primary:shop", "CREATE TABLE t (a)")
 
         async def asked() -> bool:
-            return system.around.resting == [system.database_id]
+            return system.surroundings.resting == [system.database_id]
 
         await until(asked)
         await system.query("primary:shop", "INSERT INTO t VALUES (1)")
@@ -285,17 +285,17 @@ def test_one_that_settled_and_is_not_ended_starts_anew(
         await system.query("primary:shop", "CREATE TABLE t (a)")
         await asyncio.sleep(1.1)
         assert await primary.quiesce(system.database_id, 1.0, False)
-        del system.around.services["primary:shop"]
+        del system.surroundings.services["primary:shop"]
 
         async def crashed() -> bool:
             return [
                 str(one)
-                for one in system.around.crashes
+                for one in system.surroundings.crashes
                 if "hibernation or deletion did not finish" in str(one)
             ] != []
 
         await until(crashed)
-        system.around.crashes.clear()
+        system.surroundings.crashes.clear()
 
     with_primary(tmp_path, case, 1.0)
 
@@ -308,7 +308,7 @@ def test_without_a_time_a_primary_never_asks_for_rest(
     async def case(system: LocalSystem, primary: Primary) -> None:
         await system.query("primary:shop", "CREATE TABLE t (a)")
         await asyncio.sleep(0.3)
-        assert system.around.resting == []
+        assert system.surroundings.resting == []
 
     with_primary(tmp_path, case, 0.0)
 
@@ -316,7 +316,7 @@ def test_without_a_time_a_primary_never_asks_for_rest(
 def test_primary_with_an_open_export_is_not_idle(tmp_path):
     async def case(system):
         await system.query(PRIMARY, "SELECT 1")
-        idleness = system.around.services[PRIMARY].idleness
+        idleness = system.surroundings.services[PRIMARY].idleness
         opened = await system.ask(PRIMARY, OpenExport(system.database_id, "", 30.0))
         assert idleness.seconds == 0
         await system.ask(PRIMARY, CloseTransfer(opened.transfer))

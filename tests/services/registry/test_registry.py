@@ -70,13 +70,13 @@ class World:
         config = PrimaryConfig(
             system.database_id, "_registry", system.members, "enam", str(system.directory / directory)
         )
-        made = Registry(config, system.settings, system.around, self.cluster, self.sites)
-        system.around.services[REGISTRY] = made
+        made = Registry(config, system.settings, system.surroundings, self.cluster, self.sites)
+        system.surroundings.services[REGISTRY] = made
         return made
 
     @property
     def now(self) -> Registry:
-        found = self.system.around.services[REGISTRY]
+        found = self.system.surroundings.services[REGISTRY]
         assert isinstance(found, Registry)
         return found
 

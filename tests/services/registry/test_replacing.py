@@ -119,7 +119,7 @@ def test_a_primary_that_knows_only_followers_that_are_all_gone_asks_the_registry
             await replaced(primary, gone)
 
         async def noted() -> bool:
-            return system.around.members[system.database_id].current == members_of(primary)
+            return system.surroundings.members[system.database_id].current == members_of(primary)
 
         await until(noted)
         await system.end("primary:shop")
@@ -197,13 +197,13 @@ def test_without_a_quorum_nobody_is_asked_to_join(
 
 def test_a_newcomer_that_does_not_answer_is_passed_over(tmp_path: Path) -> None:
     async def case(system: LocalSystem, primary: Primary) -> None:
-        dead = system.around.services.pop("follower:5")
+        dead = system.surroundings.services.pop("follower:5")
         await dead.stop()
-        system.around.services["follower:5"] = dead
+        system.surroundings.services["follower:5"] = dead
         await system.end("follower:4")
         await replaced(primary, 4)
         assert "follower:6" in names(primary)
-        del system.around.services["follower:5"]
+        del system.surroundings.services["follower:5"]
 
     run(tmp_path, case)
 

@@ -182,24 +182,26 @@ class System:
         name, disk = extra or follower_name(int(node.rpartition("-")[2])), extra or node
         self.disks.setdefault(disk, SyncedDisk(self.loop, self.seed * NODES + len(self.disks)))
 
-        def make(there: Node, around: SimulatedSurroundings) -> Follower:
+        def make(there: Node, surroundings: SimulatedSurroundings) -> Follower:
             directory = follower_directory(name)
-            return Follower(name, there.region, directory, self.settings_on(there), around, self.disks[disk])
+            return Follower(
+                name, there.region, directory, self.settings_on(there), surroundings, self.disks[disk]
+            )
 
         self.begin(name, make, self.nodes[node])
 
     def start_registry(self, avoid: str = "") -> None:
         sites = tuple(self.sites)
 
-        def make(node: Node, around: SimulatedSurroundings) -> Registry:
+        def make(node: Node, surroundings: SimulatedSurroundings) -> Registry:
             config = registry_config(REGISTRY_ID, self.members, node.region)
             cluster = SimulatedCluster(self)
-            return Registry(config, self.settings_on(node), around, cluster, sites)
+            return Registry(config, self.settings_on(node), surroundings, cluster, sites)
 
         self.begin(REGISTRY, make, self.somewhere("", avoid))
 
     def start_routing(self, avoid: str = "") -> None:
-        self.begin(ROUTING, lambda node, around: Routing(around), self.somewhere("", avoid))
+        self.begin(ROUTING, lambda node, surroundings: Routing(surroundings), self.somewhere("", avoid))
 
     @property
     def sites(self) -> list[Site]:
@@ -239,7 +241,7 @@ class System:
         actor, service = self.guests[name]
         context = contextvars.copy_context()
         context.run(running.set, actor.process)
-        context.run(service.around.crash, Unreachable(name, "a simulated fault"))
+        context.run(service.surroundings.crash, Unreachable(name, "a simulated fault"))
 
     def guest_crashed(self, name: str, error: BaseException) -> None:
         """Record a guest's failure. This stands in for the log."""
@@ -464,7 +466,7 @@ class SimulatedCluster:
         await asyncio.sleep(system.network.latency())
         system.begin(
             name,
-            lambda there, around: Host(name, region, system.settings_on(there), around, 1 << 20),
+            lambda there, surroundings: Host(name, region, system.settings_on(there), surroundings, 1 << 20),
             system.somewhere(region, avoid, node),
         )
 
@@ -479,7 +481,7 @@ class SimulatedCluster:
         await asyncio.sleep(system.network.latency())
         system.begin(
             primary_name(config.database),
-            lambda node, around: Primary(config, system.settings_on(node), around),
+            lambda node, surroundings: Primary(config, system.settings_on(node), surroundings),
             system.somewhere(config.region, avoid, node),
         )
 
@@ -491,7 +493,7 @@ class SimulatedCluster:
         config = replica_config(entry, region)
         system.begin(
             replica_name(entry.name, region),
-            lambda node, around: Replica(config, system.settings_on(node), around),
+            lambda node, surroundings: Replica(config, system.settings_on(node), surroundings),
             system.somewhere(region, avoid),
         )
 

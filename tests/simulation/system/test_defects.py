@@ -43,7 +43,7 @@ from raylite.actors.primary.dispatcher import Dispatcher
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.followers.bootstrap import LogBootstrapper, base_of
 from raylite.actors.registry.repair.audit import FollowerAudit
-from raylite.actors.replica import copy as replica_copy
+from raylite.actors.replica import database as replica_copy
 from raylite.actors.scheduler.read_pool import ReadPool
 from raylite.actors.writer.checkpointer import Checkpointer
 from raylite.actors.writer.file import PrimaryFile

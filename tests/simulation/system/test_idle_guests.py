@@ -44,7 +44,9 @@ class World:
         for name in (HOST, OTHER):
             system.begin(
                 name,
-                lambda node, around, name=name: Host(name, "enam", system.settings_on(node), around, 1 << 20),
+                lambda node, surroundings, name=name: Host(
+                    name, "enam", system.settings_on(node), surroundings, 1 << 20
+                ),
                 system.nodes["node-5"],
             )
         receive = LogStore.receive
@@ -266,13 +268,13 @@ def test_replicas_do_not_miss_an_idle_primary_and_a_fenced_one_serves_nothing() 
         system, database_id = world.system, world.configs["shop"].database_id
         endpoint, lookups, missed = Peers.endpoint, [], []
 
-        async def locate(around: Peers, actor: str) -> Any:
+        async def locate(surroundings: Peers, actor: str) -> Any:
             if actor != "primary:shop":
-                return await endpoint(around, actor)
+                return await endpoint(surroundings, actor)
             lookups.append(actor)
             if world.primary("shop") is None:
                 raise Unreachable(actor, "it is closed")
-            return await around.call_process(HOST, "call_guest", actor, "endpoint")
+            return await surroundings.call_process(HOST, "call_guest", actor, "endpoint")
 
         async def report_missing(_: Peers, database: str) -> None:
             missed.append(database)
@@ -284,7 +286,9 @@ def test_replicas_do_not_miss_an_idle_primary_and_a_fenced_one_serves_nothing() 
         replica = system.actors[OTHER].service.find_guest("replica:shop:enam")
         assert replica._local.is_open
         node = system.nodes["node-1"]
-        system.begin("own", lambda _, around: Replica(own, system.settings_on(node), around), node)
+        system.begin(
+            "own", lambda _, surroundings: Replica(own, system.settings_on(node), surroundings), node
+        )
         await world.rest(2.0)
         await world.rows("shop", "INSERT INTO t VALUES (1)")
         await world.rest()
@@ -357,15 +361,17 @@ def test_superseded_idle_primary_stops_without_a_query_and_drops_its_replica() -
         followers.CHECK_SECONDS = 4.0
         endpoint, hosts = Peers.endpoint, [HOST]
 
-        async def locate(around: Peers, actor: str) -> Any:
+        async def locate(surroundings: Peers, actor: str) -> Any:
             if actor != "primary:shop":
-                return await endpoint(around, actor)
-            return await around.call_process(hosts[-1], "call_guest", actor, "endpoint")
+                return await endpoint(surroundings, actor)
+            return await surroundings.call_process(hosts[-1], "call_guest", actor, "endpoint")
 
         Peers.endpoint = locate
         config = ReplicaConfig(world.configs["shop"].database_id, "shop", "weur", "replica-weur")
         system, node = world.system, world.system.nodes["node-1"]
-        system.begin("own", lambda _, around: Replica(config, system.settings_on(node), around), node)
+        system.begin(
+            "own", lambda _, surroundings: Replica(config, system.settings_on(node), surroundings), node
+        )
         await world.rest(3.0)
         replica = system.actors["own"].service
         assert replica.position == world.primary("shop").position

@@ -465,7 +465,7 @@ def test_guest_unlocks_its_directory_after_it_has_closed_its_file():
             release(self)
 
         PrimaryFile.close, DatabaseDirectory.release = closing, releasing
-        guest.around.leave()
+        guest.surroundings.leave()
         assert guest.is_fenced
         await until(lambda: len(steps) >= 2)
         assert steps == [("closed", True), ("unlocked", True)]

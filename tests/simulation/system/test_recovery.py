@@ -174,7 +174,7 @@ def test_leftovers_of_failed_recovery_do_not_replace_acknowledged_writes() -> No
         registry, own = system.actors[REGISTRY].service._rebuilding, core_of(system).database
         entry: DatabaseEntry = await driver.peers.call(REGISTRY, "lookup", "shop")
         aside = registry._archive_with_rescue(own)
-        held = aside.held()
+        held = aside.inspect()
         stale = EntryWriter(1, held.newest.bookmark, held.newest.time_us, lambda: held.newest.time_us)
         aside.upload(held.newest.bookmark, [stale.empty().source])  # to nobody but one follower, long ago
         system.bucket.error = Unreachable("the bucket", "it is away")

@@ -19,7 +19,7 @@ import msgspec
 
 from raylite.actors.features.files.functions import add_file_functions
 from raylite.actors.features.vectors.files import take_indexes
-from raylite.actors.sqlite.apsw_types import Connection, viewed
+from raylite.actors.sqlite.apsw_types import Connection, typed_connection
 from raylite.actors.sqlite.errors import translate
 from raylite.policies.errors import Interrupted, NotAllowed, ParameterError
 from raylite.policies.features.vectors import CREATE_REQUESTS, REQUESTS, IndexRequest
@@ -73,7 +73,7 @@ def dump(
     """
     # A read-only connection would not evaluate CHECK constraints.
     opened = apsw.Connection(str(database), flags=apsw.SQLITE_OPEN_READWRITE)
-    connection = viewed(opened)
+    connection = typed_connection(opened)
     try:
         add_file_functions(opened)
         connection.set_progress_handler(should_stop, _PROGRESS_STEPS)

@@ -14,7 +14,7 @@ from raylite.actors.features.files.sqlite_file import IMPORT_INTACT
 from raylite.actors.features.vectors.files import reduce_indexes
 from raylite.actors.platform.stop import Stop
 from raylite.actors.platform.transfer_files import translated
-from raylite.actors.sqlite.apsw_types import viewed
+from raylite.actors.sqlite.apsw_types import typed_connection
 from raylite.actors.sqlite.errors import translate
 from raylite.actors.sqlite.snapshot import Snapshot
 from raylite.actors.storage.wal_format import PAGE_SIZE
@@ -56,7 +56,7 @@ def drop_feed(path: Path) -> None:
     try:
         with contextlib.closing(apsw.Connection(str(path))) as connection:
             connection.pragma("journal_mode", "OFF")
-            remove_feed(viewed(connection))
+            remove_feed(typed_connection(connection))
     except apsw.Error as error:
         raise translate(error, str(path)) from error
 
@@ -64,7 +64,7 @@ def drop_feed(path: Path) -> None:
 def make_portable(path: Path, stop: Stop) -> None:
     """Reduce the vector indexes of an exported file to their requests, so that any SQLite can use the file. Blocks."""
     opened = apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READWRITE)
-    connection = viewed(opened)
+    connection = typed_connection(opened)
     try:
         connection.set_progress_handler(lambda: stop.is_due, _PROGRESS_STEPS)
         add_file_functions(opened)
@@ -95,7 +95,7 @@ def _rebuild(path: Path, target: Path, stop: Stop) -> None:
         source.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
         source.config(apsw.SQLITE_DBCONFIG_TRUSTED_SCHEMA, 0)
         source.set_progress_handler(lambda: stop.is_due, _PROGRESS_STEPS)
-        view = viewed(source)
+        view = typed_connection(source)
         add_file_functions(source)
         view.execute(f"PRAGMA page_size={PAGE_SIZE}")
         view.execute("VACUUM INTO ?", (f"{target.absolute().as_uri()}?reserve=0",))

@@ -12,7 +12,7 @@ from tests.services.driver import PRIMARY, Driver
 from tests.services.local_system import LocalSystem
 from tests.services.primary.test_system import run, until
 
-from raylite.actors.sqlite.apsw_types import viewed
+from raylite.actors.sqlite.apsw_types import typed_connection
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import NotAllowed, Overloaded, ParameterError, Unavailable
@@ -38,7 +38,7 @@ def driven(directory: Path, case: Case) -> None:
 
 
 def rows(path: Path, sql: str) -> list[tuple[Value, ...]]:
-    connection = viewed(apsw.Connection(str(path)))
+    connection = typed_connection(apsw.Connection(str(path)))
     found = list(connection.execute(sql))
     connection.close()
     return found

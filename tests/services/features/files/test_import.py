@@ -83,7 +83,7 @@ def test_a_file_of_many_megabytes_is_one_entry_everywhere(tmp_path: Path) -> Non
         assert await count(system, "SELECT count(*) FROM big", found.bookmark, REPLICA) == 30_000
         assert {one.name for one in steps} == {"sending", "applying"}
         assert max(one.done for one in steps) == found.size
-        primary = system.around.services[PRIMARY]
+        primary = system.surroundings.services[PRIMARY]
         assert isinstance(primary, Primary)
         assert isinstance(replica, Replica)
         await copies_agree(primary, replica)

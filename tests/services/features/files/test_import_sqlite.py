@@ -13,7 +13,7 @@ from tests.services.primary.test_system import copies_agree
 
 from raylite.actors.primary.primary import Primary
 from raylite.actors.replica.replica import Replica
-from raylite.actors.sqlite.apsw_types import viewed
+from raylite.actors.sqlite.apsw_types import typed_connection
 from raylite.policies.errors import NotAllowed, ParameterError
 
 TRIGGER = "CREATE TRIGGER r AFTER INSERT ON s BEGIN DELETE FROM s; END"
@@ -29,7 +29,7 @@ CONTENT = """CREATE TABLE big (id INTEGER PRIMARY KEY AUTOINCREMENT, b BLOB, s T
 
 
 def made(path: Path, *before: str) -> Path:
-    connection = viewed(apsw.Connection(str(path)))
+    connection = typed_connection(apsw.Connection(str(path)))
     for one in (*before, CONTENT):
         connection.execute(one)
     connection.close()
@@ -72,7 +72,7 @@ def test_a_database_comes_whole_and_can_be_used_by_all_copies(tmp_path: Path, be
         await system.query(PRIMARY, "DELETE FROM big WHERE id < 300")
         last = await system.query(PRIMARY, "SELECT max(id) FROM big")
         assert last.results[0].rows == [(1002,)]
-        primary = system.around.services[PRIMARY]
+        primary = system.surroundings.services[PRIMARY]
         assert isinstance(primary, Primary)
         assert isinstance(replica, Replica)
         await copies_agree(primary, replica)

@@ -12,7 +12,7 @@ from tests.unit.cold_world import Log, new_run
 from raylite.actors.cluster.recovery import begin, take_over, unlisted_databases
 from raylite.actors.cold import marker
 from raylite.actors.cold.archive import Archive
-from raylite.actors.cold.folder import open_store
+from raylite.actors.cold.folder_store import open_store
 from raylite.actors.cold.marker import Marker
 from raylite.actors.follower.ownership import JournalOwner
 from raylite.actors.startup.data_directory import DataDirectory, DirectoryContents

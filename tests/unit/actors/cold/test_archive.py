@@ -63,13 +63,13 @@ def store_of(archive: Archive) -> MemoryStore:
 
 def test_an_archive_that_was_never_begun_holds_nothing() -> None:
     archive = Archive(MemoryStore(), DATABASE)
-    assert archive.held() is None
+    assert archive.inspect() is None
     with pytest.raises(BookmarkError):
         archive.plan(origin(DATABASE))
 
 
 def test_an_archive_begins_with_the_empty_database(archive: Archive, tmp_path: Path) -> None:
-    held = archive.held()
+    held = archive.inspect()
     assert held is not None
     assert held.newest.bookmark == origin(DATABASE)
     assert restored(archive, origin(DATABASE), tmp_path / "r") == EMPTY_DATABASE
@@ -81,7 +81,7 @@ def test_every_entry_can_be_restored_byte_for_byte(
     archive: Archive, log: Log, tmp_path: Path, cuts: list[int]
 ) -> None:
     upload(archive, log, cuts)
-    held = archive.held()
+    held = archive.inspect()
     assert held is not None
     assert (held.newest.bookmark, held.newest.time_us, held.problems) == (
         log.end,
@@ -108,7 +108,7 @@ def test_a_large_entry_may_lie_in_many_segments(archive: Archive, log: Log, tmp_
     after = log.position(large)
     for number, chunk in enumerate(log.entries[large].chunks):
         name = archive.upload(after, [chunk])
-        held = archive.held()
+        held = archive.inspect()
         assert held is not None
         last = number == len(log.entries[large].chunks) - 1
         assert name.ends_entry == last
@@ -145,7 +145,7 @@ def test_segments_that_overlap_are_one_log(
     )
     upload(archive, log, first)
     upload(archive, log, second, begins)
-    held = archive.held()
+    held = archive.inspect()
     assert held is not None
     reached = max([*first, *second])
     assert held.newest.bookmark == log.position(reached)
@@ -241,7 +241,7 @@ def test_a_snapshot_is_wanted_once_the_log_is_longer_than_the_database(tmp_path:
     while wanted < 3:
         big.fill(100_000)
         upload(archive, big, [len(big.entries)], archived(archive, big))
-        held = archive.held()
+        held = archive.inspect()
         assert held is not None
         bound = max(held.manifest.snapshot_chunk_bytes, least)
         assert held.needs_snapshot(least) == (held.log_bytes > bound)
@@ -257,14 +257,14 @@ def test_a_snapshot_is_wanted_once_the_log_is_longer_than_the_database(tmp_path:
 
 
 def archived(archive: Archive, log: Log) -> int:
-    held = archive.held()
+    held = archive.inspect()
     assert held is not None
     return next((n for n, one in enumerate(log.entries, 1) if one.position == held.newest.bookmark), 0)
 
 
 def test_many_small_segments_make_a_snapshot_wanted_too(archive: Archive, log: Log) -> None:
     upload(archive, log, [1, 2, 3, 4, 5])
-    held = archive.held()
+    held = archive.inspect()
     assert held is not None
     assert held.needs_snapshot(most_segments=4)
     assert not held.needs_snapshot(most_segments=5)
@@ -337,14 +337,14 @@ def test_a_restore_goes_round_what_is_corrupt(archive: Archive, log: Log, tmp_pa
 def test_a_corrupt_last_segment_does_not_count_as_archived(archive: Archive, log: Log) -> None:
     *_, last = upload(archive, log, [5, 10, 15])
     damage(store_of(archive), str(last))
-    held = archive.held()
+    held = archive.inspect()
     assert held is not None
     assert held.newest.bookmark == log.position(10)
     assert any(str(last) in one for one in held.problems)
     with pytest.raises(Corrupt, match="missing or corrupt"):
         held.check_no_gap()
     upload(archive, log, [COUNT], 10)
-    held = archive.held()
+    held = archive.inspect()
     assert held is not None
     assert held.newest.bookmark == log.end
     held.check_no_gap()
@@ -353,7 +353,7 @@ def test_a_corrupt_last_segment_does_not_count_as_archived(archive: Archive, log
 def test_a_gap_in_the_log_is_a_problem_and_does_not_count(archive: Archive, log: Log) -> None:
     names = upload(archive, log, [5, 10, 15])
     archive.store.delete(str(names[1]))
-    held = archive.held()
+    held = archive.inspect()
     assert held is not None
     assert held.newest.bookmark == log.position(5)
     assert any("has a gap after" in one for one in held.problems)
@@ -364,14 +364,14 @@ def test_an_archive_whose_snapshots_are_all_corrupt_is_not_taken_for_an_empty_on
     for name, _ in archive.snapshots():
         damage(store, str(name))
     with pytest.raises(Corrupt):
-        archive.held()
+        archive.inspect()
 
 
 def test_what_is_corrupt_under_a_segment_s_name_is_replaced(archive: Archive, log: Log) -> None:
     (name,) = upload(archive, log, [5])
     damage(store_of(archive), str(name))
     upload(archive, log, [5])
-    held = archive.held()
+    held = archive.inspect()
     assert held is not None
     assert (held.newest.bookmark, held.problems) == (log.position(5), ())
 
@@ -380,7 +380,7 @@ def test_objects_with_other_names_are_left_out(archive: Archive, log: Log) -> No
     upload(archive, log, [5])
     for name in ("log/notes.txt", "snapshots/.DS_Store", "log/zzzz/deep"):
         archive.store.put(f"databases/{DATABASE}/{name}", b"?")
-    held = archive.held()
+    held = archive.inspect()
     assert held is not None
     assert (held.newest.bookmark, held.problems) == (log.position(5), ())
 
@@ -394,7 +394,7 @@ def test_a_lost_stretch_that_a_later_epoch_replaced_is_not_followed(
     rebuilt.empty(65_539)
     rebuilt.fill(100)
     upload(archive, rebuilt, [2])
-    held = archive.held()
+    held = archive.inspect()
     assert held is not None
     assert held.newest.bookmark == rebuilt.end
     assert restored(archive, rebuilt.end, tmp_path / "r") == rebuilt.image
@@ -436,7 +436,7 @@ def test_interrupted_after_any_write_all_that_counted_as_archived_can_be_restore
 
 
 def check_after_crash(archive: Archive, log: Log, done: list[str], path: Path) -> None:
-    held = archive.held()
+    held = archive.inspect()
     if held is None:
         assert done == []
         return
@@ -484,7 +484,7 @@ def test_what_the_store_keeps_corrupt_is_noticed_before_it_counts(
     with pytest.raises(Corrupt):
         attempt()
     store.fail = lambda _operation, _name: None
-    held = archive.held()
+    held = archive.inspect()
     assert held is not None
     assert held.newest.bookmark == log.position(5)
     assert held.manifest.state.bookmark == log.start

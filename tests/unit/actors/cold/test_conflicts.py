@@ -92,7 +92,7 @@ def test_rescued_segment_replaces_a_corrupt_object_of_the_same_name(rescued):
     store, segment = rescued
     store.put(str(segment), b"damaged")
     RescueStore(store, DATABASE).publish()
-    assert Archive(store, DATABASE).held().newest.bookmark == segment.last
+    assert Archive(store, DATABASE).inspect().newest.bookmark == segment.last
 
 
 def test_fork_fails_if_its_pin_is_missing(rescued):

@@ -54,7 +54,7 @@ def test_a_fork_begins_as_its_parent_was(parent: Archive, log: Log, tmp_path: Pa
     assert restored(archive, base, tmp_path / "fork") == log.entries[count - 1].image
     added = objects(parent) - before
     assert added == {str(made.state.name), pin_name(DATABASE, FORK)}, "a manifest and a pin, nothing else"
-    held = archive.held()
+    held = archive.inspect()
     assert held is not None
     assert (held.newest.bookmark, held.newest.time_us) == (base, log.entries[count - 1].time_us)
 
@@ -117,7 +117,7 @@ def test_a_fork_that_took_too_long_is_given_up(parent: Archive, log: Log) -> Non
     now = iter([0.0, COLD_RUN_SECONDS + 1])
     with pytest.raises(Unreachable, match="for a fork timed out after"):
         fork(parent, FORK, log.position(9), lambda: next(now))
-    assert Archive(parent.store, FORK).held() is None
+    assert Archive(parent.store, FORK).inspect() is None
 
 
 def test_a_fork_whose_parent_s_snapshot_goes_meanwhile_is_refused(parent: Archive, log: Log) -> None:
@@ -132,7 +132,7 @@ def test_a_fork_whose_parent_s_snapshot_goes_meanwhile_is_refused(parent: Archiv
     store.fail = fail
     with pytest.raises(BookmarkError, match="no longer in this database's history in cold storage"):
         fork(parent, FORK, log.position(9), clock)
-    assert Archive(parent.store, FORK).held() is None
+    assert Archive(parent.store, FORK).inspect() is None
 
 
 def test_interrupted_after_any_write_a_fork_is_there_whole_or_not_at_all(
@@ -146,7 +146,7 @@ def test_interrupted_after_any_write_a_fork_is_there_whole_or_not_at_all(
         with pytest.raises(Crash):
             fork(Archive(copy, DATABASE), FORK, log.position(9), clock)
         copy.crash_at = None
-        held = Archive(copy, FORK).held()
+        held = Archive(copy, FORK).inspect()
         assert (held is not None) == (at == 2)
         made = fork(Archive(copy, DATABASE), FORK, log.position(9), clock)
         path = tmp_path / "r"

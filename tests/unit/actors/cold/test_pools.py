@@ -10,7 +10,7 @@ import pytest
 
 from raylite.actors.cold import connections, marker, pools
 from raylite.actors.cold.access import ArchiveAccess, ArchiveWorker
-from raylite.actors.cold.folder import open_store
+from raylite.actors.cold.folder_store import open_store
 from raylite.actors.platform.executor import DaemonExecutor, Lane
 from raylite.policies.errors import ForeignDirectory, Unreachable
 

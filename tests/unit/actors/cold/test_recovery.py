@@ -67,7 +67,7 @@ def test_it_goes_on_after_the_newest_entry_that_is_archived_far_above_all_epochs
     assert (base.position.epoch, base.position.sequence) == (found.epoch, 11)
     assert base.epochs == (*found.epochs, (found.epoch, 11))
     assert base.members == MEMBERS
-    held = archive.held()
+    held = archive.inspect()
     assert held is not None
     assert (held.newest.bookmark, held.problems) == (base.position, ())
     assert restored(archive, base.position, tmp_path / "r") == log.entries[9].image
@@ -86,14 +86,14 @@ def test_whatever_a_primary_of_old_times_uploads_later_counts_for_nothing(log: L
     late.empty(found.epoch - 1)
     archive.upload(log.position(7), late.chunks())
     late.close()
-    held = archive.held()
+    held = archive.inspect()
     assert held is not None
     assert (held.newest.bookmark, held.problems) == (position_of(found), ())
     with Log(tmp_path / "own", start=position_of(found), image=log.entries[6].image) as own:
         own.empty(found.epoch + 1)
         own.run("DELETE FROM t WHERE k > 1")
         upload(archive, own, [2])
-        held = archive.held()
+        held = archive.inspect()
         assert held is not None
         assert held.newest.bookmark == own.end
         assert restored(archive, own.end, tmp_path / "r") == own.image
@@ -110,7 +110,7 @@ def test_the_lost_part_of_an_entry_that_was_not_uploaded_whole_is_left_out(tmp_p
         found = plan_recovery(archive)
         assert found.bookmark == str(log.position(3))
         archive_recovery_entry(archive, found, new_run())
-        held = archive.held()
+        held = archive.inspect()
         assert held is not None
         assert held.newest.bookmark == position_of(found)
         assert restored(archive, position_of(found), tmp_path / "r") == log.entries[2].image
@@ -130,7 +130,7 @@ def test_what_a_rebuild_rescued_is_no_part_of_the_log_before_it_is_kept(log: Log
     rescue = RescueStore(archive.store, DATABASE)
     upload(Archive(rescue, DATABASE), log, [7, 9], 4)
     assert plan_recovery(Archive(rescue, DATABASE)).bookmark == str(log.position(9))
-    held = archive.held()
+    held = archive.inspect()
     assert held is not None
     assert (held.newest.bookmark, held.problems) == (log.position(4), ())
     store = archive.store
@@ -154,7 +154,7 @@ def test_interrupted_after_any_write_the_next_attempt_holds_the_same(log: Log) -
         assert isinstance(store, MemoryStore)
         for at in attempts(store, found):
             assert at < 20
-        held = Archive(store, DATABASE).held()
+        held = Archive(store, DATABASE).inspect()
         assert held is not None
         assert held.newest.bookmark == position_of(found)
 
@@ -180,7 +180,7 @@ def test_what_was_never_uploaded_begins_empty_and_says_so(tmp_path: Path) -> Non
     assert found == Rebuilt(str(origin(DATABASE)), 0, (), RECOVERY_EPOCHS)
     archive_recovery_entry(archive, found, new_run())
     assert position_of(found).sequence == 1
-    held = archive.held()
+    held = archive.inspect()
     assert held is not None
     assert held.newest.bookmark == position_of(found)
 

@@ -30,7 +30,7 @@ from tests.unit.s3_server import Server
 from raylite.actors.cold.archive import Archive, RestorePlan
 from raylite.actors.cold.catch_up import catch_up, catch_up_to
 from raylite.actors.cold.chain import SegmentChain
-from raylite.actors.cold.folder import open_store
+from raylite.actors.cold.folder_store import open_store
 from raylite.actors.cold.fork import fork
 from raylite.actors.cold.manifest import SnapshotState
 from raylite.actors.cold.past import PastStateCache
@@ -187,7 +187,7 @@ def test_pages_beyond_the_database_are_corruption(tmp_path: Path) -> None:
     start = archive.bootstrap(new_run()).state.bookmark
     header = ChunkHeader(EntryKind.WRITE, True, 1, 1, 0, 0, PAGE_SIZE, 2)
     archive.upload(start, [encode(header, ChunkPages([3], [bytes(PAGE_SIZE)]))])
-    held = archive.held()
+    held = archive.inspect()
     assert held is not None
     with pytest.raises(Corrupt, match="outside the range 1 to 2"):
         restore(archive, held.newest.bookmark, RealFiles(), tmp_path / "r")
@@ -348,7 +348,7 @@ def test_a_whole_life_on_a_real_store(
     upload(Archive(store, DATABASE), log, [7, COUNT], 3)
     snapshot_at(archive, log, COUNT)
     again = Archive(store, DATABASE)
-    held = again.held()
+    held = again.inspect()
     assert held is not None
     assert (held.newest.bookmark, held.problems) == (log.end, ())
     for count in (1, 5, 6, 7, COUNT):
@@ -367,11 +367,11 @@ def test_a_bucket_that_is_not_there_and_a_server_that_is_gone_are_no_empty_archi
     with Server() as server:
         missing = Archive(server.open(monkeypatch, make=False, seconds=5), DATABASE)
         with pytest.raises(Unreachable, match="NoSuchBucket"):
-            missing.held()
+            missing.inspect()
         with pytest.raises(Unreachable):
             missing.store.read("databases/x")
         there = Archive(server.open(monkeypatch, seconds=2), DATABASE)
-        assert there.held() is None
+        assert there.inspect() is None
     for attempt in (there.held, lambda: there.bootstrap(new_run())):
         with pytest.raises(Unreachable):
             attempt()

@@ -13,7 +13,7 @@ from obstore.exceptions import PermissionDeniedError, UnauthenticatedError
 from tests.unit.cold_world import MemoryStore
 from tests.unit.s3_server import Server
 
-from raylite.actors.cold.folder import FolderStore, FolderSyncs, open_store
+from raylite.actors.cold.folder_store import FolderStore, FolderSyncs, open_store
 from raylite.actors.cold.marker import Marker, check, claim, read, take_over
 from raylite.actors.cold.object_store import DeadlineRunner, translate_error
 from raylite.actors.cold.store import Store, fetch_range
@@ -344,7 +344,7 @@ def test_folder_store_does_not_need_the_threads_of_obstore(
     """A forked child does not have them, and `raylite.local()` must work there."""
     for function in ("get", "get_range", "head", "put", "rename", "list", "delete"):
         monkeypatch.delattr(f"obstore.{function}")
-    monkeypatch.setattr("raylite.actors.cold.folder._PAGE_OBJECTS", 2)
+    monkeypatch.setattr("raylite.actors.cold.folder_store._PAGE_OBJECTS", 2)
     store, names = FolderStore(tmp_path / "cold"), ["a/1", "a/2", "a/b/3", "a/b/4", "a/c"]
     for name in names:
         store.put(name, b"data")

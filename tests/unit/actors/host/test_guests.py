@@ -21,8 +21,8 @@ from raylite.policies.system import PrimaryConfig, primary_name
 class Service:
     """Stands in for a primary. It opens in a second, and stops once `may_stop` is set."""
 
-    def __init__(self, config, _settings, around, hosting):
-        self.name, self.around, self.served = primary_name(config.database), around, self
+    def __init__(self, config, _settings, surroundings, hosting):
+        self.name, self.surroundings, self.responder = primary_name(config.database), surroundings, self
         self.is_fenced = self.is_stopped = False
         self.may_stop = asyncio.Event()
         self.may_stop.set()
@@ -45,10 +45,10 @@ class Service:
 class Host:
     def __init__(self):
         self.started, self.tasks = [], []
-        self.around = self.settings = self.served = None
+        self.surroundings = self.settings = self.responder = None
         self.guests = Guests(self, SimpleNamespace(host=self), lambda: None)
 
-    def hold(self, work):
+    def spawn(self, work):
         self.tasks.append(asyncio.create_task(work))
 
     async def assign(self, version, opened=(), closed=(), *, complete=False, request=0):
@@ -112,13 +112,13 @@ def test_failed_guest_is_fenced_at_once_and_restarts_only_with_a_newer_list(in_h
     async def case(host):
         await host.assign(1, "ab", complete=True, request=host.guests.sync_request)
         first, earlier = host.started[0], host.guests.sync_request
-        first.around.leave()
+        first.surroundings.leave()
         assert first.is_fenced
         await asyncio.sleep(30)
         await host.assign(2, "ab", complete=True, request=earlier)
         assert host.running == ["b"]
         await host.assign(3, "ab", complete=True, request=host.guests.sync_request)
-        first.around.crash(Unreachable("a", "a late fault of the first run"))
+        first.surroundings.crash(Unreachable("a", "a late fault of the first run"))
         assert sorted(host.running) == ["a", "b"]
         assert not host.guests.sync_request
 
@@ -131,7 +131,7 @@ def test_guest_that_keeps_failing_waits_longer_each_time(in_host):
         for version in range(1, 10):
             await host.assign(version, "a", complete=True, request=host.guests.sync_request)
             began = clock()
-            host.started[-1].around.crash(Unreachable("a", "a fault"))
+            host.started[-1].surroundings.crash(Unreachable("a", "a fault"))
             while not host.guests.sync_request:
                 await asyncio.sleep(0.01)
             waits.append(clock() - began)

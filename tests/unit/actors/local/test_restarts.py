@@ -21,9 +21,9 @@ class Failing:
         self.system._loop = asyncio.get_running_loop()
         self.system.start_actor("actor", self._start)
 
-    def _start(self, around):
+    def _start(self, surroundings):
         self.starts.append(now())
-        asyncio.get_running_loop().call_later(self._lifetime, around.crash, RuntimeError("broken"))
+        asyncio.get_running_loop().call_later(self._lifetime, surroundings.crash, RuntimeError("broken"))
         return self
 
     async def stop(self):

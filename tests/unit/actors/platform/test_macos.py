@@ -15,7 +15,7 @@ from unittest.mock import Mock, call
 import psutil
 import pytest
 
-from raylite.actors.cold.folder import FolderStore
+from raylite.actors.cold.folder_store import FolderStore
 from raylite.actors.platform import machine
 from raylite.actors.platform.kernel import macos
 from raylite.actors.startup.data_directory import DataDirectory

@@ -20,7 +20,7 @@ def test_cancellation_fences_the_download_and_waits_for_its_thread(tmp_path, mon
         started.set()
         release.wait(30)
         with pytest.raises(StoreFencedError):
-            archive.held()
+            archive.inspect()
         fenced.set()
 
     async def main():

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from raylite.actors.cold import marker
-from raylite.actors.cold.folder import open_store
+from raylite.actors.cold.folder_store import open_store
 from raylite.actors.core import messages as m
 from raylite.actors.core.chunk import describe_all
 from raylite.actors.core.entry_writer import EntryWriter

@@ -16,7 +16,7 @@ import pytest
 from tests.unit.replica_world import DATABASE, Copy, Primary, Process, doomed
 
 from raylite.actors.platform import machine
-from raylite.actors.replica.copy import ReplicaDatabase
+from raylite.actors.replica.database import ReplicaDatabase
 from raylite.actors.replica.file import ReplicaFile
 from raylite.actors.replica.in_process import InProcessReplica
 from raylite.actors.replica.reads import PendingReads

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from raylite.actors.core.replica import Publish
-from raylite.actors.replica import copy
+from raylite.actors.replica import database
 from raylite.actors.replica.read_counter import ReadCounter
 from raylite.actors.service.responses import Responder
 from raylite.policies import limits
@@ -83,9 +83,9 @@ def test_reporter_batches_reads_and_stops_when_idle(monkeypatch):
 
 def test_idle_replica_reports_no_lag(monkeypatch):
     now = [100.0]
-    monkeypatch.setattr(copy, "boottime", lambda: now[0])
-    monkeypatch.setattr(copy, "wall_us", lambda: 7_000_000)
-    shown = copy.VisiblePosition(origin("id"))
+    monkeypatch.setattr(database, "boottime", lambda: now[0])
+    monkeypatch.setattr(database, "wall_us", lambda: 7_000_000)
+    shown = database.VisiblePosition(origin("id"))
     assert shown.recent_lag_ms is None
     shown.advance(Publish(origin("id"), 1_000_000))
     assert shown.recent_lag_ms == 6000

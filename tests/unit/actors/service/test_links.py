@@ -29,7 +29,7 @@ class Dialling:
     def __init__(self) -> None:
         self.dials = 0
 
-    def hold(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+    def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         return asyncio.create_task(work)
 
     async def dial(self, _actor: str, _handler: object) -> Refused:

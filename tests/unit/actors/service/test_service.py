@@ -32,10 +32,10 @@ class Nowhere(LocalSurroundings):
 
 def test_an_actor_that_cannot_listen_ends_instead_of_living_on_unreachable() -> None:
     async def main() -> None:
-        around = Nowhere()
-        Broken("broken", "enam", SETTINGS, around)
+        surroundings = Nowhere()
+        Broken("broken", "enam", SETTINGS, surroundings)
         async with asyncio.timeout(10):
-            while not around.crashes:
+            while not surroundings.crashes:
                 await asyncio.sleep(0.01)
 
     asyncio.run(main())
@@ -43,11 +43,11 @@ def test_an_actor_that_cannot_listen_ends_instead_of_living_on_unreachable() -> 
 
 def test_a_defect_ends_the_process_also_when_the_request_came_by_ray() -> None:
     async def main() -> None:
-        around = LocalSurroundings()
-        service = Broken("broken", "enam", SETTINGS, around)
+        surroundings = LocalSurroundings()
+        service = Broken("broken", "enam", SETTINGS, surroundings)
         with pytest.raises(KeyError):
             await service.ask(encode_payload(InspectLog("db")))
-        assert [type(one) for one in around.crashes] == [KeyError]
+        assert [type(one) for one in surroundings.crashes] == [KeyError]
         await service.stop()
 
     asyncio.run(main())

@@ -132,8 +132,8 @@ def test_a_callers_threads_ask_by_themselves_until_that_fails_and_again_once_it_
             return self.endpoint_now
 
     async def body() -> None:
-        around = Around(None)
-        runtime = Runtime(Settings("system", "", KEY, Regions()), peers=around)
+        surroundings = Around(None)
+        runtime = Runtime(Settings("system", "", KEY, Regions()), peers=surroundings)
         caller = runtime.caller("weur")
 
         async def asks_blocking(what: object, seconds: float = 5.0) -> Answer | None:
@@ -143,7 +143,7 @@ def test_a_callers_threads_ask_by_themselves_until_that_fails_and_again_once_it_
         for _ in range(2):
             before = sockets()
             server = await Server.start(LISTENER, echo, "127.0.0.1")
-            around.endpoint_now = server.endpoint
+            surroundings.endpoint_now = server.endpoint
             await caller.ask(actor, asked(1), 5.0)
             found = await asyncio.gather(*(asks_blocking(number) for number in range(20)))
             assert [value(one) for one in found] == list(range(20))

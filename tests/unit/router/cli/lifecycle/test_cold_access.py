@@ -7,7 +7,7 @@ from click.testing import CliRunner
 
 from raylite.actors.cluster import nodes, system
 from raylite.actors.cold import marker
-from raylite.actors.cold.folder import FolderStore, open_store
+from raylite.actors.cold.folder_store import FolderStore, open_store
 from raylite.policies.errors import Error, NotAllowed
 from raylite.policies.regions import Regions
 from raylite.policies.system import Node, Settings, Site

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raylite.actors.sqlite.apsw_types import viewed
+from raylite.actors.sqlite.apsw_types import typed_connection
 from raylite.policies.errors import NotAllowed, ParameterError
 from raylite.policies.query import Value
 from raylite.policies.sql.tokens import quoted
@@ -28,14 +28,14 @@ VALUES = st.one_of(
 
 
 def made(path: Path, sql: str) -> Path:
-    connection = viewed(apsw.Connection(str(path)))
+    connection = typed_connection(apsw.Connection(str(path)))
     connection.execute(sql)
     connection.close()
     return path
 
 
 def everything(path: Path) -> list[tuple[Value, ...]]:
-    connection = viewed(apsw.Connection(str(path)))
+    connection = typed_connection(apsw.Connection(str(path)))
     tables = [str(row[0]) for row in connection.execute("SELECT name FROM sqlite_schema WHERE type='table'")]
     found = list(connection.execute("SELECT type, name, tbl_name FROM sqlite_schema ORDER BY 1, 2"))
     for table in (one for one in tables if one != "sqlite_stat4"):  # ANALYZE makes its rows anew
@@ -108,7 +108,7 @@ def test_what_comes_back_is_the_same_though_others_are_there(tmp_path: Path) -> 
         tmp_path / "b",
         "CREATE TABLE other (id INTEGER PRIMARY KEY AUTOINCREMENT); INSERT INTO other VALUES (9)",
     )
-    connection = viewed(apsw.Connection(str(target)))
+    connection = typed_connection(apsw.Connection(str(target)))
     connection.execute("PRAGMA foreign_keys=ON; BEGIN")
     for one in dump(source, Selection(("parents", "children", "counted"))):
         connection.execute(one)
@@ -135,7 +135,7 @@ def test_what_sql_cannot_tell_is_refused(tmp_path: Path) -> None:
 
 @given(VALUES)
 def test_a_literal_gives_the_same_value_of_the_same_type(value: Value) -> None:
-    connection = viewed(apsw.Connection(":memory:"))
+    connection = typed_connection(apsw.Connection(":memory:"))
     text = literal(value)
     [row] = connection.execute(f"SELECT {text}, typeof({text})")
     names = {type(None): "null", int: "integer", float: "real", str: "text", bytes: "blob"}
