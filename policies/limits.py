@@ -275,7 +275,7 @@ HTTP_BODY_SECONDS = 30.0
 HTTP_SENDING_SECONDS = 120.0
 """Time after which the gateway drops a client that has stopped reading its response."""
 HTTP_REQUESTS = 512
-"""Maximum number of requests in flight at one gateway. One client may use half. More get status 429."""
+"""Maximum number of requests in flight at one gateway. One client may use half. More get status 503."""
 HTTP_HELD_BYTES = 1 << 30
 """Maximum size of the responses that clients have not read yet. Above it, the gateway refuses requests."""
 HTTP_STRANGERS = 32

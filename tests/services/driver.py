@@ -25,8 +25,9 @@ PRIMARY = "primary:shop"
 
 
 class Driver:
-    """A `Transport`, `Directory` and `AdminOperations` of one region, for one database. lost: answers to these never arrive.
+    """A `Transport`, `Directory` and `AdminOperations` of one region, for one database.
 
+    lost: answers to these never arrive.
     stuck: these wait until nobody waits for them any more.
     """
 
