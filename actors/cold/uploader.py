@@ -211,7 +211,7 @@ class Uploader:
                 not is_fresh
                 and await self._environment.run_in_thread(partial(self._has_other_uploader, action.after))
             ):
-                archive_state = await self._environment.run_in_thread(self._archive.held)
+                archive_state = await self._environment.run_in_thread(self._archive.inspect)
                 if not await self.may_change(archive_state):
                     return self.state().problem
                 if isinstance(action, InspectArchive):

@@ -142,7 +142,7 @@ class ArchiveMaintenance:
     async def _maintain(self, *, runs_retention: bool) -> bool:
         """Check the archive and do what is due. Return False if it ends in another history."""
         archive = self._access.archive(marker_age_seconds=0.0)  # never delete from another system's store
-        held = await self._worker.run_in_thread(archive.held)
+        held = await self._worker.run_in_thread(archive.inspect)
         if not await self._uploader.may_change(held):
             self.problem = ""  # the uploader reports it
             return False

@@ -183,7 +183,7 @@ class Archiving:
 
     async def foreign_entry(self) -> Bookmark | None:
         """Return the archive's newest entry if it belongs to another history, as after cloning a disk."""
-        await self._uploader.may_change(await self._repairs.run_in_thread(self._access.archive().held))
+        await self._uploader.may_change(await self._repairs.run_in_thread(self._access.archive().inspect))
         return self._uploader.foreign
 
     async def restart_from(self, take_snapshot: Callable[[], Awaitable[BookmarkedSnapshot]]) -> None:

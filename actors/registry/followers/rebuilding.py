@@ -186,7 +186,7 @@ class DatabaseRebuilder:
 
     async def _rescue(self, database_id: str, follower: str, incarnation: str) -> None:
         archive = self._archive_with_rescue(database_id)
-        held = await asyncio.to_thread(archive.held)
+        held = await asyncio.to_thread(archive.inspect)
         if held is None:
             await asyncio.to_thread(archive.bootstrap, SnapshotUpload(token_hex(8), boottime))
         after, last_us = (held.newest.bookmark, held.last_us) if held else (origin(database_id), 0)

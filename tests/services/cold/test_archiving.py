@@ -164,7 +164,7 @@ def test_what_cold_storage_loses_meanwhile_is_made_good(
 
         async def is_whole() -> bool:
             await archiving_of(primary).flush(Bookmark.parse(last))
-            held = await asyncio.to_thread(system.archive().held)
+            held = await asyncio.to_thread(system.archive().inspect)
             return held is not None and not held.gap and str(held.newest.bookmark) == last
 
         await until(is_whole)

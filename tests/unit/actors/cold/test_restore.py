@@ -372,7 +372,7 @@ def test_a_bucket_that_is_not_there_and_a_server_that_is_gone_are_no_empty_archi
             missing.store.read("databases/x")
         there = Archive(server.open(monkeypatch, seconds=2), DATABASE)
         assert there.inspect() is None
-    for attempt in (there.held, lambda: there.bootstrap(new_run())):
+    for attempt in (there.inspect, lambda: there.bootstrap(new_run())):
         with pytest.raises(Unreachable):
             attempt()
 
