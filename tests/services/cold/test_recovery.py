@@ -195,7 +195,7 @@ def test_all_is_rebuilt_up_to_what_was_uploaded_and_bookmarks_of_what_is_lost_ar
             assert not (await new.primary(name).past.verify()).problems
         assert of(found, REGISTRY_DATABASE).bookmark == str(held[REGISTRY_DATABASE])
         assert not (await new.registry.status()).problems
-        (late,) = recovery.unnamed(str(new.settings.cold), found.known)
+        (late,) = recovery.unlisted_databases(str(new.settings.cold), found.known)
         assert late not in found.known
 
     old = first(tmp_path)

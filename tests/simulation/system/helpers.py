@@ -80,4 +80,4 @@ def give_up(system: System, follower: str, database: str) -> None:
     logs = service._logs  # pyright: ignore[reportPrivateUsage]
     assert logs
     log = logs._logs[database]  # pyright: ignore[reportPrivateUsage]
-    logs._carry_out(log, log._give_up())  # pyright: ignore[reportPrivateUsage]
+    logs._carry_out(log, log._discard())  # pyright: ignore[reportPrivateUsage]

@@ -172,7 +172,7 @@ def _waits_for_all_followers(patch: Patch) -> None:
         base = base_of(entry, entry.members)
         for one in entry.members.current:
             message = m.Bootstrap(entry.database_id, one.incarnation, entry.members, base)
-            await self._found(one, message)  # pyright: ignore[reportPrivateUsage]
+            await self._bootstrap_member(one, message)  # pyright: ignore[reportPrivateUsage]
 
     patch.setattr(LogBootstrapper, "bootstrap", found)
 

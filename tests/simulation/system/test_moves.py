@@ -13,7 +13,7 @@ from tests.simulation.system.test_draining import NODE, drained, hibernate, popu
 from tests.simulation.system.test_placement import ask, created
 
 from raylite.actors.features.files import imports
-from raylite.actors.writer.file import PrimaryFile
+from raylite.actors.features.files.imports import ImportJob
 from raylite.policies import limits
 from raylite.policies.errors import DrainIncomplete, OutcomeUnknown, TransactionLost
 from raylite.router.features.files.transfer.common import TransferPeer
@@ -281,13 +281,13 @@ def test_scripts_survive_a_node_drain_that_cannot_wait(obstacle):
 def test_node_drain_waits_for_a_running_import(tmp_path):
     async def use(system, driver):
         (database,) = await populated(system, driver, shop="dedicated")
-        load = PrimaryFile.load
+        load = ImportJob.run
 
         def slowly(*arguments):
             system.loop.park(4 * limits.DRAIN_TRANSACTION_SECONDS)
             return load(*arguments)
 
-        PrimaryFile.load = slowly
+        ImportJob.run = slowly
         running = asyncio.create_task(import_file(database, 1, tmp_path))
         await asyncio.sleep(1)
         await ask(driver, "drain", NODE)

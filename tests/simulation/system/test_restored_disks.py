@@ -281,7 +281,7 @@ def test_clone_leaves_the_cold_storage_of_the_original_alone():
 
         sweep, swept = Retention.delete_expired, []
         Retention.delete_expired = lambda self: swept.append(self) or sweep(self)
-        removal.settled = lambda store, now: now
+        removal.trusted_time = lambda store, now: now
         for disks in (clone, {}):  # at its second start, the clone has the same epochs and a longer log
             shop.restart(disks)
             await insert_many(shop.db, range(100, 103))

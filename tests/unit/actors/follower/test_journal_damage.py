@@ -258,7 +258,7 @@ def test_a_page_made_to_look_like_a_record_is_not_read_as_one() -> None:
         forged.add(record_fields(record))
     encoded = encode(
         ChunkHeader(EntryKind.WRITE, True, 1, 1, 0, 0, 4096, 1),
-        ChunkPages((1,), (forged.take().ljust(4096, b"\0"),)),
+        ChunkPages((1,), (forged.to_bytes().ljust(4096, b"\0"),)),
     )
     disk = Disk()
     chunk = JournalRecord("a", StoreChunk(describe(origin("a"), encoded), encoded))

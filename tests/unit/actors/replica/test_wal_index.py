@@ -63,7 +63,7 @@ class Indexed:
             self.frames.append(page)
             self.index.add(len(self.frames), page)
 
-    def cut(self, frames: int) -> None:
+    def truncate(self, frames: int) -> None:
         self.index.truncate(frames)
         del self.frames[frames:]
 
