@@ -136,7 +136,7 @@ from raylite.router.cli.main import main
 def interrupted(*_):
     raise KeyboardInterrupt
 
-system._found_registry = interrupted
+system._bootstrap_registry = interrupted
 main()
 """
 
@@ -166,10 +166,10 @@ def interrupted(*_):
 
 with ray_node.listening_on(ray_node.LOOPBACK), ray_node.adjusted_commands():
     ray.init(address="local", num_cpus=4, log_to_driver=False, include_dashboard=False)
-found, system._found_registry = system._found_registry, interrupted
+found, system._bootstrap_registry = system._bootstrap_registry, interrupted
 with contextlib.suppress(KeyboardInterrupt):
     raylite.init(data_dir=f"{sys.argv[1]}/wrong")
-system._found_registry = found
+system._bootstrap_registry = found
 raylite.init(data_dir=f"{sys.argv[1]}/meant")
 print(raylite.connect("shop", create=True))
 raylite.shutdown()
