@@ -25,7 +25,7 @@ _DECODER: Final = msgspec.msgpack.Decoder(Statement)
 
 
 def chunks(sql: str, rows: Iterable[Parameters], is_waited_for: Callable[[], bool]) -> Iterator[Statement]:
-    """Yield the statement with each chunk of validated rows.
+    """Split rows of parameters into chunks that fit in a request, and yield a validated statement for each.
 
     Args:
         sql: The statement.
@@ -55,7 +55,7 @@ def chunks(sql: str, rows: Iterable[Parameters], is_waited_for: Callable[[], boo
 def read_ahead(
     statements: Iterator[Statement], *, to_end: bool
 ) -> Generator[tuple[Iterator[Statement], bool]]:
-    """Yield the same chunks, and whether there are several.
+    """Read ahead in the chunks, and yield an iterator over all of them and whether there are several.
 
     With `to_end`, all chunks are produced first and kept in a temporary file. A slow iterator then does not run
     inside the transaction that the chunks need, where it would block other writers and reach the time limit.
@@ -87,7 +87,7 @@ def read_ahead(
 
 @contextmanager
 def counting_from(done: int) -> Generator[None]:
-    """Make the row number in an error count from the start of all parameters, and not of its chunk."""
+    """Add `done` to the row number in an error of the block, so that it counts from the first row of all chunks."""
     try:
         yield
     except errors.Error as error:

@@ -39,11 +39,11 @@ from raylite.router.query.router import Router
 LEGACY_TRANSACTION_CONTROL: Final = -1
 """The default value of `Connection.autocommit`, with which `isolation_level` controls transactions."""
 DEFAULT_TIMEOUT = float(f"{DEFAULT_CONFIG.query_seconds}")
-"""Stands for the `query_seconds` setting. It is a new object, so identity tells it from an explicit `timeout=30.0`."""
+"""The default timeout, meaning "use the `query_seconds` setting". `is` tells it from an explicit `timeout=30.0`."""
 _MIN_TIMEOUT_SECONDS: Final = 1.0
 _FAILED: Final = "the previous commit raised an error, so this call was not run. Call rollback() to continue"
 _BUILT_IN: Final = frozenset(("regexp", "percentile", "uuid4"))
-"""Functions that programs often register, because many builds of SQLite lack them."""
+"""SQL functions that raylite provides, and that programs often register because many SQLite builds lack them."""
 _WRITE_KEYWORDS: Final = frozenset(("INSERT", "UPDATE", "DELETE", "REPLACE"))
 """The statements that begin a transaction, as in `sqlite3`."""
 
@@ -770,7 +770,7 @@ class Connection:
 
     @contextmanager
     def _sharing_outcome(self) -> Generator[None]:
-        """Translate errors, and tell the connections that share `seen` the outcome of a query."""
+        """Translate the block's errors, and record its bookmark and any unknown outcome in the shared `Seen` object."""
         try:
             with errors.translating():
                 yield

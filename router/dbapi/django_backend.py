@@ -79,9 +79,9 @@ class Operations(DatabaseOperations):
     """Django's SQLite-specific SQL for dates, strings and numbers."""
 
     def regex_lookup(self, lookup_type: str) -> str:
-        """Return a lookup that uses Python's regular expressions, as Django does on SQLite.
+        """Return the SQL for a regex lookup with Python's syntax, as Django does on SQLite.
 
-        REGEXP has another syntax.
+        raylite's REGEXP operator is not used, because its syntax differs.
         """
         return "django_regexp(%s, %s)" if lookup_type == "regex" else "django_regexp(%s, '(?i)' || %s)"
 
@@ -101,7 +101,7 @@ class Introspection(DatabaseIntrospection):
     """Describes the application's tables."""
 
     def get_table_list(self, cursor: Any) -> list[Any]:
-        """Leave out the tables of vector indexes and of the change feed."""
+        """Return the tables, except those of SQLite, of vector indexes and of the change feed."""
         found = super().get_table_list(cursor)
         return [one for one in found if not (is_internal(one.name) or one.name.startswith("sqlite_"))]
 
@@ -155,7 +155,7 @@ class Client(DatabaseClient):
 
 
 class DatabaseWrapper(sqlite.DatabaseWrapper):
-    """Django's connection for one thread, which is one raylite session.
+    """Django's database connection for one thread. Each connection is one raylite session.
 
     Its first query goes to the primary, so a request sees every write that was acknowledged before it arrived.
     """
@@ -203,7 +203,7 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
         super()._close()  # type: ignore[misc]  # its stubs lack it
 
     def is_usable(self) -> bool:
-        """Return whether the connection is open, and its database still exists and has lost no data that was seen."""
+        """Return whether the connection is open, its database still exists, and no data already read was lost."""
         try:
             self.connection.check_open()
             self.connection.execute("SELECT 1")
@@ -214,7 +214,10 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
         return True
 
     def close_if_unusable_or_obsolete(self) -> None:
-        """Also send the next query to the primary. Django calls this at the start and end of each request."""
+        """Close a broken or expired connection, and send the next query to the primary.
+
+        Django calls this at the start and end of each request.
+        """
         super().close_if_unusable_or_obsolete()
         if self.connection is not None:
             self.connection.catch_up()

@@ -15,13 +15,13 @@ from raylite.router.execution.conversion import Bindable
 from raylite.router.execution.parameters import sqlite_values
 
 Parameters = Sequence[Any] | Mapping[str, Any]
-"""Values for `?`, or by name for `:name`, `@name` and `$name`."""
+"""A statement's parameters: a sequence for `?`, or a mapping for `:name`, `@name` and `$name`."""
 _PLAIN: Final = frozenset((int, float, str, bytes, bool, type(None), bytearray, memoryview))
 _SQLITE_TYPES: Final = frozenset((int, float, str, bytes, type(None)))
 
 
 def bound(sql: str, parameters: object) -> tuple[Value, ...]:
-    """Return the values in order. Raise `ProgrammingError` if a value is missing.
+    """Return a statement's parameters as SQLite values in binding order. Raise `ProgrammingError` if one is missing.
 
     A mapping supplies the values of named parameters. Other types than SQLite's go through the adapters that are
     registered with `sqlite3`, which include adapters for dates.

@@ -25,7 +25,7 @@ _FIXED: Final[dict[str, Value]] = {
     "temp_store": 0,
     "mmap_size": 0,
 }
-"""The values of the settings that raylite controls. Setting one of them changes nothing."""
+"""The values of the PRAGMAs that raylite controls. Setting one of them changes nothing."""
 _RETURN_NEW_VALUE: Final = ("journal_mode", "locking_mode", "wal_autocheckpoint", "mmap_size")
 _SWITCHES: Final = (
     "recursive_triggers",
@@ -33,7 +33,7 @@ _SWITCHES: Final = (
     "ignore_check_constraints",
     DEFER_FOREIGN_KEYS,
 )
-"""Settings that are off by default."""
+"""The boolean PRAGMAs that a connection can turn on for its own transactions. They are off by default."""
 _NO_WORK: Final = StatementMeta(0.0, 0, 0, False, 0, 0, 0)
 
 
@@ -84,11 +84,11 @@ class Settings:
             )
 
     def end_transaction(self) -> None:
-        """Reset the setting that SQLite resets at the end of a transaction."""
+        """Reset `defer_foreign_keys`, as SQLite does at the end of a transaction."""
         self.changed.pop(DEFER_FOREIGN_KEYS, None)
 
     def _set(self, name: str, sql: str) -> None:
-        """Start each transaction with this statement, or with none for this name if `sql` is empty."""
+        """Set the statement that applies a PRAGMA at the start of each transaction. An empty `sql` removes it."""
         changed = {**self.changed, name: sql}
         names = sorted(changed, key=lambda one: one != FOREIGN_KEYS)
         self.changed = {one: changed[one] for one in names if changed[one]}

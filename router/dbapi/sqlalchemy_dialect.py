@@ -59,7 +59,7 @@ class RayliteDialect(SQLiteDialect):
 
     @classmethod
     def get_pool_class(cls, url: URL) -> type[pool.Pool]:
-        """Return a pool that keeps connections, because a new one would have to learn again which statements write."""
+        """Return a pool class that reuses connections, because each connection caches which statements write."""
         return pool.QueuePool
 
     def create_connect_args(self, url: URL) -> ConnectArgsType:
@@ -78,9 +78,9 @@ class RayliteDialect(SQLiteDialect):
         return [], options
 
     def is_disconnect(self, e: Exception, connection: Any, cursor: Any) -> bool:
-        """Return whether the database was recreated or has lost data that was seen.
+        """Return whether an error means that the database was recreated or has lost data that was already read.
 
-        New connections then start afresh.
+        If so, clear the shared bookmark, so that new connections start without it.
         """
         if not needs_new_connection(e):
             return False
@@ -145,7 +145,7 @@ class RayliteDialect(SQLiteDialect):
         return dbapi.sqlite_version_info
 
     def get_schema_names(self, connection: Connection, **kw: Any) -> list[str]:
-        """Return the only schema."""
+        """Return `["main"]`, because a raylite database has only that schema."""
         return ["main"]
 
     def get_temp_table_names(  # type: ignore[override] # SQLite's differs from the base
@@ -161,12 +161,12 @@ class RayliteDialect(SQLiteDialect):
         return []
 
     def get_table_names(self, *arguments: Any, **options: Any) -> list[str]:
-        """Leave out the tables of vector indexes, which a generated migration would otherwise drop."""
+        """Return the table names, except those of vector indexes, which a generated migration would otherwise drop."""
         names = super().get_table_names(*arguments, **options)  # type: ignore[no-untyped-call]
         return [one for one in names if not is_internal(one)]
 
     def get_indexes(self, *arguments: Any, **options: Any) -> list[Any]:
-        """Leave out the SQLite index that belongs to a vector index."""
+        """Return a table's indexes, except the SQLite index that belongs to a vector index."""
         indexes = super().get_indexes(*arguments, **options)  # type: ignore[no-untyped-call]
         return [one for one in indexes if not is_internal(one["name"] or "")]
 
@@ -189,7 +189,7 @@ def _run_on_thread(thread: ThreadPoolExecutor | None, work: Callable[..., T], *a
 
 
 class _Cursor(dbapi.Cursor):
-    """A cursor whose `close` does not block."""
+    """A cursor for SQLAlchemy's asyncio mode, whose `close` does not block the event loop."""
 
     __slots__ = ()
 
@@ -212,7 +212,7 @@ class _Connection(dbapi.Connection):
         self._thread = ThreadPoolExecutor(1, "raylite.dbapi")
 
     def cursor(self, factory: Callable[[dbapi.Connection], dbapi.Cursor] = _Cursor) -> dbapi.Cursor:
-        """See `dbapi.Connection.cursor`."""
+        """Create a cursor, by default one that suits SQLAlchemy's asyncio mode."""
         return super().cursor(factory)
 
     def _run_statements(self, texts: list[Statement], mode: Mode, word: str) -> Answer:
@@ -222,7 +222,7 @@ class _Connection(dbapi.Connection):
         return _run_on_thread(self._thread, super()._commit_chunks, texts, word)
 
     def next_batch(self, later: LaterBatches) -> Batch:
-        """See `dbapi.Connection.next_batch`."""
+        """Fetch the next rows of a large result on the connection's thread."""
         return _run_on_thread(self._thread, super().next_batch, later)
 
     def _end(self, end: Callable[[Transaction], object], since: object = None) -> None:
@@ -233,7 +233,7 @@ class _Connection(dbapi.Connection):
             _run_on_thread(self._thread, super()._end, end)
 
     def close(self) -> None:
-        """See `dbapi.Connection.close`."""
+        """Close the connection and stop its thread."""
         super().close()
         self._thread.shutdown(wait=False)
 
@@ -251,7 +251,7 @@ class AsyncRayliteDialect(RayliteDialect):
         return pool.AsyncAdaptedQueuePool
 
     def connect(self, *arguments: Any, **options: Any) -> Any:
-        """See `dbapi.connect`."""
+        """Open a connection without blocking the event loop. The arguments are those of `dbapi.connect`."""
         return _run_on_thread(None, lambda: dbapi.connect(*arguments, factory=_Connection, **options))
 
     def get_driver_connection(self, connection: DBAPIConnection) -> Any:

@@ -26,17 +26,17 @@ class UncommittedWrites:
         return self._finalizer is not None and self._finalizer.alive
 
     def mark(self) -> None:
-        """Record a write. Until `clear`, garbage collection and interpreter exit give the warning."""
+        """Record an uncommitted write. Until `clear`, garbage collection or interpreter exit then emits a warning."""
         if not self:
             self._finalizer = weakref.finalize(self, _warn, self._opened_at, os.getpid())
 
     def clear(self) -> None:
-        """Record the end of the transaction."""
+        """Cancel the pending warning, because the transaction has ended."""
         if self._finalizer is not None:
             self._finalizer.detach()
 
     def warn(self) -> None:
-        """Give the warning now."""
+        """Emit an `UncommittedWritesWarning` now."""
         _warn(self._opened_at, os.getpid())
 
 

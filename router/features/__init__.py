@@ -1,1 +1,1 @@
-"""The client's side of each feature. A feature runs its queries through an `Asker`, and knows no handle."""
+"""The client side of each feature. Features run queries through an `Asker`, and do not depend on database handles."""

@@ -28,7 +28,7 @@ class StagingSink(Datasink[str]):
         return f"raylite {self._database}"
 
     def write(self, blocks: Iterable[Block], ctx: Any) -> str:
-        """Stage one attempt. The receipt is text, because Ray carries it in a column of a block."""
+        """Store a task's blocks in the staging table. Return the receipt as JSON, because Ray puts it in a column."""
         source = ArrowSource(self._staging.target, self._staging.options)
         batches = (batch for block in blocks for batch in _batches(source, block))
         receipt = self._staging.stage(api.connect(self._database), batches)

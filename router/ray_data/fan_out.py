@@ -24,7 +24,7 @@ CHUNK_BYTES: Final = 4 << 20
 TASK_CONCURRENCY: Final = 4
 """The number of databases that one task queries at a time. The task holds the whole result of each."""
 TASK_DATABASES: Final = 16
-"""The fewest databases that are worth a task, which may have to start a worker process."""
+"""The minimum number of databases for each task, because a task may have to start a worker process."""
 
 
 class FanOut(msgspec.Struct, frozen=True):
@@ -52,7 +52,7 @@ class DatabaseRows(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Chunk(msgspec.Struct, frozen=True):
-    """An encoded `Summary`, and the encoded pieces that go with it."""
+    """One output of a read task: an encoded `Summary`, and an encoded list of `DatabaseRows`."""
 
     summary: bytes
     pieces: bytes
@@ -75,7 +75,7 @@ async def split(pattern: str, parallelism: int) -> list[NameRange]:
 
 
 def read(fan_out: FanOut, names: NameRange) -> Generator[Chunk]:
-    """Query the databases in a range. The last chunk may have no rows.
+    """Query the databases in a range of names, and yield their rows as chunks. The last chunk may have no rows.
 
     A failure is recorded in the summary. It ends the range, unless `fan_out.skip_failed` is set.
     """
@@ -101,7 +101,7 @@ def read(fan_out: FanOut, names: NameRange) -> Generator[Chunk]:
 
 
 def decode_rows(encoded: bytes) -> list[DatabaseRows]:
-    """Return the pieces of a chunk."""
+    """Decode the rows of a chunk, grouped by database."""
     return msgspec.msgpack.decode(encoded, type=list[DatabaseRows])
 
 
@@ -125,7 +125,7 @@ async def _query(fan_out: FanOut, entry: DatabaseEntry) -> tuple[str, Rows | Err
 
 
 def _encode(database: str, columns: tuple[str, ...], rows: list[tuple[Value, ...]]) -> Iterator[bytes]:
-    """Encode rows as pieces that each fit in a chunk or have only one row."""
+    """Yield a database's rows as encoded `DatabaseRows`, each of which fits in a chunk or has only one row."""
     if not rows:
         return
     encoded = msgspec.msgpack.encode(DatabaseRows(database, columns, rows))

@@ -18,7 +18,10 @@ _CAST: Final = "Use CAST in the query to give the column a single type."
 
 
 class ColumnTypes(msgspec.Struct):
-    """The types in one column, each with a database that has it. `large` names a database with a very large integer."""
+    """The value types found in one result column across databases.
+
+    `kinds` maps each type to a database that returned it. `large` names a database with an integer beyond 2^53.
+    """
 
     kinds: dict[Kind, str] = {}
     large: str = ""

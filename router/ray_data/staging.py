@@ -1,4 +1,4 @@
-"""Write each row once although tasks are repeated. This module does not need Ray.
+"""Write each row of a dataset exactly once, even if Ray retries tasks. This module does not need Ray.
 
 Every attempt of a task stores its rows in a staging table under a new id, and returns that id in a receipt. Ray keeps
 one result for each task. The driver then has the primary load the attempts of those receipts in one transaction, which
@@ -40,7 +40,7 @@ _STAGING_TABLES: Final = (
 
 
 class Receipt(msgspec.Struct, frozen=True):
-    """What one attempt of a task has staged."""
+    """The id, size and column types of the rows that one attempt of a write task stored in the staging table."""
 
     attempt: str
     chunks: int
@@ -50,7 +50,7 @@ class Receipt(msgspec.Struct, frozen=True):
 
 
 class Staging:
-    """One write of a dataset. It pickles, and holds no connection."""
+    """Writes one dataset through a staging table. It holds no connection, so it can be pickled for tasks."""
 
     def __init__(self, database: Database, table: str, options: ReadOptions | None = None) -> None:
         """Create the staging table, and drop those that other drivers have abandoned."""
@@ -64,7 +64,10 @@ class Staging:
         _retried(partial(database.batch, [create, date]))
 
     def stage(self, database: Database, batches: Iterable[ColumnBatch]) -> Receipt:
-        """Store the rows of one attempt. After `close`, this fails and stores nothing."""
+        """Store the rows of one task attempt in the staging table, and return its receipt.
+
+        After `close`, this fails and stores nothing.
+        """
         attempt, encoder, chunks = machine.token_hex(_ID_BYTES), RowEncoder(self.target, self.options), 0
         insert = database.prepare(
             f"INSERT OR IGNORE INTO {self.name} (attempt, number, chunk) VALUES (?, ?, ?)"
@@ -106,7 +109,7 @@ class Staging:
 def _drop_abandoned(database: Database) -> None:
     for (name,) in _retried(database.prepare(OwnSql(_STAGING_TABLES)).raw):
         is_idle = database.prepare(f"SELECT max(written_at) < unixepoch() - ? FROM {name!s}")
-        with contextlib.suppress(Error):  # its own driver, or another sweep, may have dropped it just now
+        with contextlib.suppress(Error):  # its own driver, or another driver, may have dropped it just now
             if is_idle.bind(limits.STAGING_IDLE_SECONDS).raw() == [[1]]:
                 _drop(database, str(name))
 

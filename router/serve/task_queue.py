@@ -338,9 +338,9 @@ class TaskQueue(TaskProcessorAdapter):
                 )
 
     def _succeed(self, task: dict[str, Any], result: str) -> None:
-        """Record a success, and retry while the database is unavailable.
+        """Store the result of a successful attempt, and retry while the database is unavailable.
 
-        It counts even if a later attempt has begun.
+        The success counts even if a later attempt has begun.
         """
         while True:
             try:

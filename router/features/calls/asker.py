@@ -1,4 +1,4 @@
-"""Runs the queries of a function through the pipe to its primary."""
+"""Sends the queries of a function that `Database.call` runs to the primary, through a pipe."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ Exchange = Callable[["FunctionAsker", Mode, tuple[Statement, ...], float], Answe
 
 
 class FunctionAsker(TransactionAsker):
-    """The transaction of one call. Every query blocks the calling thread, so no coroutine here is ever suspended.
+    """Runs the queries of one `Database.call` in its transaction. Queries block, so no coroutine here suspends.
 
     Attributes:
         ending: `Mode.COMMIT` or `Mode.ROLLBACK` if the function has asked for one. It takes effect after the function.
@@ -43,7 +43,7 @@ class FunctionAsker(TransactionAsker):
         self.is_over = False
 
     def read(self, mode: Mode, statements: tuple[Statement, ...], seconds: float) -> TimedAnswer:
-        """Run a query on the calling thread. Unlike other askers, this one can run a write that way too."""
+        """Run a query synchronously on the calling thread. Unlike in other `Asker` classes, it may be a write."""
         answer = self._exchange(self, mode, statements, seconds)
         if isinstance(answer, Failure):
             raise from_failure(answer)

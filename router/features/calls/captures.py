@@ -34,7 +34,7 @@ _UNBOUND: Final = object()
 
 
 def captures_of(function: object) -> Captures | None:
-    """Return what a function has captured, or None if a change to that could go unnoticed."""
+    """Return the objects that a function's pickle would contain, or None if changes to them cannot be detected."""
     if cloudpickle.list_registry_pickle_by_value():  # even installed modules may then be part of the pickle
         return None
     found: Captures = []
@@ -74,7 +74,7 @@ def _is_installed(value: Any) -> bool:
 
 
 def _parts(value: Any) -> list[Any] | None:
-    """Return the objects that a value consists of, or None for an unknown type."""
+    """Return the objects that a value refers to directly, or None if they cannot be listed or are too many."""
     kind = type(value)
     if kind is FunctionType:
         code, names = value.__code__, value.__globals__

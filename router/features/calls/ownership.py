@@ -1,4 +1,4 @@
-"""Tells a program's own modules from installed ones. Only the latter can be expected on the primary's node."""
+"""Tells the user's modules from installed modules. Only installed modules can be expected on the primary's node."""
 
 from __future__ import annotations
 

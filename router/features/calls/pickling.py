@@ -107,9 +107,9 @@ class _ResponsePickler(cloudpickle.Pickler):
 
 
 def _reduce_method(method: Any) -> Any:
-    """Name a method that an installed module offers as a function, such as `random.randint`.
+    """Pickle a bound method by name if an installed module exports it as a function, such as `random.randint`.
 
-    A copy would include the state of the caller's generator, and so give the same numbers in every call.
+    Pickling by value would copy the caller's random generator, and so give the same numbers in every call.
     """
     owner, name = method.__self__, getattr(method, "__name__", "")
     module = None if isinstance(owner, ModuleType) else module_of(type(owner))

@@ -41,7 +41,7 @@ _cache: Final[dict[int, _PickledFunction]] = {}
 
 
 class FunctionCall:
-    """A function with its arguments, as they were when the object was created.
+    """One `Database.call` request: a function and its arguments, pickled when this object is created.
 
     Raises:
         ParameterError: The function is not callable or is a generator, or something cannot be pickled.

@@ -11,7 +11,7 @@ from raylite.policies.features.feed import folded
 from raylite.router.features.feed.reader import Change
 
 NOW: Final = "now"
-"""Stands for the cursor at the end of the feed, in the HTTP API and on the command line."""
+"""The keyword that means the cursor at the end of the feed, in the HTTP API and on the command line."""
 
 
 class TableFilter:
@@ -30,7 +30,7 @@ class TableFilter:
         self.cursor = ""
 
     def apply(self, changes: Iterable[Change]) -> list[Change]:
-        """Return the changes that pass. One may be held until a later call shows whether it ends its transaction."""
+        """Return the selected tables' changes. The last may be held back until it is known to end its transaction."""
         passed: list[Change] = []
         for change in changes:
             if self._passes(change):

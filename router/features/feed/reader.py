@@ -177,7 +177,7 @@ class FeedReader:
         return True
 
     def _decode(self, rows: Sequence[_FeedRow]) -> list[Change]:
-        """Return the changes after the cursor, whose row is the first. Advance the reader to the last row."""
+        """Decode the changes after the cursor from a page that starts at the cursor's row. Advance the cursor."""
         changes: list[Change] = []
         parts = [*self._parts]
         for row in rows:
@@ -209,7 +209,7 @@ class FeedReader:
 
 
 async def ask_feed(asker: Asker, statements: Sequence[Statement], seconds: float | None) -> Answer | None:
-    """Run reads of the feed's tables on one state. Return None if the database has no feed."""
+    """Run queries on the change feed's tables in one snapshot. Return None if the database has no feed."""
     try:
         return (await asker.ask(Mode.BATCH, tuple(statements), seconds)).answer
     except StatementError as error:

@@ -34,7 +34,7 @@ _STATE: Final = f"""
     FROM {CHANGES_TABLE} WHERE position = (SELECT max(position) FROM {CHANGES_TABLE})
 """
 _SNAPSHOT: Final = f"{_STATE} -- and the rows of a snapshot"
-"""The query for a snapshot. It differs from `_STATE` because statistics and the choice of connection go by the SQL."""
+"""The query that starts a snapshot. Its SQL text is distinct, because statistics and connection choice depend on it."""
 _SNAPSHOT_ATTEMPTS: Final = 5
 
 
@@ -142,7 +142,7 @@ class Snapshot(BlockingIterator):
 
 
 async def take_snapshot(asker: Asker, names: Sequence[str], seconds: float | None) -> AsyncSnapshot:
-    """Start reading these tables, or all tables of the feed. Start again if their schema changes meanwhile."""
+    """Open a snapshot of the named tables, or of all tables of the feed. Retry if their schema changes meanwhile."""
     state = await read_state(asker, seconds)
     for _ in range(_SNAPSHOT_ATTEMPTS):
         if state is None:

@@ -121,7 +121,10 @@ def _convert(
     stop: Stop,
     report: Callable[[Step], None],
 ) -> list[str]:
-    """Write the source's rows to `upload`, and return the notes. Temporary files go into the same folder. Blocks."""
+    """Encode the source's rows into the file `upload`, and return the notes for the user. Blocks.
+
+    Temporary files go into the same folder.
+    """
     from raylite.router.features.files.tables.sources import SourceReader  # noqa: PLC0415 - it needs the extra
 
     reading = SourceReader(encoder.target, options, report)

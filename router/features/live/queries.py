@@ -59,7 +59,7 @@ def _live_result(result: Result, bookmark: str) -> LiveResult:
 
 
 class ResultPoller:
-    """The client's state of one live query.
+    """Polls the server for the changed results of one live query.
 
     Args:
         session: Supplies the bookmark that each result must include, and sees each result.
@@ -92,7 +92,7 @@ class ResultPoller:
             if session.doubts:
                 await session.resolve_in_doubt(self._seconds)
             state, began = session.state, boottime()
-            # A session that needs the primary once needs a fresh run there, which a poll that waits does not promise.
+            # If only the session's next read must use the primary, force a new run. A long poll may reuse an old one.
             after = "" if state.needs_primary and not state.always_primary else self._after
             wait = max(0.0, min(until - began, limits.WATCH_POLL_SECONDS)) if after else 0.0
             query = replace(

@@ -119,7 +119,7 @@ def _check_dimensions(dimensions: object) -> None:
 
 
 class _VectorColumn:
-    """The queries about one column, under one deadline. The scans run on the nearest replica."""
+    """Runs the queries that manage one column's vector index, under one deadline. Scans use the nearest replica."""
 
     def __init__(self, asker: PrimaryAsker, table: str, column: str, timeout: float | None) -> None:
         config = asker.config
@@ -144,7 +144,7 @@ class _VectorColumn:
                 )
 
     async def first_dimensions(self) -> int:
-        """Return the size of the column's first vector."""
+        """Return the number of dimensions of the column's first vector."""
         first = f"SELECT length({self._value}) {self._from} AND typeof({self._value}) = 'blob' LIMIT 1"
         for (size,) in await self._select(first):
             return max(1, int(size) // ELEMENT_BYTES)
@@ -192,7 +192,7 @@ class _VectorColumn:
         return await on_thread(partial(train, request, sample, rows, self._check_deadline), self._stop)
 
     async def submit(self, request: IndexRequest) -> VectorIndex | None:
-        """Store a request, wait until the primary has carried it out, and return the column's index."""
+        """Store a request to build or drop the index, wait until the primary has run it, and return the index."""
         values = msgspec.structs.astuple(request)
         insert = bound_statement(
             f"INSERT OR REPLACE INTO {REQUESTS} VALUES ({', '.join('?' * len(values))})", values

@@ -25,8 +25,8 @@ from raylite.router.execution.parameters import Parameters, bound_statement
 _FILTERED_FACTOR: Final = 10
 """A search with a filter asks the index for this many times as many neighbours."""
 _MATCHES_PER_ROW: Final = 5
-"""The candidates are trusted if this many of them match for each row of the result. Otherwise the best rows may lie
-beyond the candidates, and the statement compares all matching rows instead."""
+"""The number of index candidates that must pass the filter for each result row. With fewer, the candidates may miss
+the nearest rows, so the search compares all matching rows instead."""
 
 
 def search_statement(

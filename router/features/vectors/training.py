@@ -41,7 +41,7 @@ def check_available() -> None:
 def train(
     request: IndexRequest, sample: NDArray[np.float32], rows: int, check: Callable[[], None]
 ) -> IndexRequest:
-    """Return the request with a model and its settings. Blocks.
+    """Train a vec1 model on a sample, and return the request with the model and tuned search settings. Blocks.
 
     Args:
         request: The index to train.
@@ -127,7 +127,7 @@ def _exact_neighbours(
 
 
 class _RecallTrial:
-    """Searches the index of the sample with held-out queries."""
+    """Measures the recall of search settings by running held-out queries on an index of the training sample."""
 
     def __init__(
         self,
@@ -141,7 +141,7 @@ class _RecallTrial:
         self._cases = [(query.tobytes(), rowids) for query, rowids in zip(queries, nearest, strict=True)]
 
     def recall(self, probes: int, oversampling: int) -> float:
-        """Return the share of the nearest vectors that are among the candidates. Reranking finds all of those."""
+        """Return the fraction of true nearest neighbours among the index's candidates. Reranking loses none of them."""
         self._check()
         settings, found = f"{{k:{oversampling * self._k},nprobe:{probes}}}", 0
         for query, nearest in self._cases:

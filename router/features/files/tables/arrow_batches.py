@@ -88,7 +88,7 @@ class ArrowSource:
             yield {name: self._from_series(name, one) for name, one in zip(names, columns, strict=True)}
 
     def note(self, column: str, text: str) -> None:
-        """Add a note. `text` continues a sentence that starts with the column's name."""
+        """Add a note for the user about a column. `text` continues a sentence that starts with the column's name."""
         note = f"Column {excerpt(column)} {text}"
         self.notes[note] = note
 
@@ -177,7 +177,7 @@ class ArrowSource:
         raise _unconvertible(name, f"SQLite has no equivalent of {kind}")
 
     def _from_decimal(self, name: str, column: Any) -> ColumnValues:
-        """Return numbers if they keep all digits that the type can have, and otherwise text."""
+        """Convert a decimal column to numbers if SQLite can keep its full precision, and otherwise to text."""
         kind, wanted = column.type, self._target.wanted(name, self._options)
         text = column.cast(pa.string())  # Arrow's direct cast to a double can be off by one bit
         if kind.scale == 0 and kind.precision <= _INTEGER_DIGITS:
@@ -236,7 +236,7 @@ def _decoded_bytes(series: pd.Series[Any]) -> int:
 
 
 def _positions_by_type(values: list[Any]) -> list[list[int]]:
-    """Group the values other than None. Times with a zone and times without one count as two types."""
+    """Return the positions of the non-None values, grouped by type. Times with and without a zone are two types."""
     groups: dict[tuple[type, bool], list[int]] = {}
     for at, value in enumerate(values):
         if value is not None:
@@ -257,12 +257,12 @@ def _is_vector(kind: Any) -> bool:
 
 
 def _packed(elements: Any) -> bytes | None:
-    """Return the blob that `bind` makes of the same float32 array. A missing element becomes NaN."""
+    """Pack a float32 array into a blob, as `bind` does. A missing element becomes NaN."""
     return None if elements is None else elements.to_numpy(zero_copy_only=False).tobytes()
 
 
 def integers(column: Any) -> ColumnValues:
-    """Convert an array of 64-bit integers."""
+    """Convert an Arrow array of 64-bit integers to a column of SQLite values."""
     is_large = any(abs(one or 0) > EXACT_INTEGER for one in compute.min_max(column).as_py().values())
     return ColumnValues(
         ValueKinds.INTEGER | ValueKinds.LARGE if is_large else ValueKinds.INTEGER, column.to_pylist()
@@ -270,7 +270,7 @@ def integers(column: Any) -> ColumnValues:
 
 
 def _from_time(name: str, column: Any) -> Any:
-    """Return text that SQLite's date functions understand. A time with a zone is given in UTC."""
+    """Convert a column of dates or times to text for SQLite's date functions. Times with a zone become UTC."""
     has_zone = pa.types.is_timestamp(column.type) and column.type.tz is not None
     if has_zone:
         column = column.cast(pa.timestamp(column.type.unit))
@@ -279,7 +279,7 @@ def _from_time(name: str, column: Any) -> Any:
 
 
 def time_text(name: str, times: Any) -> Any:
-    """Check the text that Arrow makes of a column's times, and shorten their fractions of seconds."""
+    """Strip trailing zeros from times that Arrow formatted as text. Raise `ParameterError` if one is out of range."""
     if compute.any(compute.starts_with(times, "<")).as_py():  # Arrow writes a message in place of the date
         raise _unconvertible(name, "a date or time is out of range")
     return compute.replace_substring_regex(times, _TRAILING_ZEROS, r"\1")

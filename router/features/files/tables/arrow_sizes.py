@@ -14,13 +14,13 @@ import pyarrow as pa
 from raylite.policies import limits
 
 VIEW_TYPES: Final = {pa.string_view(): pa.large_string(), pa.binary_view(): pa.large_binary()}
-"""The types for which Arrow lacks most functions, each with an equivalent that has them."""
+"""Maps each Arrow view type, which few compute functions support, to an equivalent type that they do support."""
 _VARIABLE_TYPES: Final = (pa.string(), pa.large_string(), pa.binary(), pa.large_binary())
 _WORDS_PER_VIEW: Final = 4
 
 
 def rows_at_a_time(rows: int, columns: int, size_bytes: int) -> int:
-    """Return how many rows of such data to convert at a time."""
+    """Return the number of rows per batch that keeps data of this shape and size within the chunk limits."""
     by_size = limits.LOAD_CHUNK_BYTES * rows // max(1, size_bytes)
     return max(1, min(limits.LOAD_CHUNK_VALUES // max(1, columns), by_size))
 

@@ -86,7 +86,7 @@ class ColumnValues(msgspec.Struct, frozen=True):
 
     @classmethod
     def of(cls, values: Sequence[Value]) -> ColumnValues:
-        """Return the column for a list of SQLite values, with the kinds that occur among them."""
+        """Build a column from SQLite values, and record which storage classes occur among them."""
         kinds, types = ValueKinds.NONE, set(map(type, values))
         for python_type in types:
             kinds |= _KINDS.get(python_type, ValueKinds.NONE)
@@ -95,7 +95,7 @@ class ColumnValues(msgspec.Struct, frozen=True):
         return cls(kinds, values)
 
     def has_nul(self) -> bool:
-        """Return whether some text has a NUL character."""
+        """Return whether any text value of the column contains a NUL character."""
         return ValueKinds.TEXT in self.kinds and "\0" in "".join(
             [one for one in self.values if type(one) is str]
         )
@@ -122,7 +122,7 @@ class RowEncoder:
 
     @property
     def notes(self) -> dict[str, str]:
-        """The notes on the values so far. Notes that differ only in their example have the same key."""
+        """The notes for the user about the values so far. Notes that differ only in their example share a key."""
         converters = [one for one in self._converters.values() if one]
         notes = {f"{one.name} {kind}": note for one in converters for kind, note in one.notes.items()}
         for name, kinds in self.kinds.items():
@@ -158,7 +158,10 @@ class RowEncoder:
             self.kinds[name] = self.kinds.get(name, ValueKinds.NONE) | found
 
     def column_types(self) -> dict[str, ColumnType]:
-        """Return the columns for a new table. Raise `ParameterError` if there are none, or `types` names another."""
+        """Return the type of each column for a new table.
+
+        Raise `ParameterError` if there are no columns, or if the `types` option names an unknown column.
+        """
         if not self.kinds and not self.target.columns:
             raise ParameterError(
                 f"cannot create table {excerpt(self.target.table)}, because the source has no columns",

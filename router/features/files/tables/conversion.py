@@ -34,7 +34,7 @@ _SPELLINGS: Final[dict[Value, int | None]] = {
     0: 0,
     1: 1,
 }
-"""The usual values of a BOOLEAN column, which need only a lookup."""
+"""Maps the common inputs for a BOOLEAN column to 1, 0 or NULL, so that they need no parsing."""
 _MISSING: Final = re.compile(notation.MISSING)
 _NUMBERS: Final = {
     None: re.compile(notation.number_pattern(".", grouped=False), re.ASCII),
@@ -47,7 +47,7 @@ _TO_PYTHON: Final = {
 }
 _LEADING_ZERO: Final = re.compile(r"[-+]?0\d")
 _SQLITE_NUMBER: Final = re.compile(r"\s*[-+]?(?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d+)?\s*", re.ASCII)
-"""The text that a column with NUMERIC affinity converts."""
+"""Matches the text that SQLite converts to a number in a column with NUMERIC affinity."""
 _INTEGER_LIMIT: Final = 1 << 63
 _INTEGER_CHARACTERS: Final = 19
 _decode_vector: Final = msgspec.json.Decoder(list[float]).decode
@@ -71,7 +71,7 @@ class ColumnConverter:
         self._vector_bytes = 0
 
     def convert(self, values: Sequence[Value], first_row: int, decimal: str | None) -> Sequence[Value]:
-        """Return the values to store. Raise `ParameterError` for the first one that does not fit.
+        """Convert values to the column's type. Raise `ParameterError` for the first one that does not fit.
 
         Without a `decimal` separator, a number in a text must be written as in SQL.
         """
@@ -246,7 +246,7 @@ def _json_array_numbers(text: str) -> list[float]:
 
 
 def _is_plain_number(text: str) -> bool:
-    """Return whether a number reads as it was written after SQLite has converted it."""
+    """Return whether numeric text stays the same when SQLite converts it to a number and it is printed again."""
     if text.removeprefix("-").isdigit():
         return len(text) < _INTEGER_CHARACTERS and str(int(text)) == text
     return repr(float(text)) == text

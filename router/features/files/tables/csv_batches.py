@@ -36,7 +36,7 @@ class CsvSource:
     def batches(
         self, usual_delimiter: str, scratch: Path, report: Callable[[Step], None]
     ) -> Iterator[ColumnBatch]:
-        """Yield the rows. `scratch` is the path for the temporary file."""
+        """Yield the file's rows as batches of typed columns. `scratch` is the path for the temporary file."""
         layout = self._detect_layout(usual_delimiter)
         with self._file.open() as text:
             reader = CellReader(Lines(text, self._file.name), layout)

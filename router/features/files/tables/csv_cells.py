@@ -20,18 +20,18 @@ from raylite.router.features.files.tables.text_files import check_empty_rows
 _SAMPLE_CHARACTERS: Final = 64 << 10
 _BLOCK_CHARACTERS: Final = limits.LOAD_CHUNK_BYTES // 2
 _BLOCK_COLUMNS: Final = 200
-"""A block grows by its base size for each this many columns, because every column of a block has a fixed cost."""
+"""The number of columns for which a block grows by `_BLOCK_CHARACTERS`. Each column of a block has a fixed cost."""
 _LINE: Final = re.compile(r"[^\r\n]*(?:\r\n?|\n)|[^\r\n]+")
 _QUOTING: Final = (
     'Enclose a field that contains a quote in quotes, and double the quote: "5"" disk". '
     "If the file does not quote its fields, pass `quotes=False` or `--no-quotes`."
 )
 _SINGLE_LINES: Final = 100
-"""A quoted field that continues beyond a block for more lines than this is read in blocks."""
+"""The most lines to read one by one when a quoted field continues past a block. The rest is read in blocks."""
 
 
 class Lines:
-    """The lines of a text, in blocks. `name` is what messages call the text."""
+    """Reads a text file by single lines or by blocks of lines. `name` is the file's name in error messages."""
 
     def __init__(self, text: TextIO, name: str) -> None:
         self._text, self.name = text, name
@@ -51,7 +51,7 @@ class Lines:
         return (self._unread.read(characters) or self._text.read(characters)) + self.next_line()
 
     def next_without_quote(self) -> str:
-        """Read one line, or many if they have no quote."""
+        """Read a block of lines that contain no quote, or else the next single line."""
         if line := self._unread.readline():
             return line
         block = self.next_block(_SAMPLE_CHARACTERS)
@@ -71,7 +71,7 @@ class Lines:
 
 
 class CellReader:
-    """Reads the header and then the rows.
+    """Parses a CSV file into its header and then blocks of text cells.
 
     Attributes:
         empty_rows: The number of rows so far that were skipped because all their cells are empty.
@@ -113,7 +113,7 @@ class CellReader:
             check_empty_rows(self._lines.name, self.empty_rows, self._rows)
 
     def _skip_blank(self, block: str) -> bool:
-        """Count the lines of a block that has only empty rows, and return whether it is such a block."""
+        """Return whether a block has only empty rows. If so, add them to the count of skipped rows."""
         if block[:100].translate(self._blank) or block.translate(self._blank):
             return False
         lines = _count_lines(block)
@@ -122,9 +122,9 @@ class CellReader:
         return True
 
     def _split_plain(self, block: str) -> list[Any] | None:
-        """Parse a block with Arrow, which is several times faster, or return None if the block is not plain.
+        """Parse a block with Arrow, which is several times faster. Return None if it needs Python's parser.
 
-        Arrow accepts a quote that is never closed, and reports no line numbers.
+        Blocks with quotes or errors do, because Arrow accepts an unclosed quote and reports no line numbers.
         """
         if (self._reads_quotes and '"' in block) or block[0] == "\ufeff" or self._layout.padded:
             return None

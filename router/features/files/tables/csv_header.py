@@ -29,7 +29,7 @@ _NO_HEADER: Final = "If the file has no header, pass `header=False` or `--no-hea
 
 
 def check(layout: CsvLayout, file: str) -> list[str]:
-    """Raise `ParameterError` if the header looks like the rows below it. Return a note if it only might be data."""
+    """Raise `ParameterError` if the header row looks like data. In doubtful cases, return a note for the user."""
     header, *rows = (
         [cell.strip()[:_CELL_CHARACTERS] for cell in row[: layout.width]] for row in layout.sample
     )
@@ -69,7 +69,7 @@ def column_names(header: Sequence[str], target: TargetTable, notes: list[str]) -
 
 
 def positional_names(width: int, target: TargetTable, file: str) -> list[str]:
-    """Return the names for a file without a header."""
+    """Return the column names for a file without a header: those of the table, or else `column_1` and so on."""
     if not target.columns:
         return [f"column_{position}" for position in range(1, width + 1)]
     names = [one.name for one in target.columns.values() if not one.is_generated]
@@ -89,7 +89,7 @@ def total_notes(last_row: Sequence[str]) -> list[str]:
 
 
 def refuse_printed_table(lines: Sequence[str], file: str) -> None:
-    """Raise `ParameterError` for the output modes `table`, `markdown` and `line`, which are only for reading."""
+    """Raise `ParameterError` if the file is CLI output in the mode `table`, `markdown` or `line`, rather than CSV."""
     filled = [line for line in lines[:4] if line.strip()]
     is_ruled = (
         len(lines) > 1 and _RULE.fullmatch(lines[1].strip()) and lines[0].count("|") >= lines[1].count("+")
@@ -103,13 +103,13 @@ def refuse_printed_table(lines: Sequence[str], file: str) -> None:
 
 
 def _is_alike(name: str, cells: Sequence[str]) -> bool:
-    """Return whether a name has the form of a value, and most cells below it have the same form."""
+    """Return whether a header cell looks like data: it has the same pattern as most cells below it."""
     form = _value_pattern(name)
     return bool(form) and 2 * sum(_value_pattern(cell) == form for cell in cells) > len(cells)
 
 
 def _value_pattern(cell: str) -> str:
-    """Return what dates, numbers, codes or addresses of one kind have in common, or "" for plain words."""
+    """Return a cell's pattern, such as "email", or "0/0/0" for a date with slashes. Return "" for plain words."""
     if kind := _KINDS.fullmatch(cell):
         return kind.lastgroup or ""
     form, numbers = _DIGITS.subn("0", cell)

@@ -62,7 +62,7 @@ class CsvLayout(NamedTuple):
     rival: str = ""
 
     def reader(self, lines: Iterable[str], *, strict: bool = True) -> Iterator[list[str]]:
-        """Parse lines. The result reads no further than the end of the row that it returns."""
+        """Return a CSV reader over the lines. It never reads beyond the end of the row that it returns."""
         rows: Iterator[list[str]] = _csv.reader(
             lines,
             delimiter=self.delimiter,
@@ -107,7 +107,9 @@ def is_number(cell: str) -> bool:
 def detect(
     lines: Sequence[str], skipped: int, options: ReadOptions, usual: str, target: TargetTable
 ) -> CsvLayout:
-    """Return the layout. `lines` follow the `skipped` ones, and `usual` is the delimiter of the file's format.
+    """Detect the delimiter, the header line and the number of columns of a CSV file from a sample of its lines.
+
+    `skipped` is the number of lines before the sample, and `usual` is the default delimiter of the file's format.
 
     Raises:
         ParameterError: Two delimiters fit equally well.

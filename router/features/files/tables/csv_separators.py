@@ -79,5 +79,5 @@ def _usable_notations(column: ColumnProfile, delimiter: str, proven_by_file: set
 
 
 def _is_assumption(column: ColumnProfile, proven_by_file: set[str]) -> bool:
-    """Return whether the chosen notation deserves a note. Decimal points do only if nothing confirms them."""
+    """Return whether the user should be told which notation was assumed. A proven decimal point needs no note."""
     return column.notation is not Notation.POINT or (column.has_point and "." not in proven_by_file)

@@ -40,7 +40,10 @@ _NUMERIC: Final = (TargetType.INTEGER, TargetType.REAL, TargetType.NUMERIC)
 
 
 class Notation(enum.Enum):
-    """A way to write all values of a column. WHOLE has no fraction, but may have separators of thousands."""
+    """The number format of a CSV column.
+
+    POINT and COMMA name the decimal separator. The WHOLE formats have no fraction, but may group thousands.
+    """
 
     INTEGER = enum.auto()
     WHOLE_POINT = enum.auto()
@@ -72,7 +75,7 @@ class ColumnProfile:
     """
 
     def __init__(self, name: str, wanted: TargetType | None, decimal: str | None) -> None:
-        """`wanted` is the type from the table or the caller, if there is one."""
+        """Start an empty profile. `wanted` is the type that the table or the caller requires, if any."""
         self.name, self.wanted = name, wanted
         self.notation: Notation | None = None
         self.notations = set(Notation) - {".": WITH_COMMA, ",": WITH_POINT, None: frozenset()}[decimal]
@@ -80,7 +83,7 @@ class ColumnProfile:
         if self.must_be_numeric:
             self.notations.remove(Notation.HEX)
         elif wanted is not None:
-            self.notations = set()  # the cells are passed on as text, for the `Encoder` to convert
+            self.notations = set()  # the cells are passed on as text, for `RowEncoder` to convert
         self.values = self.commas = self._rows = self._missing = self._nearly_numbers = 0
         self.has_point = self.has_nonzero_group = self._has_one_decimal = False
         self._has_minus = self._has_plus = self._is_code = self._is_long = self._overflows = False
@@ -151,7 +154,10 @@ class ColumnProfile:
                 self._observe_long(cell)
 
     def _observe_versions(self, cleaned: Any) -> None:
-        """Look for 1.10 beside 1.9. Programs write fractions either with a fixed length or without trailing zeros."""
+        """Record evidence that the cells are version numbers, such as 1.10 and 1.9 in the same column.
+
+        Programs write real fractions either with a fixed length or without trailing zeros.
+        """
         if not self._version:
             zeros = cleaned.filter(compute.ends_with(cleaned, "0"))
             found = zeros.filter(compute.match_substring_regex(zeros, r"^\d{1,4}\.[1-9]0$"))
@@ -159,7 +165,7 @@ class ColumnProfile:
         self._has_one_decimal = self._has_one_decimal or _any(compute.match_like(cleaned, "%._"))
 
     def _observe_long(self, cell: str) -> None:
-        """Record a number that a REAL or an INTEGER would change."""
+        """Record whether a long number would lose digits as a REAL or overflow an INTEGER."""
         if self.notations & {Notation.WHOLE_POINT, Notation.WHOLE_COMMA} or cell.lstrip("-+").isdigit():
             digits = re.sub(r"\D", "", cell).lstrip("0")
             number = int(digits[:20] or 0)
@@ -171,7 +177,7 @@ class ColumnProfile:
             self._inexact = cell if is_rounded(_SEPARATORS.sub("", cell)) else ""
 
     def _describe_misfit(self, cleaned: Any, first_row: int) -> str:
-        """Name the cell at which the last notation failed."""
+        """Describe the cell that ruled out the last possible number notation, for a message."""
         matches = {one: compute.match_substring_regex(cleaned, _PATTERNS[one]) for one in self.notations}
         last = max(matches, key=lambda one: compute.index(matches[one], False).as_py())
         cell = _describe_first_mismatch(cleaned, _PATTERNS[last], first_row)
@@ -191,7 +197,7 @@ class ColumnProfile:
 
     @property
     def is_numeric(self) -> bool:
-        """Whether the column can hold numbers without changing what a cell says."""
+        """Whether to load the column as numbers: its type requires that, or no cell would lose its meaning."""
         if self.must_be_numeric or not self.notations - {Notation.HEX}:
             return self.must_be_numeric
         is_too_long = self._overflows or (self._is_long and not self.is_whole)
@@ -204,7 +210,7 @@ class ColumnProfile:
         return bool(self.notations and self.example) and (self._may_be_addresses or self._may_be_codes)
 
     def notes(self) -> Iterator[str]:
-        """Yield what the user should know about the column."""
+        """Yield notes for the user about how the column's type was chosen and its values were changed."""
         name = excerpt(self.name)
         if self.notation is Notation.HEX:
             yield f"Column {name} was read as BLOBs in hexadecimal, such as {excerpt(self._first)}."
@@ -232,7 +238,7 @@ class ColumnProfile:
 
     @property
     def _needs_converter(self) -> bool:
-        """Whether the column's type may change or refuse a number, so that the `Encoder` must see the text."""
+        """Whether cells must stay text for `ColumnConverter`, because the column's type may alter or reject one."""
         may_have_fraction = self.wanted is TargetType.INTEGER and not self.is_whole_notation
         return self.must_be_numeric and (
             self._is_code or bool(self._inexact) or self._overflows or may_have_fraction
@@ -282,7 +288,7 @@ def _clean(cells: Any) -> Any:
 
 
 def _are_digits(cells: Any) -> bool:
-    """Recognize the most common kind of number without a regular expression."""
+    """Return whether all cells consist of ASCII digits. This common case needs no regular expression."""
     return bool(compute.all(compute.ascii_is_decimal(cells)).as_py())
 
 

@@ -1,4 +1,4 @@
-"""The file formats for tables, and the extra that they need."""
+"""The file formats for tables, and the check that the optional `files` dependencies are installed."""
 
 from __future__ import annotations
 

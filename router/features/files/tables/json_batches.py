@@ -39,7 +39,7 @@ _SHAPE_ADVICE: Final = (
 )
 _BARE_HEX: Final = re.compile(r"(?=.*\d)(?:[0-9a-f]{8,}|[0-9A-F]{8,})")
 _LONG_NUMBER: Final = re.compile(rb" -?(?:[1-9]\d{15}|[0.]*+[1-9](?:\d{17}|(?=[\d.]{18})\d*\.))")
-"""Finds, among numbers that each follow a space, those with more digits than a float may keep."""
+"""Matches a number with more digits than a float may keep. Each number in the input must follow a space."""
 _LARGE_EXPONENT: Final = re.compile(rb"e[-+]?\d{3}")
 _INTEGER_CHARACTERS: Final = 20
 
@@ -118,7 +118,10 @@ class _Scanner:
                 return record
 
     def _fill(self) -> bool:
-        """Read more text. Reading at least as much as is pending keeps the time for a large object linear."""
+        """Read more text into the buffer, and return False at the end of the file.
+
+        Each read at least doubles the unparsed text, so that a large object takes linear time.
+        """
         pending = len(self._buffer) - self._at
         if pending > limits.ROW_BYTES:
             raise LimitExceeded(
@@ -145,7 +148,7 @@ class _Scanner:
 def json_batches(
     file: TextFile, target: TargetTable, options: ReadOptions, notes: list[str], *, is_document: bool
 ) -> Iterator[ColumnBatch]:
-    """Yield the rows. In a document, unlike in JSON Lines, a single object may be an envelope around the rows."""
+    """Yield a JSON file's rows as batches. Except in JSON Lines, a single top-level object may wrap the rows."""
     with file.open() as text:
         scanner = _Scanner(text, file.name)
         if not scanner.peek() and is_document:
@@ -182,7 +185,7 @@ class _Columns:
         self.rows = 0
 
     def batch(self, records: Sequence[JsonObject]) -> ColumnBatch:
-        """Convert the next records."""
+        """Convert the next JSON objects to a batch of columns."""
         spellings: dict[_Column, list[str]] = {}
         for key in dict.fromkeys(chain.from_iterable(records)):
             spellings.setdefault(self._by_key.get(key) or self._add(key), []).append(key)
@@ -225,7 +228,7 @@ class _Columns:
 
 
 class _Column:
-    """Decodes the JSON values of one column. The `Encoder` then converts them to the column's type."""
+    """Decodes the JSON values of one column. `RowEncoder` then converts them to the column's type."""
 
     def __init__(self, name: str, wanted: TargetType | None, notes: list[str]) -> None:
         self.name, self._wanted, self._notes = name, wanted, notes

@@ -1,4 +1,4 @@
-"""How text writes numbers and BLOBs. The patterns mean the same to Python's `re`, with `re.ASCII`, and to Arrow."""
+"""Patterns for numbers and BLOBs in text files. They mean the same to Arrow and to Python's `re` with `re.ASCII`."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import re
 from typing import Final
 
 MISSING: Final = r"^(?:|NA|N/A|n/a|#N/A|NaN|nan|NULL|null|None|\\N)$"
-"""The markers of a missing number."""
+"""Matches the text that stands for a missing number, such as NA or NULL."""
 GROUPS: Final = " \u00a0\u202f\u2009'’"
 """The separators of thousands that go with either decimal separator."""
 HEX_BLOB: Final = r"^(?:\\x(?:[0-9a-fA-F]{2})*|[xX]'(?:[0-9a-fA-F]{2})*')$"

@@ -112,7 +112,7 @@ class ReadOptions(msgspec.Struct):
 
 
 def type_option(column: str, kind: str) -> str:
-    """Show how to choose the type of a column, for a message."""
+    """Format the Python argument and the CLI flag that set a column's type, for use in a message."""
     return f"`types={{{excerpt(column)}: {kind!r}}}` or `--type`"
 
 

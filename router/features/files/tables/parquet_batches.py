@@ -41,7 +41,10 @@ class _RowGroupSize(NamedTuple):
 
 
 class ParquetFile:
-    """Reads a Parquet file that messages call `name`. `advance` receives the fraction that was read, and may raise."""
+    """Reads a Parquet file as batches.
+
+    `name` is the file's name in messages. `advance` receives the fraction that was read, and may raise.
+    """
 
     _file: pa.NativeFile
     _metadata: Any = None
@@ -66,7 +69,7 @@ class ParquetFile:
             raise ParameterError(f"cannot read {self._name} as a Parquet file: {reason!r}") from error
 
     def _reader(self, int96_unit: str = "us", read_dictionary: Any = None) -> Any:
-        """Open the file. In nanoseconds, INT96 timestamps wrap around outside the years 1677 to 2262."""
+        """Open an Arrow reader. With the unit "ns", INT96 timestamps wrap around outside the years 1677 to 2262."""
         return pyarrow.parquet.ParquetFile(
             self._file, metadata=self._metadata, buffer_size=_BUFFER_BYTES, pre_buffer=False,
             page_checksum_verification=True, coerce_int96_timestamp_unit=int96_unit, read_dictionary=read_dictionary,
@@ -177,7 +180,7 @@ def _has_dictionary(chunk: Any) -> bool:
 
 
 def _with_nanoseconds(batch: Any, wrapped: Any, *, is_from_arrow: bool) -> Any:
-    """Append the last three digits to INT96 timestamps. `wrapped` has the timestamps in nanoseconds, modulo 2^64."""
+    """Restore the nanosecond digits of INT96 timestamps. `wrapped` has the timestamps in nanoseconds, modulo 2^64."""
     for name in wrapped.schema.names:
         micros = batch[name].cast(pa.timestamp("us")).view(pa.int64())
         nanos = wrapped[name].view(pa.int64())

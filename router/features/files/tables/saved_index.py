@@ -1,4 +1,4 @@
-"""Load the index that pandas saved with Arrow or Parquet data, as for the data frame itself: only if it has a name.
+"""Load a named pandas index that was saved with Arrow or Parquet data. Skip an unnamed one, as for a data frame.
 
 pandas stores an index as columns, or as a range in the schema's metadata if its values are evenly spaced.
 """
@@ -32,7 +32,9 @@ class _Metadata(msgspec.Struct):
 
 
 class SavedIndex:
-    """The index of one source. `rows` is the source's length, or None if it is unknown or only a part of the frame.
+    """The pandas index that is described in the schema of Arrow or Parquet data.
+
+    `rows` is the source's length, or None if that is unknown or the source is only a part of the data frame.
 
     Attributes:
         notes: What is done with the index.

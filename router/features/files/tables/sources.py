@@ -49,7 +49,10 @@ _OPTION_FORMATS: Final = {
 
 
 class SourceReader:
-    """Reads the source of one load. `report` receives progress and may raise. `notes` collects what was assumed."""
+    """Reads the file, data frame or Arrow data of one load as batches.
+
+    `report` receives progress and may raise. `notes` collects the assumptions to tell the user about.
+    """
 
     def __init__(self, target: TargetTable, options: ReadOptions, report: Callable[[Step], None]) -> None:
         self._target, self._options, self._report = target, options, report

@@ -50,7 +50,7 @@ class Column(msgspec.Struct, frozen=True):
 
     @property
     def wanted(self) -> TargetType | None:
-        """What the column holds, or None if it has no type."""
+        """The type that loaded values are converted to, or None if the column has no declared type or is ANY."""
         if self.has_vector_index:
             return TargetType.VECTOR
         return next((kind for pattern, kind in _WANTED if pattern.search(self.declared.upper())), None)
@@ -66,7 +66,7 @@ class TargetTable:
     """A table and its columns. `columns` is empty if the table does not exist yet."""
 
     def __init__(self, table: str, described: Iterable[Sequence[Value]]) -> None:
-        """`described` has the rows of `COLUMNS_SQL`."""
+        """Build the table's columns from `described`, the result rows of `COLUMNS_SQL`."""
         self.table = table
         self.columns = {
             fold(str(name)): Column(str(name), str(declared), *map(bool, flags))

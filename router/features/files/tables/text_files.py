@@ -39,7 +39,10 @@ _ENCODING_ADVICE: Final = "Save the file as UTF-8, or name its encoding with `en
 
 
 class TextFile:
-    """A regular file with text. `name` is what messages call it. `advance` receives the offset, and may raise."""
+    """A text file to load, which may be compressed with gzip.
+
+    `name` is the file's name in messages. `advance` receives the offset that was reached, and may raise.
+    """
 
     def __init__(self, path: Path, name: str, advance: Callable[[int], None]) -> None:
         self.path, self.name, self._advance = path, name, advance

@@ -94,7 +94,9 @@ def _json_value(value: Value) -> object:
 
 
 class ParquetWriter:
-    """Keeps the rows in `spool` until `finish`, because a Parquet column has one type and a SQLite column need not.
+    """Writes a table as Parquet.
+
+    The rows wait in `spool` until `finish`, because a Parquet column has one type and a SQLite column need not.
 
     `columns` has the type to use for each column that turns out to hold only NULL.
     """

@@ -56,7 +56,10 @@ class _NumberDisplay(enum.Enum):
 
 
 class XlsxSource:
-    """Reads one sheet of a workbook that messages call `name`. `notes` receives what was changed or assumed."""
+    """Reads one sheet of an Excel workbook as batches.
+
+    `name` is the file's name in messages. `notes` receives what was changed or assumed.
+    """
 
     _workbook: Workbook
 
@@ -294,7 +297,7 @@ def _padded(number: int, number_format: str) -> str:
 
 
 def _iso(moment: dt.date | dt.time, form: _NumberDisplay) -> str:
-    """Return text for SQLite's date functions. A time of day is kept even if the cell's format hides it."""
+    """Format a date or time for SQLite's date functions. A time of day is kept even if the cell's format hides it."""
     if isinstance(moment, dt.datetime) and form is _NumberDisplay.DATE and moment.time() == dt.time():
         return str(moment.date())
     text = str(moment)

@@ -34,7 +34,7 @@ _SHEET_ROWS: Final = 1 << 20
 _ASIAN_FORMATS: Final = dict.fromkeys((*range(27, 37), *range(50, 59)), "yyyy-mm-dd") | dict.fromkeys(
     (32, 33), "h:mm:ss"
 )
-"""Built-in formats whose exact form depends on the locale. openpyxl takes them for numbers."""
+"""Excel's built-in date and time formats that depend on the locale. openpyxl mistakes them for number formats."""
 _RECALCULATES: Final = re.compile(rb"""fullCalcOnLoad=["'](?:1|true)""")
 _MALFORMED_ERRORS: Final = (
     zipfile.BadZipFile, zlib.error, EOFError, OSError, SyntaxError, LookupError, ValueError, TypeError,
@@ -164,7 +164,7 @@ class Workbook:
         return [codes.get(one, "") for one in used]
 
     def _shared_strings(self, part: str) -> list[str]:
-        """Return the texts without their formatting and their phonetic guides."""
+        """Return the workbook's shared strings, without their formatting and their phonetic guides."""
         return [
             _decoded(
                 "".join(one.text or "" for one in (*item.findall(f"{_NS}t"), *item.findall(f"{_NS}r/{_NS}t")))
@@ -174,7 +174,10 @@ class Workbook:
         ]
 
     def _elements(self, part: str, limit_bytes: int, *, depth: int) -> Iterator[tuple[Element, Element]]:
-        """Yield the elements at one depth of a part, each with its parent, and forget them. The root has depth 1."""
+        """Stream an XML file of the workbook, and yield each element at `depth` with its parent.
+
+        The root has depth 1. Each element is freed after it was yielded.
+        """
         size = self._check_size(part, limit_bytes)
         parser: Any = XMLPullParser(("start", "end"))
         parents, held_bytes = list[Element](), 0
@@ -202,7 +205,10 @@ class Workbook:
             parser.close()
 
     def _check_size(self, part: str, limit_bytes: int) -> int:
-        """Return the uncompressed size of a part. `zipfile` reads no more than the archive declares."""
+        """Return the uncompressed size of a file in the archive. Raise `LimitExceeded` if it is too large.
+
+        The declared size can be trusted, because `zipfile` reads no more than that.
+        """
         info = self._archive.getinfo(part)
         limit_bytes = min(limit_bytes, max(_ELEMENT_BYTES, limits.WORKBOOK_EXPANSION * info.compress_size))
         if info.file_size > limit_bytes:
@@ -212,7 +218,7 @@ class Workbook:
 
 
 def _decoded(text: str) -> str:
-    """Replace escapes such as `_x000D_`. Two of them can be the halves of one character."""
+    """Decode Excel's escapes, such as `_x000D_`. Two escapes can form a UTF-16 surrogate pair."""
     if "_x" not in text:
         return text
     return unescape(text).encode("utf-16", "surrogatepass").decode("utf-16", "surrogatepass")

@@ -98,7 +98,7 @@ class TransferPeer:
         self.router, self.actor, self.stop = router, actor, stop
 
     async def ask(self, request: TransferRequest, kind: type[T]) -> T:
-        """Send a request that applies nothing, and return its response of the type `kind`, or raise `Unreachable`."""
+        """Send a request that changes no data, and return the response. Raise `Unreachable` unless it is a `kind`."""
         try:
             reply = await self.send(request)
         except NoReply as error:

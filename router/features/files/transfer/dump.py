@@ -52,14 +52,14 @@ class _Table(NamedTuple):
 
     @property
     def owner(self) -> str:
-        """The virtual table of a shadow table, or else the table itself."""
+        """The name of the virtual table that owns this shadow table, or else this table's own name."""
         return self.name.rpartition("_")[0] if self.kind == "shadow" else self.name
 
 
 def dump(
     database: Path, selection: Selection, should_stop: Callable[[], bool] = lambda: False
 ) -> Iterator[str]:
-    """Yield the statements, each with its semicolon. Blocks, and holds one row in memory.
+    """Yield the SQL statements that recreate a database, each with its semicolon. Blocks, and holds one row in memory.
 
     Args:
         database: A private copy of the database. Its vector indexes are removed.
@@ -195,7 +195,7 @@ def _virtual_tables(tables: Sequence[_Table]) -> Iterator[str]:
 
 
 def _vector_indexes(indexes: Sequence[IndexRequest], selection: Selection) -> Iterator[str]:
-    """Write the requests that build the indexes again. A model is derived from the rows, so it counts as data."""
+    """Yield the SQL that rebuilds the vector indexes. A trained model derives from the rows, so it counts as data."""
     selected = [one for one in indexes if selection.schema and selection.has(one.table)]
     if selected:
         yield f"{CREATE_REQUESTS};"
@@ -205,7 +205,7 @@ def _vector_indexes(indexes: Sequence[IndexRequest], selection: Selection) -> It
 
 
 def _sequence(connection: Connection, tables: Sequence[_Table]) -> Iterator[str]:
-    """Set the AUTOINCREMENT counters of these tables, and leave those of other tables alone."""
+    """Yield the SQL that restores the AUTOINCREMENT counters of these tables, and of no others."""
     if not list(connection.execute("SELECT 1 FROM sqlite_schema WHERE name = ?", (_SEQUENCE,))):
         return
     selected = {one.name for one in tables}

@@ -134,7 +134,7 @@ class Importer:
     async def _report_progress(
         self, peer: TransferPeer, request: RunImport, size: int, running: asyncio.Future[TransferReply | None]
     ) -> None:
-        """Report the import's progress once, if the primary tells it. Return early if the import ends."""
+        """Ask the primary for the import's progress once, and report any response. Return early if the import ends."""
         asked = asyncio.ensure_future(peer.ask(WatchImport(request.transfer), ImportProgress))
         try:
             await asyncio.wait((asked, running), return_when=asyncio.FIRST_COMPLETED)

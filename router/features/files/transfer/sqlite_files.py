@@ -62,7 +62,7 @@ def drop_feed(path: Path) -> None:
 
 
 def make_portable(path: Path, stop: Stop) -> None:
-    """Reduce the vector indexes of an exported file to their requests, so that any SQLite can use the file. Blocks."""
+    """Replace the vector indexes of an exported file with their definitions, so that any SQLite can use it. Blocks."""
     opened = apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READWRITE)
     connection = typed_connection(opened)
     try:
