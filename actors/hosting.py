@@ -1,4 +1,4 @@
-"""What a primary or replica takes from its process, whether the process is a host or the actor's own."""
+"""The per-process resources that a primary or replica uses, in a host or in a dedicated actor."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from raylite.policies.config import Config
 class Hosting:
     """The state that exists once in each process with databases: the scheduler's resources, and that of the features.
 
-    A host hands the same object to all its guests. A dedicated actor creates its own.
+    A host hands the same object to all its primaries and replicas. A dedicated actor creates its own.
 
     Attributes:
         host: The host, or None in a dedicated actor.
@@ -44,7 +44,7 @@ class Hosting:
         return cls(host, resources, FunctionPool(config, limits.CALL_PROCESSES))
 
     async def release(self) -> None:
-        """End the use by a primary or replica that has closed its files. Stop everything, unless a host shares it."""
+        """Stop the threads and child processes, unless a host shares them. Call this after the database has closed."""
         if self.host is None:
             await self.stop()
 

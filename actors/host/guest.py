@@ -23,16 +23,16 @@ class GuestState(enum.IntEnum):
     """The states of a guest, in order. A guest that runs again is a new `Guest`."""
 
     WAITING = enum.auto()
-    """It is assigned to the host, and has not started."""
+    """The guest is assigned to the host, and has not started."""
     RUNNING = enum.auto()
     STOPPING = enum.auto()
-    """It is fenced, and its threads may still use its files."""
+    """The guest is fenced, and its threads may still use its files."""
     STOPPED = enum.auto()
-    """It has released its directory."""
+    """The guest has released its directory."""
 
 
 class Guest:
-    """One run of a primary or replica.
+    """A primary or replica that runs inside a host, from its assignment until it stops.
 
     Attributes:
         version: The version of the newest assignment that named this guest.

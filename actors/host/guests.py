@@ -23,17 +23,17 @@ from raylite.policies.errors import Error, Unreachable
 from raylite.policies.hosting import Assignments, GuestConfig, epoch_of, guest_name
 
 OPENING_ON_DEMAND: Final = 16
-"""Guests that a restarted host opens at a time for waiting clients."""
+"""The most guests that a restarted host opens at a time for waiting clients."""
 OPENING_IN_BACKGROUND: Final = 2
 """Guests that a restarted host opens at a time with no client waiting. Cold storage may lack their last writes."""
 OPENING_SECONDS: Final = 2.0
 """Time after which a guest that cannot open, for example without a quorum, no longer delays others."""
 REMEMBERED_CLOSES: Final = 4096
-"""Closed guests whose versions are kept, so that a delayed message cannot open them again."""
+"""The number of closed guests whose assignment versions are kept, so that a delayed message cannot open them again."""
 RESTART: Final = Backoff(0.05, 10.0)
 """The delay before a host asks to restart a guest that has failed."""
 STABLE_SECONDS: Final = 60.0
-"""A guest that fails after running this long restarts without the delay of its earlier failures."""
+"""Run time after which a guest's earlier failures no longer lengthen its restart delay."""
 
 
 class Guests:
@@ -72,7 +72,7 @@ class Guests:
                 yield guest.service
 
     def find(self, name: str) -> GuestService | None:
-        """Return a running service. A guest that has not started yet goes ahead of those that no client needs."""
+        """Return the named guest's service if it is running. If it still waits to start, give it priority."""
         guest = self._assigned.get(name)
         if guest is not None and guest.state is GuestState.WAITING:
             self._background.pop(guest, None)
@@ -81,7 +81,7 @@ class Guests:
         return guest.service if guest is not None and guest.state is GuestState.RUNNING else None
 
     async def wait_for(self, name: str) -> GuestService | None:
-        """As `find`, but wait a while for the guest's turn to start."""
+        """Return the named guest's service, or None. Wait up to `CALL_SECONDS` if the guest has not started yet."""
         guest = self._assigned.get(name)
         if self.find(name) is None and guest is not None:
             with contextlib.suppress(TimeoutError):
@@ -92,7 +92,7 @@ class Guests:
     # Assignments
 
     async def assign(self, change: Assignments) -> None:
-        """Apply a change, and wait for the guests that it closes. Raise `Unreachable` if one of them is stuck."""
+        """Apply the registry's assignments, and wait for closed guests to stop. Raise `Unreachable` if one is stuck."""
         if change.version > self._oldest_version:
             self._apply(change)
         elif not change.complete:  # the change may be missing here if only its record was dropped

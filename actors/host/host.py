@@ -96,7 +96,7 @@ class Host(Service):
         return GuestMissing() if service is None else await getattr(service, method)(*arguments)
 
     def find_guest(self, actor: str) -> Service | None:
-        """See `Service.find_guest`."""
+        """Return the running primary or replica with this name, or None."""
         return self.guests.find(actor)
 
     async def status(self) -> ActorStatus:
@@ -115,7 +115,7 @@ class Host(Service):
         return self._monitor.summarize(own)
 
     async def busiest(self, pattern: str, names: Collection[str]) -> list[ActorStatus]:
-        """See `GuestMonitor.busiest`."""
+        """Return the status of the busiest guests that match `pattern`, and of those of the named databases."""
         return await self._monitor.busiest(self.guests.running(), pattern, names)
 
     async def queries(self) -> list[QueryInFlight]:
@@ -127,7 +127,7 @@ class Host(Service):
         return await flush_all(self._primaries())
 
     def fence(self) -> None:
-        """See `Service.fence`."""
+        """Stop serving at once, in the host and in all its guests."""
         self.guests.fence()
         super().fence()
 
@@ -138,7 +138,7 @@ class Host(Service):
         await self._hosting.stop()
 
     def _current_capacity(self) -> int:
-        """Shrink the capacity while the guests' buffers exceed their budget, so that idle guests hibernate."""
+        """Return the capacity, reduced while the guests' buffers exceed their budget so that idle guests hibernate."""
         buffer_bytes = sum(one.memory_bytes for one in self.guests.running())
         if buffer_bytes <= BUFFER_BYTES:
             return self._capacity
@@ -153,7 +153,7 @@ class Host(Service):
             await self._monitor.check(self.guests.running())
 
     async def _release_memory(self) -> None:
-        """Keep the process from growing as guests come and go.
+        """Periodically return the memory of closed guests to the operating system.
 
         glibc keeps freed memory in the arena of the thread that allocated it, and the next guest may use another.
         """

@@ -32,7 +32,7 @@ class LoadSampler:
         self._busy: Ranking = ()
 
     def sample(self, services: Iterable[GuestService], kept: Container[str]) -> tuple[Ranking, Ranking]:
-        """Return `HostReport.idle`, without the guests in `kept`, and `HostReport.busy`."""
+        """Return two rankings: the longest idle guests, except those in `kept`, and the busiest guests."""
         running = [*services]
         idle = (
             (one.name, seconds)

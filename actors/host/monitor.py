@@ -16,11 +16,11 @@ from raylite.policies.status import ActorStatus
 from raylite.policies.system import database_of
 
 _IDLE_CHECKED: Final = 20
-"""Idle, healthy guests whose status is checked in each round. They take turns."""
+"""The number of idle, healthy guests whose status is checked in each round. They take turns."""
 _NAMED_PROBLEMS: Final = 5
 _UNKNOWN: Final = ActorStatus("", "", "", 0, "")
 BUSIEST_GUESTS: Final = 100
-"""Guests of each host that `raylite top` and the web page follow."""
+"""The most guests of each host that `raylite top` and the web page follow."""
 
 
 class GuestMonitor:

@@ -103,7 +103,7 @@ class Cursors:
         await wait_until(lambda: not self._by_id)
 
     def add(self, cursor: Cursor) -> None:
-        """Count a cursor as open, or raise. The statement's thread calls this, and `remove` must follow."""
+        """Register a cursor as open, or raise. The statement's thread calls this, and `remove` must follow."""
         # This comes before the checks, so that neither `stop` nor another thread misses the cursor.
         self._by_id[cursor.id] = cursor
         if self._is_stopped:
@@ -166,7 +166,7 @@ class Cursor:
 
     @property
     def has_started(self) -> bool:
-        """See `BatchSink`."""
+        """Whether the cursor has opened. The statement must not run again then."""
         return bool(self.id)
 
     @property
@@ -176,7 +176,7 @@ class Cursor:
 
     @property
     def has_responded(self) -> bool:
-        """Whether `respond` has taken the first batch."""
+        """Whether the first batch was sent to the client before the statement ended."""
         return self._reported is not None
 
     @property
@@ -199,14 +199,17 @@ class Cursor:
         return msgspec.structs.replace(execution, cursor=self.id)
 
     def check_space(self, size_bytes: int) -> None:
-        """See `BatchSink`."""
+        """Raise unless a batch of this size can be stored."""
         try:
             self._cursors.check_space(size_bytes)
         except OSError as error:
             raise self._disk_error(error, self._cursors.folder) from error
 
     def start(self, first: Rows) -> float | None:
-        """See `BatchSink`. After an early response, the client's timeout applies to each of its fetches instead."""
+        """Open the cursor. If the first batch is sent at once, return the statement's new timeout.
+
+        The client's timeout then applies to each of its fetches instead.
+        """
         self._sizes: list[int] = []
         self._changed = asyncio.Event()
         self.id, self.opened_at = token_hex(_ID_BYTES), boottime()
@@ -219,7 +222,7 @@ class Cursor:
         return self._cursors.config.max_query_seconds
 
     def add(self, rows: list[Row], *, is_last: bool) -> None:
-        """See `BatchSink`."""
+        """Write the next batch of rows to its file."""
         self.check()
         data, path = msgspec.msgpack.encode(rows), self._path(self._stored)
         self.check_space(len(data))
@@ -236,7 +239,7 @@ class Cursor:
             self._post(self._publish, len(data))
 
     def check(self) -> None:
-        """See `BatchSink`."""
+        """Raise `CursorLost` if the cursor is closed."""
         if self.is_closed:
             raise CursorLost(self._cursors.database, _GONE)
 
@@ -254,7 +257,7 @@ class Cursor:
             self._timer = self._cursors.loop.call_later(limits.CURSOR_LEASE_SECONDS, self.close)
 
     async def fetch(self, batch: int) -> CursorBatch | None:
-        """See `FetchCursor`."""
+        """Return the batch with this number and delete the earlier ones. Return None if it is not ready in time."""
         if self.on_fetch is not None:
             self.on_fetch()
         with contextlib.suppress(TimeoutError):

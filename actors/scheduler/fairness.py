@@ -10,9 +10,9 @@ from raylite.actors.scheduler.request import SEE_QUERIES
 from raylite.policies.errors import Overloaded
 
 HOST_QUERIES: Final = 16_384
-"""Queries in flight in one host. Half of them are reserved for guests that have few."""
+"""The most queries in flight in one host. Half of them are reserved for databases that have few."""
 RESERVED_QUERIES: Final = 8
-"""Queries that a guest may have in flight while the host is more than half full. 1,000 guests fit in the reserve."""
+"""Queries that a hosted database may have in flight while its host is over half full. 1,000 fit in the reserve."""
 
 Holder = Callable[[], None]
 """A callback that identifies a database, and tells it to try `FairSlots.take` again."""
@@ -40,7 +40,7 @@ class Admission:
 
 
 class FairSlots:
-    """A counting semaphore. A free slot goes to the database that has waited longest, first among those that hold none.
+    """A counting semaphore that databases share in FIFO order. Databases that hold no slot have priority.
 
     Args:
         limit: The number of slots.

@@ -15,7 +15,7 @@ from raylite.policies.query import Query
 
 
 class ChildSetup(msgspec.Struct, frozen=True):
-    """What the child needs to know."""
+    """The settings with which an isolated reader's child process starts."""
 
     config: Config
     keeps_file_open: bool
@@ -36,7 +36,7 @@ def extension_names(extensions: Extensions) -> tuple[str, ...]:
 
 
 class IsolatedRequest(msgspec.Struct, frozen=True, array_like=True):
-    """One query. The response is an `Execution`.
+    """A request to the child process to run one read-only query. The response is an `Execution`.
 
     `deadline` is on the `time.monotonic` clock, which all processes of a machine share.
     """

@@ -1,4 +1,4 @@
-"""Shares a host's SQLite heap and result memory between the queries of its guests.
+"""Shares a host's SQLite heap and result memory between the queries of its databases.
 
 SQLite has one heap limit for the process, and fails whichever allocation reaches it. That can roll back a neighbour's
 transaction. SQLite also does not report which statement holds the memory. The host therefore acts before the limit:
@@ -36,15 +36,15 @@ from raylite.policies.query import Query
 T = TypeVar("T")
 
 ATTEMPTS: Final = 3
-"""Runs of a query that lacks memory, if other queries may be the cause."""
+"""The most attempts at a query that runs out of memory, if other queries may be the cause."""
 RESULT_RESERVE_BYTES: Final = 64 << 20
 """Memory for results in addition to one result of the largest permitted size."""
 _ROW_OVERHEAD_BYTES: Final = 64
-"""What Python needs for a row beyond its encoded size."""
+"""The memory that Python needs for a row beyond its encoded size."""
 _SUSPECT_SHARE: Final = 32
-"""A query that is charged with less than this fraction of the heap is never stopped."""
+"""The divisor of the heap limit that gives the least memory use for which a query can be stopped."""
 _ATTRIBUTION_CHECKS: Final = 3
-"""Checks under pressure before the charges of several queries are compared. The first charges them all alike."""
+"""Checks under memory pressure before one of several queries is stopped. The first check cannot tell them apart."""
 _FREEING_SECONDS: Final = 1.0
 """Longest wait for another query to free its memory."""
 _PAUSE_SECONDS: Final = 0.002
@@ -127,7 +127,7 @@ class SharedMemoryBudget(MemoryBudget):
         apsw.soft_heap_limit(heap // 4)
 
     def close(self) -> None:
-        """Let page caches grow again."""
+        """Remove SQLite's soft heap limit, so that page caches can grow again."""
         apsw.soft_heap_limit(0)
 
     def execute(
@@ -139,7 +139,7 @@ class SharedMemoryBudget(MemoryBudget):
         budget_seconds: float = math.inf,
         sink: BatchSink | None = None,
     ) -> Execution:
-        """Run a query, and run it again if a neighbour took its memory, unless it began a commit or opened a cursor."""
+        """Run a query. Retry it if other queries used up the heap, unless it began a commit or opened a cursor."""
         ends_at, attempts = boottime() + seconds, 0
         while True:
             commits, attempts = engine.commits.begun, attempts + 1
@@ -205,7 +205,7 @@ class SharedMemoryBudget(MemoryBudget):
         return connect()
 
     def check(self) -> None:
-        """Charge the running queries, and stop one if a budget is exhausted. Call this every few milliseconds."""
+        """Attribute heap growth to running queries, and stop one if over budget. Call this every few milliseconds."""
         meters = [*self._meters]
         self._check_results(meters)
         before, used = self._used_bytes, apsw.memory_used()

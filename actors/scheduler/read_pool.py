@@ -262,7 +262,7 @@ class ReadPool:
         return True
 
     def _may_run_long(self, request: Request) -> bool:
-        """A read gives the WAL at most half of its timeout to restart."""
+        """Return whether a slow read may start. It waits at most half of its timeout for the WAL to restart."""
         if not self._source.needs_wal_restart() or boottime() >= (request.arrived + request.deadline) / 2:
             return True
         if self._pause is None:
@@ -364,7 +364,7 @@ class ReadPool:
         except Error as error:
             self._sink.fail(request, error)
             return
-        except Exception:  # a bug ends only this guest, so its caller still needs a response
+        except Exception:  # a bug ends only this primary or replica, so its caller still needs a response
             self._sink.fail(request, self._closed())
             raise
         if self._is_closed:

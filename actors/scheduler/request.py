@@ -18,7 +18,7 @@ SEE_QUERIES: Final = "Run `raylite queries` to see what is blocking the database
 
 
 class RequestState(enum.IntEnum):
-    """Where a request is. A REJECTED request applied nothing. A FAILED write may have taken effect."""
+    """The state of a request. A REJECTED request applied nothing. A FAILED write may have taken effect."""
 
     QUEUED = enum.auto()
     RUNNING = enum.auto()
@@ -29,7 +29,7 @@ class RequestState(enum.IntEnum):
 
 
 class Transition(enum.IntEnum):
-    """What happens to a request. REQUEUE is allowed only if the run applied nothing."""
+    """An event that changes a request's state. REQUEUE is allowed only if the run applied nothing."""
 
     START = enum.auto()
     REQUEUE = enum.auto()
@@ -77,7 +77,7 @@ class Request:
 
     @property
     def start_by(self) -> float:
-        """When a queued request is rejected. This is before the deadline, so that the error reaches the client."""
+        """The time at which a queued request is rejected: early enough for the error to reach the client."""
         return self.deadline - min(limits.RESPONSE_GRACE_SECONDS, (self.deadline - self.arrived) / 10)
 
 

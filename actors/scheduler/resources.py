@@ -21,17 +21,17 @@ from raylite.policies.config import Config
 LONG_READS: Final = 64
 """Reads that may run until their timeouts in one host. Further reads get `SLOW_SECONDS`, then wait for a slot."""
 FURTHER_LONG_READS: Final = 16
-"""A guest that is running a long read starts another only while the host runs fewer than this."""
+"""The number of long reads in a host from which a database that already runs one may not start another."""
 HOST_ISOLATED_READERS: Final = 4
-"""A host's child processes for the queries of read-only tokens. Each takes about 25 MB."""
+"""The number of a host's child processes for the queries of read-only tokens. Each takes about 25 MB."""
 HOST_BLOCKED_SECONDS: Final = 0.01
-"""Time for which all guests together may block the host's event loop before it handles other events."""
+"""Total time for which all hosted databases may block the host's event loop before it handles other events."""
 HOST_CACHED_STATEMENTS: Final = 48
 """The size of a writer's statement cache in a host. A statement takes a few kilobytes, even in an idle database."""
 IDLE_SECONDS: Final = 2.0
-"""A guest releases its caches and read connections after between one and two such periods without a job."""
+"""Idle time after which a hosted database releases its caches and read connections. It can take twice as long."""
 _CALLBACKS_AT_ONCE: Final = 32
-"""Idle guests that one turn of the event loop handles. Each takes about 0.2 ms."""
+"""The number of idle databases that one turn of the event loop handles. Each takes about 0.2 ms."""
 
 
 class IdleDetector:
@@ -57,7 +57,7 @@ class IdleDetector:
             self._timer = self._loop.call_later(self._seconds, self._notify_idle, self._seconds)
 
     def forget(self, on_idle: Callable[[], None]) -> None:
-        """Undo `record_activity`."""
+        """Stop tracking a database, so that its `on_idle` callback is not called."""
         self._active.pop(on_idle, None)
         self._cooling.pop(on_idle, None)
 
@@ -81,7 +81,7 @@ class IdleDetector:
 
 @dataclass(frozen=True, slots=True)
 class Resources:
-    """What the databases of one process run their SQL with. A host shares one set, and a dedicated actor has its own.
+    """The threads, memory and limits with which a process runs SQL. All databases of a host share one set.
 
     `dedicated` and `shared` hold every difference between the two. Everything belongs to the process's event loop.
 
@@ -145,7 +145,7 @@ class Resources:
 
     @classmethod
     def shared(cls, name: str, config: Config, crash: Callable[[BaseException], None]) -> Resources:
-        """Return the resources of a host, which no single guest can use up. See `dedicated` for the arguments."""
+        """Return the resources of a host, which no single database can use up. See `dedicated` for the arguments."""
         memory = SharedMemoryBudget(config)
         # The next query may be another tenant's, so a child closes the file after each query.
         readers = tuple(IsolatedReader(config, keeps_file_open=False) for _ in range(HOST_ISOLATED_READERS))
@@ -166,7 +166,7 @@ class Resources:
             free_isolated_readers=[*readers],
             idle_detector=IdleDetector(IDLE_SECONDS),
             cached_statements=HOST_CACHED_STATEMENTS,
-            # Other parameters can make fast SQL slow, and even a short write can wait for the disk. The other guests
+            # Other parameters can make fast SQL slow, and even a short write can wait for the disk. Other databases
             # would wait with it.
             allows_inline=False,
             stop_seconds=math.inf,  # the host reports a guest that does not stop

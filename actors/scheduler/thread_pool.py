@@ -16,9 +16,9 @@ from raylite.actors.scheduler.job import STUCK_WATCH_SECONDS, WATCH_SECONDS, Job
 from raylite.policies import limits
 
 NEW_JOBS: Final = 16
-"""Jobs that run at a time, apart from those that have already run for `SLOW_SECONDS`."""
+"""The most jobs that run at a time, not counting those that have already run for `SLOW_SECONDS`."""
 THREAD_IDLE_SECONDS: Final = 5.0
-"""A thread exits after between one and two such periods without a job."""
+"""Idle time after which a worker thread exits. It can take up to twice as long."""
 
 _Inbox = queue.SimpleQueue[Job[Any] | None]
 """The queue on which one thread waits for its next job. None ends the thread."""
@@ -148,7 +148,7 @@ class ThreadPool:
         return inbox
 
     def _run(self, tenant: Tenant, job: Job[Any], inbox: _Inbox) -> float:
-        """Hand a job to a thread, and return the time."""
+        """Hand a job to a thread, and return its start time."""
         now = boottime()
         self._running[job] = tenant, inbox, now
         self._new.add(job)

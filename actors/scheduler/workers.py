@@ -81,11 +81,11 @@ class Workers:
         return future
 
     def on_idle(self, callback: Callable[[], None]) -> None:
-        """Call `callback` on the loop whenever the database should release its caches. No job is running then."""
+        """Register a callback that releases caches when the database is idle. It runs on the loop, between jobs."""
         self._idle_callbacks.append(callback)
 
     def record_activity(self) -> None:
-        """Postpone the callbacks of `on_idle`, and make sure that they are called again."""
+        """Restart the database's idle period, at whose end the idle callbacks run."""
         if not self._is_stopped:
             self.resources.idle_detector.record_activity(self._became_idle)
 

@@ -28,7 +28,7 @@ class IdleTimer:
         return 0.0 if self._busy or any(hold() for hold in self.holds) else self._clock() - self._last
 
     def end(self) -> None:
-        """End the current idle period."""
+        """Reset the idle time to zero."""
         self._last = self._clock()
 
     @contextlib.contextmanager

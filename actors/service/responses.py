@@ -24,7 +24,7 @@ from raylite.policies.status import StatementTotals, Work
 _EXPONENTS: Final = range(FASTEST_EXPONENT, 7)
 """The histogram's bucket bounds in seconds are 2 to these powers, from 0.24 ms to 64 s."""
 GUEST_TALLIED_TEXTS: Final = 64
-"""The number of SQL statements whose statistics a guest keeps. It is small because a host has up to 2,000 guests."""
+"""The number of SQL statements whose statistics a hosted database keeps. It is small, as a host has up to 2,000."""
 
 
 class Responder:

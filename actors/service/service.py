@@ -33,13 +33,14 @@ from raylite.policies.system import Settings, database_of
 Spawn = Callable[[Coroutine[object, object, None]], object]
 """Starts a background task of an actor. If the task fails, the actor crashes."""
 _RESPONSE_TURNS: Final = 2
-"""Turns of the event loop in which an error from `fence` wakes a handler's task and then reaches its connection."""
+"""Turns of the event loop that `stop` waits, so that the errors of fenced requests reach their connections."""
 
 
 class Service:
     """The base class of actors. Subclasses implement `handle`, which gets each connection's requests in order.
 
-    A guest has no socket of its own. Its host's server accepts its connections, and it dials over its host's trunks.
+    A hosted primary or replica, called a guest, has no socket of its own. Its host's server accepts its connections,
+    and it dials over its host's trunks.
 
     Attributes:
         responder: Builds query responses and keeps their statistics.
@@ -90,14 +91,14 @@ class Service:
         """Return when the actor accepts calls."""
 
     async def endpoint(self) -> Endpoint:
-        """Return the endpoint at which the actor listens. A guest has its host's address."""
+        """Return the endpoint at which the actor listens. A hosted primary or replica has its host's address."""
         own = (await asyncio.shield(self._server)).endpoint
         if not self.is_guest:
             return own
         return Endpoint(own.host, own.port, self.name, own.region, host_actor=own.actor)
 
     def port_problems(self) -> tuple[str, ...]:
-        """Return why the actor does not listen, if it waits for a free port. A host reports for its guests."""
+        """Return why the actor does not listen, if it waits for a free port. It is empty for a hosted actor."""
         server = self._server
         if self.is_guest or not server.done() or server.cancelled() or server.exception():
             return ()
@@ -135,7 +136,7 @@ class Service:
         raise TypeError(f"{type(self).__name__} does not accept requests")
 
     def find_guest(self, actor: str) -> Service | None:
-        """Return the guest that serves the connections for this name, if this service is its host."""
+        """Return the primary or replica with this name if this service is its host, or else None."""
         return None
 
     async def dial(self, actor: str, handler: Handler = answers_nothing) -> Connection:

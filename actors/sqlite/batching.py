@@ -83,7 +83,7 @@ class Batcher:
             self._add_batches(self.sink, later, max_rows, max_bytes)
 
     def _without_cursor(self, rows: Iterator[Row], full: StorageFull) -> Iterator[Row]:
-        """Keep reads available on a full disk. Raise `full` if the rows do not fit in one response."""
+        """Yield the remaining rows for a single response, because the disk is full. Raise `full` if they do not fit."""
         try:
             yield from rows
         except apsw.InterruptError:

@@ -13,7 +13,7 @@ OnCommit = Callable[[int, Sequence[Execution]], None]
 
 
 class Commits:
-    """Defers each commit from SQLite's WAL hook, which must not do any work, until `on_commit` can be called.
+    """Records each commit in SQLite's WAL hook, which must not do any work, and later passes it to `on_commit`.
 
     Attributes:
         is_holding: Whether the running query's commit is held until `release_held`. Such a query commits at most once.
@@ -34,7 +34,7 @@ class Commits:
 
     @property
     def lost(self) -> bool:
-        """Whether a commit was never delivered, so that no query may follow. Valid between queries."""
+        """Whether a commit never reached `on_commit`, so that no query may follow. Valid between queries."""
         return self.is_undelivered or self._held is not None
 
     def on_commit_start(self) -> bool:
@@ -48,7 +48,7 @@ class Commits:
         return apsw.SQLITE_OK
 
     def deliver_reported(self) -> bool:
-        """Deliver or hold the commit that the WAL hook reported. Return whether there was one."""
+        """Pass the commit that the WAL hook reported to `on_commit`, or hold it back. Return whether there was one."""
         frames, self._reported = self._reported, None
         if frames is None:
             if self._held is None:
@@ -63,7 +63,7 @@ class Commits:
         return True
 
     def release_held(self, done: Sequence[Execution]) -> None:
-        """Deliver the held commit, if any, with the outcomes of its queries."""
+        """Pass the commit that was held back, if any, to `on_commit` with the outcomes of its queries."""
         frames, self._held, self.is_holding = self._held, None, False
         if frames is not None:
             self._deliver(frames, done)

@@ -7,7 +7,7 @@ from raylite.actors.sqlite.internal_sql import FREELIST_COUNT, PAGE_COUNT, Inter
 
 
 class D1Metadata:
-    """Measures each statement of a D1 query.
+    """Computes the database size and the `changed_db` flag after each statement of a D1 query.
 
     The size excludes free pages. The database counts as changed if rows, the size or the last rowid changed.
     """

@@ -82,7 +82,7 @@ _VECTOR_FUNCTIONS: Final = frozenset(
         "raylite_vector_metric", "vec1_cos_distance", "vec1_from_json", "vec1_l2_distance", "vec1_to_json",
     }
 )  # fmt: skip
-"""D1 has none of these. The triggers of a vector index call some of them."""
+"""The vector functions, which are allowed although D1 lacks them. The triggers of a vector index call some."""
 _RESERVED_PREFIX: Final = "_cf_"
 
 

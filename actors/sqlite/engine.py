@@ -249,7 +249,7 @@ class Engine:
         budget_seconds: float = math.inf,
         sink: BatchSink | None = None,
     ) -> Execution:
-        """Run a query. Its commits have been delivered when this returns.
+        """Run a query. Its commits have been passed to `on_commit` when this returns.
 
         Args:
             query: The query.
@@ -363,7 +363,7 @@ class Engine:
         return self._has_default_plan(query) and self._points.contains(query.statements[0])
 
     def learn_plan(self, query: Query) -> None:
-        """Record for `is_point_query` that the query has just run without an error."""
+        """Record a successful run of the query, so that it can be recognized as a point query later."""
         if self._has_default_plan(query):
             self._points.learn(query.statements[0])
 
@@ -544,7 +544,7 @@ class Engine:
             self._size.invalidate()
 
     def publish_counters(self) -> None:
-        """Update `counters` after a client's write."""
+        """Save the last rowid and the change counts after a client's write, for other threads to read in `counters`."""
         # As in SQLite and D1, the rowid of an insert that failed later still counts.
         row_id = self.connection.last_insert_rowid() if self.trace.recalls is None else self.trace.last_row_id
         counter = self.trace.change_counter
@@ -595,11 +595,11 @@ class Engine:
 
     @property
     def lost_commit(self) -> bool:
-        """Whether a commit could not be delivered. The engine then rejects every query."""
+        """Whether a commit could not be passed to `on_commit`. The engine then rejects every query."""
         return self._commits.lost
 
     def lost_commit_error(self) -> Error:
-        """Return the error with which everything is rejected after a `lost_commit`."""
+        """Return the error that rejects every query after a commit could not be added to the log."""
         return Unreachable(
             f"the database file {self.path}",
             "the primary no longer uses this file, because an earlier write could not be added to the log",
@@ -648,7 +648,7 @@ class Engine:
         self.internal.execute(BEGIN)
 
     def _commit(self) -> None:
-        """Commit, together with what the extensions have pending. The caller then delivers the commit."""
+        """Write the extensions' pending changes and commit. The caller then passes the commit to `on_commit`."""
         self._flush_extensions()
         self.internal.execute(COMMIT)
 
@@ -722,7 +722,7 @@ class Engine:
         self.internal.execute_idempotent("SELECT 1")
 
     def _forget_writes(self, row_id: int) -> None:
-        """Reset what a rollback does not: the schema check, and the last rowid, which becomes `row_id` again."""
+        """After a rollback, set the last rowid back to `row_id`, and make point statements check the schema again."""
         self._points.is_schema_checked = False
         self.trace.last_row_id = row_id
         self.connection.set_last_insert_rowid(row_id)
@@ -803,7 +803,7 @@ class Engine:
         mark_changed(self.trace.finished)
 
     def _needs_savepoint(self, query: Query) -> bool:
-        """Return whether a failure could leave some changes.
+        """Return whether the query needs a savepoint, because a failure could leave some of its changes.
 
         That is so with several statements, with OR FAIL, and if an extension can reject a statement that has run.
         """
@@ -854,7 +854,7 @@ class Engine:
                 self._run_undecoded(statement, decode_replacing)
 
     def _run_with_tables(self, statement: Statement) -> None:
-        """Run a SELECT, and continue its result with whole tables. See `Statement.tables`."""
+        """Run a SELECT, and append all rows of the statement's tables to its result. See `Statement.tables`."""
 
         def sources() -> Iterator[Iterable[Row]]:
             yield selected
@@ -877,7 +877,7 @@ class Engine:
         run.rows = [*map(as_raw_text, run.rows)]
 
     def _run_undecoded(self, statement: Statement, decode: Decode) -> None:
-        """Compile a SELECT for its checks and its columns, and then run a wrapped query in its place."""
+        """Run a SELECT through a wrapper that passes TEXT bytes to `decode`. Compile the original for its checks."""
         trace = self.trace
 
         def compile_only(cursor: apsw.Cursor, sql: str, bindings: object) -> bool:

@@ -95,5 +95,5 @@ def out_of_memory(limit_bytes: int) -> LimitExceeded:
 
 
 def is_out_of_memory(error: Error | None) -> bool:
-    """Return whether the error is one of `out_of_memory`."""
+    """Return whether the error says that a statement ran out of memory."""
     return isinstance(error, LimitExceeded) and error.what == _MEMORY_LIMIT_NAME

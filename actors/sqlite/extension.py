@@ -28,10 +28,10 @@ class Extension:
         """Prepare for statements that may write, and bring `records_writes` up to date."""
 
     def on_transaction(self) -> None:
-        """Note that a client's transaction starts. Several of them can share one SQLite transaction."""
+        """Handle the start of a client's transaction. Several of them can share one SQLite transaction."""
 
     def on_compile(self, sql: str, cursor: apsw.Cursor) -> None:
-        """Note a client's statement that is about to run, and that changes the schema or names an internal object."""
+        """Inspect a client's statement before it runs, if it changes the schema or names an internal object."""
 
     def watches(self, sql: str) -> bool:
         """Return whether a statement must run in `around_statement`. Cached statements are never watched."""
@@ -52,4 +52,4 @@ class Extension:
         """
 
     def after_rollback(self) -> None:
-        """Discard what is pending, because its statements failed."""
+        """Discard the extension's pending writes, because the statements that caused them failed."""

@@ -18,7 +18,7 @@ from raylite.policies.query import Value
 _ATTEMPTS: Final = 3
 _MEMORY_PAUSE_SECONDS: Final = 0.05
 _SECRET: Final = secrets.token_hex(8)
-"""Keeps a user's SQL from matching an internal statement in the statement cache."""
+"""A random token that keeps a user's SQL from matching an internal statement in the statement cache."""
 BEGIN: Final = f"BEGIN IMMEDIATE -- {_SECRET}"
 COMMIT: Final = f"COMMIT -- {_SECRET}"
 SAVEPOINT: Final = f"SAVEPOINT s_{_SECRET}"
@@ -37,7 +37,7 @@ _CACHEABLE: Final = frozenset(
 
 
 def cacheable(sql: str) -> str:
-    """Return a text of the statement that no user can send, so that `InternalSql.execute_with` may cache it."""
+    """Return the SQL with a secret comment that no user can send, so that `InternalSql.execute_with` may cache it."""
     return f"{sql} -- {_SECRET}"
 
 

@@ -19,13 +19,13 @@ _ADVICE: Final = (
     "In Python, `stream()` and DB-API cursors read a SELECT of any size."
 )
 _LEAST_ROW_BYTES: Final = 128
-"""The size that limits a batch of short rows. Python needs about this much memory for any row."""
+"""The least size that a row counts for in a batch. Python needs about this much memory for any row."""
 _STATEMENT_BYTES: Final = 256
 """The size charged for each statement of a script, in addition to its rows."""
 _LONG_NAMES_CHARACTERS: Final = 4096
 """Column names count toward the result size once their total length exceeds this."""
 _WIDE_COLUMNS: Final = 32
-"""A result with more columns than this has a lower limit for each value."""
+"""The number of result columns above which the size limit of each value is lowered."""
 
 
 class ResultLimits:
@@ -67,7 +67,7 @@ class ResultLimits:
         return min(rows, self._max_rows), max(1, min(batch_bytes, self._max_bytes // 2))
 
     def discard(self, rows: Iterable[Row]) -> None:
-        """Undo `add_row`, for a statement that runs again."""
+        """Subtract rows from the counts, because their statement runs again."""
         for row in rows:
             self.rows -= 1
             self.bytes -= row_bytes(row) + self._name_bytes_per_row
@@ -116,7 +116,7 @@ class ResultLimits:
             self._deadline.interrupt(LimitExceeded("the result", self.rows, self._max_rows, "rows", _ADVICE))
 
     def restore_value_limit(self) -> None:
-        """Undo the lower limit that `add_columns` set."""
+        """Restore SQLite's limit on the size of a value, which was lowered for a result with many columns."""
         self.is_wide = False
         self._connection.limit(apsw.SQLITE_LIMIT_LENGTH, limits.ROW_BYTES)
 

@@ -116,7 +116,7 @@ class Snapshot:
             self.close()
 
     def close(self) -> None:
-        """Release the state. Safe to repeat. A copy that is running on another thread fails, and releases it then."""
+        """End the read transaction. Safe to repeat. If another thread is copying, the copy fails and then ends it."""
         self.is_open = False
         if self._in_use.acquire(blocking=False):
             try:

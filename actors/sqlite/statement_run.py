@@ -48,7 +48,7 @@ class StatementRun:
 
 
 def mark_changed(done: Iterable[StatementRun]) -> None:
-    """Flag the statements that wrote in a transaction that changed the database. D1 measures its own flags."""
+    """Set `changed` on the writing statements of a transaction that changed the database. Skip D1's statements."""
     for one in done:
         if one.size is None:
             one.changed = not one.compiled.readonly and (one.changes > 0 or not one.compiled.counts_changes)

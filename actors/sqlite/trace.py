@@ -221,7 +221,7 @@ class Tracer:
         return self._sql[self.consumed :]
 
     def before_statement(self, cursor: apsw.Cursor, sql: str, bindings: object) -> bool:
-        """APSW's execution trace. Return whether the statement may run."""
+        """Inspect a compiled statement, and return whether it may run. This is APSW's execution trace."""
         if self._current is not None:
             self.finish()
         self.began = self.consumed
@@ -286,7 +286,7 @@ class Tracer:
         return True
 
     def start_write(self) -> None:
-        """Record that the query writes, or raise its refusal."""
+        """Record that the query writes. Raise if it is not allowed to write."""
         if self._refusal is not None:
             # The error is shared between queries, so its traceback must not retain this one.
             raise self._refusal.with_traceback(None)
@@ -506,7 +506,7 @@ class Tracer:
         return False
 
     def _on_progress(self) -> bool:
-        """SQLite's progress handler. Returning True interrupts the statement."""
+        """Return whether to interrupt the running statement. This is SQLite's progress handler."""
         now = boottime()
         # SQLite also calls the handler after a statement has committed, and would then report it as interrupted.
         if self._commits.ended < self._commits.begun and not self._authorizer.allows_vacuum:
@@ -523,7 +523,7 @@ class Tracer:
         self._connection.trace_v2(apsw.SQLITE_TRACE_PROFILE if is_on else 0, self._profile if is_on else None)
 
     def _profile(self, event: dict[str, Mapping[str, int]]) -> None:
-        """SQLite's profile callback, which costs about 2.5 us for each statement."""
+        """Record the rows that a statement scanned. This profile callback costs about 2.5 us for each statement."""
         steps = event["stmt_status"]["SQLITE_STMTSTATUS_FULLSCAN_STEP"]
         self._scanned = steps + 1 if steps else 0
 

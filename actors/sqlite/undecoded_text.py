@@ -36,7 +36,7 @@ def wrapped(sql: str, columns: int) -> str:
 
 
 def unwrapped(rows: Iterable[Row], decode: Decode) -> Iterator[Row]:
-    """Convert the rows of a `wrapped` query. `decode` gets the bytes of each TEXT value."""
+    """Convert type-tagged blobs in rows back to text and blobs. `decode` gets the bytes of each TEXT value."""
 
     def untagged(value: Value) -> Value:
         if not isinstance(value, bytes):

@@ -25,7 +25,7 @@ from raylite.policies.query import Mode, Query, Statement
 
 
 class CallGroup(JobGroup):
-    """Runs calls one after the other, each in a savepoint. It holds a function process until `close`.
+    """Runs function calls in one transaction, each in a savepoint. It holds a function process until `close`.
 
     A failed call rolls back only its own savepoint. Some errors make SQLite roll back the whole transaction, such as
     `OR ROLLBACK` or an interrupted write. The group then repeats the SQL of the earlier calls. Their functions need not
@@ -59,7 +59,7 @@ class CallGroup(JobGroup):
         self._context.pool.release(self.process)
 
     def give_back(self) -> list[WriteJob]:
-        """Once the group is slow, remove the jobs that have not started, last first. For the event loop.
+        """Remove and return the unstarted jobs, last first, if the group has run too long. The event loop calls this.
 
         They must be able to time out in the writer's queue, with an error that says that they did not run.
         """
@@ -98,7 +98,7 @@ class CallGroup(JobGroup):
             return None
 
     def _following(self) -> Call | None:
-        """Return the next call if it is almost certain to run after a quick function, so that it can be offered."""
+        """Return the next call if it is almost certain to run in this group, so that it can be sent ahead."""
         horizon = boottime() + 2 * QUICK_SECONDS
         try:
             job = self._later[0]

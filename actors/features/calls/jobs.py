@@ -18,7 +18,7 @@ from raylite.policies.query import Dialect, Failure, Mode, Query, Statement
 
 
 class PrimaryCalls:
-    """The calls of one primary. All methods belong to the event loop."""
+    """Creates the write jobs for a primary's `Database.call` requests. All methods belong to the event loop."""
 
     def __init__(self, context: CallContext) -> None:
         self.context = context
@@ -51,7 +51,7 @@ class PrimaryCalls:
 
 
 class CallJob(WriteJob):
-    """A call in the writer's queue. It steps aside until a process is ready for its function."""
+    """A function call in the writer's queue. Other writes may pass it until a process is free to run it."""
 
     __slots__ = ("_calls",)
 

@@ -1,4 +1,4 @@
-"""The warm processes in which a dedicated primary, or all guests of a host, run functions."""
+"""The pool of reusable child processes in which primaries run users' functions. A host has one for all primaries."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from raylite.policies.errors import Error, Unreachable
 from raylite.policies.features.calls import Call
 
 Borrower = Callable[[Error | None], None]
-"""A callback that identifies a database. It gets None to try `FunctionPool.take` again, or why no process started."""
+"""The callback of a database that waits for a process. It gets None if one is free, or the error of a failed start."""
 
 _PROCESS: Final = "the process that runs functions"
 
@@ -78,7 +78,7 @@ class FunctionPool:
         return None
 
     def release(self, used: FunctionProcess) -> None:
-        """Take a process back."""
+        """Return a borrowed process to the pool, and reserve it for the next waiting database, if any."""
         if used.is_closed or self._is_stopped:
             self._discard(used)
             self._start_if_needed()

@@ -41,7 +41,7 @@ start: Callable[[Config], Child] = _start_process
 
 
 def describe_exit(status: int | None) -> str:
-    """Return the words for a `Popen.returncode`, such as "exit status 3"."""
+    """Return a description of a `Popen.returncode`, such as "exit status 3"."""
     if status is None or status >= 0:
         return "no exit status" if status is None else f"exit status {status}"
     return f"signal {-status} ({signal.strsignal(-status)})"

@@ -18,11 +18,11 @@ from raylite.policies import limits
 from raylite.policies.query import Answer, Failure, Mode, Statement
 
 QUICK_SECONDS: Final = 0.005
-"""A function that returns within this time cannot have touched much memory, or made its group slow."""
+"""Run time below which a function is assumed to have used little memory, and not to have delayed other calls."""
 
 
 class Invoke(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Run a function. See `Call` and `Query` for the fields. The process is killed after `seconds`."""
+    """A request to the child process to run a function within `seconds`. See `Call` and `Query` for the fields."""
 
     database: str
     database_id: str
@@ -38,7 +38,7 @@ class Ready(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class Step(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Run a query in the function's transaction. See `Query`."""
+    """A function's request to the primary to run a query in the function's transaction. See `Query`."""
 
     mode: Mode
     statements: tuple[Statement, ...]
@@ -47,7 +47,7 @@ class Step(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class Printed(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """The function wrote to `sys.stdout` or `sys.stderr`. It is sent at once, because the process may be killed."""
+    """A function's output to `sys.stdout` or `sys.stderr`. It is sent at once, because the process may be killed."""
 
     data: bytes
     is_stderr: bool

@@ -50,6 +50,6 @@ class Recording:
 
 
 def _observed(execution: Execution) -> bytes:
-    """Return what a function can conclude from a query. The encoding tells 1 from 1.0."""
+    """Encode the results and error that a function sees of a query, for comparison. 1 and 1.0 encode differently."""
     results = [(one.columns, one.rows, one.meta.changes, one.meta.last_row_id) for one in execution.results]
     return _ENCODER.encode((results, repr(execution.error)))

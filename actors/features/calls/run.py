@@ -207,7 +207,7 @@ class CallRun:
             )
 
     def _conclude(self, finished: Finished) -> tuple[bytes, Error | None]:
-        """Decide whether the call keeps its writes. Return its pickle and the function's failure, or raise."""
+        """Decide whether the call keeps its writes. Return its pickled result and the function's error, or raise."""
         if self._fatal is not None:
             raise self._fatal
         size, limit = len(finished.pickled), self._context.config.result_bytes
@@ -255,7 +255,7 @@ class CallRun:
             raise LimitExceeded(what, process.resident_bytes, limit, "bytes", _MEMORY_ADVICE)
 
     def _inspect_process(self, finished: Finished) -> None:
-        """Check the process's memory, and end the process if this function's leftovers could harm the next one."""
+        """Check the process's memory after a function, and kill the process if a thread or much memory remains."""
         limit, now = self._context.config.function_memory_bytes, boottime()
         if finished.is_out_of_memory:
             what = f"the memory that the function {self.call.function} needs"

@@ -23,7 +23,7 @@ _PART: Final = struct.Struct(">?I")
 
 
 class ChangeBuffer:
-    """Encodes entries into records. It keeps the newest record in memory, and the others in a nameless file.
+    """Buffers change feed entries as encoded records: the newest in memory, and the others in a temporary file.
 
     A record has at most `FEED_RECORD_BYTES`, unless it holds a single change. It is then split into parts of that size.
 

@@ -77,7 +77,7 @@ class Recorder(Extension):
             self._apply_settings(self._store.read_settings() or _NO_FEED, version)
 
     def on_transaction(self) -> None:
-        """Make the next changes a new transaction for consumers, even if they share a commit with earlier ones."""
+        """Give the next changes a new transaction id in the feed, even if they share a commit with earlier ones."""
         self._transaction = b""
 
     def after_write(self) -> None:
@@ -153,7 +153,7 @@ class Recorder(Extension):
             yield part
 
     def _add_rows(self, table: FeedTable) -> None:
-        """Record the rows with which a table joins the feed, after CREATE TABLE AS or a rename."""
+        """Record a table's existing rows as inserts when it joins the feed, after CREATE TABLE AS or a rename."""
         try:
             for row in self._connection.execute(f"SELECT * FROM {quoted(table.name)}", can_cache=False):
                 self._buffer.add(RowEntry(None, row), table)
@@ -193,7 +193,7 @@ class Recorder(Extension):
             self._failure = error
 
     def _read_insert(self) -> None:
-        """Record the last insert, if its values could not be trusted until the row was stored."""
+        """Read back and record the last inserted row, if the preupdate hook may have omitted its column defaults."""
         if self._unread_insert is not None:
             table, row, rowid = self._unread_insert
             self._buffer.add(RowEntry(None, table.stored_row(row, rowid)), table.table)

@@ -15,7 +15,7 @@ _ROWID_NAMES: Final = ("_rowid_", "rowid", "oid")
 
 
 class RecordedTable:
-    """A table of the feed. Create it while the database has exactly this definition.
+    """Corrects the preupdate hook's rows for one table. Create it while the table has exactly this definition.
 
     A record that was written before a column was added has no value for it, and SQL reads the column's default. The
     hook does not quite do the same:
@@ -53,7 +53,7 @@ class RecordedTable:
         )
 
     def stored_row(self, inserted: Row, rowid: int) -> Row:
-        """Read a row for which `may_lack_defaults` was true. Call this after its insert and before its next change."""
+        """Read an inserted row back from the table, with its column defaults. Call this before its next change."""
         return self._internal.execute_with(
             self._select, *([inserted[index] for index in self._key] or [rowid])
         )[0]

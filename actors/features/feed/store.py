@@ -50,7 +50,7 @@ _NEXT_ANCHOR: Final = cacheable(f"""
 """)
 _SLACK_SHARE: Final = 16
 _SLACK_SECONDS: Final = 60.0
-"""Trimming waits until this share of a limit has accumulated, so that most writes do not pay for it."""
+"""The slack in the feed's retention limits. It makes trimming run in batches, so most writes do not pay for it."""
 
 
 class FeedStore:

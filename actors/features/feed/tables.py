@@ -32,7 +32,7 @@ class Rename(NamedTuple):
 
 
 class FeedTables:
-    """Computes new settings from the schema of one connection. It writes nothing."""
+    """Computes the change feed's settings after a schema change or a request to alter the feed. It writes nothing."""
 
     def __init__(self, internal: InternalSql) -> None:
         self._internal = internal
@@ -120,7 +120,7 @@ class FeedTables:
         )
 
     def _describe_table(self, name: str, known: FeedTable | None = None) -> FeedTable | None:
-        """Describe the ordinary table with this name, if there is one. `known` saves the work if it is current."""
+        """Return the definition of the ordinary table with this name, or None. Reuse `known` if it is still current."""
         found = self._internal.execute_with(_DEFINITION, name)
         if not found or found[0][1] != "table":
             return None

@@ -31,7 +31,7 @@ _REFERENCES: Final = """
 
 
 class FileForeignKeys:
-    """The foreign key state of one file. Keys start on. `run` runs a statement on the engine's cursor."""
+    """Enforces foreign keys while a SQL file is imported. They are on at first. `run` executes one statement."""
 
     def __init__(self, connection: Connection, internal: InternalSql, run: Callable[[str], None]) -> None:
         self._connection, self._internal, self._run = connection, internal, run
@@ -64,7 +64,10 @@ class FileForeignKeys:
             self._set(False)
 
     def resume(self) -> None:
-        """End an OFF that came after the file's BEGIN. SQLite would have left no orphan, so the rows are checked."""
+        """Switch foreign keys on again if the file switched them off after its own BEGIN.
+
+        SQLite would have ignored that PRAGMA and left no orphan, so the rows are checked later.
+        """
         if self._is_suspended:
             self._is_suspended, self._needs_check = False, True
             self._set(True)
@@ -109,7 +112,7 @@ class FileForeignKeys:
             self._bypass()
 
     def check(self) -> None:
-        """Raise `ConstraintError` if the file may have left an orphan, and a table that it affected has one."""
+        """Raise `ConstraintError` if an affected table violates a foreign key. Do nothing unless a check is pending."""
         if not self._needs_check:
             return
         changed = self._changed_tables | (self._tables() - self._initial_tables)

@@ -125,7 +125,7 @@ class Imports:
     def answer(
         self, request: TransferRequest, connection: Connection | None
     ) -> Coroutine[object, object, TransferReply | None]:
-        """Serve a request for which `handles` is true."""
+        """Serve a request to open, upload, run, poll or close an import."""
         match request:
             case OpenImport():
                 return self._open(request)
@@ -205,7 +205,7 @@ async def _await_progress(upload: Import) -> ImportProgress:
 
 
 class PrimaryTransfers:
-    """The exports and imports of one primary. They queue like writes, and pass the output gate.
+    """The exports and imports of one primary. They queue like writes, and respond only with committed state.
 
     Args:
         name: The primary's name.

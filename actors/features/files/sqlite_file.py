@@ -48,7 +48,7 @@ def import_sqlite_file(load: Load, engine: Engine) -> None:
 
 
 def _prepare(load: Load, source: apsw.Connection) -> None:
-    """Check the untrusted file, remove its change feed, and reduce its vector indexes to requests."""
+    """Check the untrusted file, remove its change feed, and replace its vector indexes with requests to build them."""
     stopped: list[Error] = []
 
     def check() -> bool:

@@ -27,7 +27,7 @@ T = TypeVar("T")
 
 _INSERT_ROWS: Final = 100
 _INSERT_VALUES: Final = 2000
-"""The size of one INSERT. Longer statements are no faster, and do not fit in APSW's statement cache."""
+"""The most rows and values in one INSERT. Longer statements are no faster, and do not fit in APSW's statement cache."""
 _TABLE: Final = "SELECT sql FROM sqlite_schema WHERE type IN ('table', 'view') AND name = ? COLLATE NOCASE"
 _TRIGGERS: Final = "SELECT 1 FROM sqlite_schema WHERE type = 'trigger' AND tbl_name = ? COLLATE NOCASE"
 _SELF_REFERENCES: Final = 'SELECT 1 FROM pragma_foreign_key_list(?1) WHERE "table" = ?1 COLLATE NOCASE'
@@ -144,7 +144,7 @@ class TableLoader:
         return bool(self._select(f"SELECT 1 FROM {quoted(staged.table)} WHERE attempt = ?", COMMITTED))
 
     def _staged_chunks(self, staged: StagedChunks) -> Iterator[bytes]:
-        """Yield the chunks of the chosen attempts, and then leave only the mark of the commit in the staging table."""
+        """Yield and delete the chosen chunks of the staging table, then replace its rows with a commit marker."""
         table = quoted(staged.table)
         # Each chunk is deleted as it is read, so that the target table reuses its pages.
         take = f"DELETE FROM {table} WHERE attempt = ? AND number = ? RETURNING chunk"
@@ -163,7 +163,7 @@ class TableLoader:
 
 
 def _read_trailer(path: Path) -> tuple[TableLoad, int]:
-    """Return the end of the file, and the offset at which it starts."""
+    """Return the file's trailer, which describes the target table, and the trailer's offset."""
     with translated(path), path.open("rb") as file:
         end = file.seek(max(0, path.stat().st_size - LENGTH_BYTES))
         start = file.seek(max(0, end - _read_length(file)))

@@ -185,7 +185,7 @@ class Export:
 
 
 class Exports:
-    """The exports of one actor. `take` returns a snapshot that satisfies the request, or raises as a query would."""
+    """Serves the export requests of one actor. `take` returns the snapshot to export, or raises as a query would."""
 
     def __init__(
         self, owner: str, spool: Spool, take: Callable[[OpenExport], Awaitable[BookmarkedSnapshot]]

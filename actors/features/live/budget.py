@@ -13,7 +13,7 @@ _TIMER_RESOLUTION_SECONDS: Final = 0.001
 
 
 class WatchBudget:
-    """The load of the live queries in a dedicated actor, or in all guests of a host.
+    """Limits the CPU time of all live queries in one process, and counts their waiting polls.
 
     After a run, a query pauses until it has earned the CPU time that the run cost. The queries that pause at any moment
     earn `WATCH_CPU_SHARE` in equal parts, so a pause gets shorter as others end (processor sharing).
@@ -31,7 +31,7 @@ class WatchBudget:
         self._timer: asyncio.TimerHandle | None = None
 
     async def pause(self, cost_seconds: float) -> None:
-        """Wait until a run's CPU time is earned. The cost still counts if the wait is cancelled."""
+        """Sleep until the CPU share has paid for a run of `cost_seconds`. The cost counts even if this is cancelled."""
         self._advance()
         self._count += 1
         ended = asyncio.Event()

@@ -43,19 +43,19 @@ Progress = Callable[[], tuple[Bookmark, History]]
 _RUN_OVERHEAD_SECONDS: Final = 0.0003
 """An estimate of the CPU time of one run outside SQLite."""
 _ISOLATED_OVERHEAD_SECONDS: Final = 0.002
-"""The same for a run in a child process, which may have to open the file."""
+"""An estimate of the CPU overhead of one run in a child process, which may have to open the file."""
 _RESPONSE_OVERHEAD_SECONDS: Final = 0.0001
 """An estimate of the CPU time of one response and of the poll that follows it."""
 _NUMBER_BYTES: Final = 6
 LINGER_SECONDS: Final = 2.0
 """Time after a query's last poll in which the next poll is expected. Then the query's run is cancelled."""
 SLOW_RUN_SECONDS: Final = 1.0
-"""Time after which a run must leave the fast lane."""
+"""Run time after which a live query counts as slow, and must free its slot among the fast queries."""
 
 
 @dataclass(slots=True, eq=False)
 class _Waiter:
-    """One long poll. `after` advances while the result stays the same."""
+    """One long poll that waits for a changed result. `after` is the latest position with an unchanged result."""
 
     after: str
     bookmark: str
@@ -63,7 +63,7 @@ class _Waiter:
     response: DeferredReply[Answer | Failure]
 
     def is_due(self, position: str) -> bool:
-        """Return whether a run that sees `position` is newer than the last result, and reaches the bookmark."""
+        """Return whether `position` is after the poll's last result, and at or after the client's bookmark."""
         return position > self.after and position >= self.bookmark
 
 
@@ -91,7 +91,7 @@ class _Group:
 
 @dataclass(slots=True)
 class _Run:
-    """One run of a group's query.
+    """One execution of a live query, whose result all waiting polls share.
 
     Attributes:
         seen: A committed entry that the run certainly sees.
@@ -376,7 +376,7 @@ async def _ends_while_wanted(group: _Group, reading: asyncio.Task[None], seen: s
 
 
 def _blocked(waited: float, seconds: float) -> Failure:
-    """Return the timeout of a run that could not start. It is not `Overloaded`, which clients retry with a new poll."""
+    """Return the failure for a live query that timed out before it ran. Clients would retry an `Overloaded`."""
     advice = "Other slow queries kept it from running. See `raylite queries`, or set a longer timeout."
     what = "the live query's wait for a read connection"
     return to_failure(LimitExceeded(what, round(waited, 3), round(seconds, 3), "seconds", advice))

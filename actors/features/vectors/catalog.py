@@ -27,7 +27,7 @@ _OF_COLUMN: Final = f"""
     WHERE i.name = {_ANCHOR} AND c.name = ?2 COLLATE NOCASE ORDER BY b.id"""
 _REQUEST_FIELDS: Final = """CAST(table_name AS BLOB), CAST(column_name AS BLOB), CAST(metric AS BLOB),
     dimensions + 0, trained_rows + 0, probes + 0, oversampling + 0, recall + 0.0"""
-"""The casts avoid the decoding of text that is not UTF-8."""
+"""The SQL that selects an index request's columns. The casts avoid the decoding of text that is not UTF-8."""
 _REQUEST_FOR: Final = (
     f"SELECT {_REQUEST_FIELDS}, NULL FROM {REQUESTS} WHERE table_name = ? AND column_name = ?"
 )

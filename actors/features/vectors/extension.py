@@ -36,7 +36,7 @@ class VectorExtension(Extension):
         self.is_due = self._may_have_indexes = False
 
     def index_step(self, seconds: float, refusal: Error | None) -> Execution:
-        """Run one step of the indexer in its own transaction. `is_due` then tells whether another must follow."""
+        """Run one step of the indexer in its own transaction. Set `is_due` if more work remains."""
         connection, state = self._engine.connection, (self.is_due, self._may_have_indexes)
 
         def step() -> None:
@@ -54,7 +54,7 @@ class VectorExtension(Extension):
         return execution
 
     def on_open(self) -> None:
-        """Look for indexes, whose build may be incomplete."""
+        """Schedule the indexer if the database has vector indexes, because a build may be incomplete."""
         self._indexer = VectorIndexer(self._engine.connection)
         try:
             with self._trusted():

@@ -1,4 +1,4 @@
-"""Reduce the vector indexes in a copy of a database to the requests that build them again.
+"""Replace the vector indexes in an exported or imported file with requests to build them again.
 
 Exports and imports carry only those requests. An export is then an ordinary SQLite database, and vec1 never reads an
 index from a file that a user supplied.
@@ -49,7 +49,7 @@ def take_indexes(connection: Connection) -> list[IndexRequest] | None:
 
 
 def reduce_indexes(connection: Connection) -> bool:
-    """Replace the indexes with their requests. Return whether the database changed. See `take_indexes`."""
+    """Replace vector indexes with requests to rebuild them, and return whether the file changed. See `take_indexes`."""
     requests = take_indexes(connection)
     for request in requests or ():
         connection.execute(CREATE_REQUESTS)

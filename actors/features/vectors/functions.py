@@ -30,13 +30,13 @@ from raylite.policies.query import Value
 CHECK: Final = "raylite_vector_check"
 CHANGED: Final = "raylite_vector_changed"
 _PROBE_GROWTH: Final = 0.3
-"""Ten times as many neighbours are spread over about twice as many buckets."""
+"""The exponent by which the searched buckets grow with k. Ten times the neighbours need about twice the buckets."""
 _CHANGES_PER_STEP: Final = limits.VECTOR_PENDING_ROWS // 4
 _TYPES: Final = {type(None): "null", int: "integer", float: "real", str: "text", bytes: "blob"}
 
 
 class VectorFunctions(Extension):
-    """Gives one connection vec1 and the vector functions.
+    """Loads the vec1 extension into one connection, and registers raylite's vector SQL functions.
 
     Args:
         on_backlog: Called when triggers have marked enough rows as changed for a step of the indexer.
@@ -143,7 +143,7 @@ class VectorFunctions(Extension):
         return msgspec.json.decode(cast("str", found), type=list[int])
 
     def _check(self, build_id: Value, kind: Value, size: Value, squared_norm: Value) -> None:
-        """Raise unless the value that a trigger describes is NULL or a valid vector."""
+        """Raise a constraint error unless a written value is NULL or a valid vector. An index's triggers call this."""
         if kind == "null" or (isinstance(squared_norm, float) and squared_norm <= MAX_SQUARED_NORM):
             return
         with self.trusted():

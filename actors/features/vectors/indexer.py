@@ -43,7 +43,7 @@ RequestedColumn = Row
 
 
 class VectorIndexer:
-    """The indexer of the write connection. The caller provides the transaction and lifts the authorizer."""
+    """Builds, updates and drops vector indexes. The caller provides the transaction and bypasses the authorizer."""
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
@@ -103,7 +103,7 @@ class VectorIndexer:
                 self._run_all(vector_schema.trigger_statements(self._connection, build))
 
     def _find_outdated(self, builds: list[Build]) -> Build | None:
-        """Return a build whose triggers were outdated when the database opened. `follow_schema` prevents it later."""
+        """Return a build whose triggers were outdated when the database opened. Later DDL keeps them current."""
         if not self._has_current_triggers:
             for build in builds:
                 if vector_schema.trigger_statements(self._connection, build):
@@ -183,7 +183,7 @@ class VectorIndexer:
         self._unreadable[build.id] = f"vec1 cannot use the index: {error}"
 
     def _repair(self, build: Build) -> None:
-        """Build the index again from its model and the table. If that has failed before, search exactly."""
+        """Build the index again from its model and the table. If that failed before, fall back to exact search."""
         request, problem = catalog.request_of(self._connection, build), self._unreadable[build.id]
         if column_key(build) in self._repaired:
             request = request.untrained()

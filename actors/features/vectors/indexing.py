@@ -16,7 +16,7 @@ from raylite.policies.errors import Error
 
 _RETRY: Final = Backoff(0.05, 60.0)
 _ATTEMPTS: Final = 14
-"""About three minutes. Each attempt resets the idle timer, so endless retries would prevent hibernation."""
+"""Attempts at a failing index step, about three minutes in all. Endless retries would prevent hibernation."""
 
 
 class IndexStep(FileJob):
@@ -28,7 +28,7 @@ class IndexStep(FileJob):
 
 
 class VectorIndexing:
-    """Queues one step at a time like any other write, so that clients' writes run between the steps."""
+    """Queues the vector indexer's steps one at a time as writes, so that clients' writes run between them."""
 
     def __init__(self, database_id: str, file: PrimaryFile, runner: JobRunner, spawn: Spawn) -> None:
         self._database_id, self._runner, self._spawn = database_id, runner, spawn
@@ -36,7 +36,7 @@ class VectorIndexing:
         self._is_running = False
 
     def start_if_due(self) -> None:
-        """Start working if the last write, or the opening of the database, left work."""
+        """Start the background indexing task if the indexer has work and the task is not running."""
         if self._vectors.is_due and not self._is_running:
             self._is_running = True
             self._spawn(self._work())
@@ -54,7 +54,7 @@ class VectorIndexing:
             self._is_running = False
 
     async def _step(self) -> bool:
-        """Return whether the step succeeded. Searches are correct either way, because they read unindexed rows."""
+        """Run one index step, and return whether it succeeded. Searches stay correct, as they read unindexed rows."""
         try:
             result, _ = await self._runner.run(self._database_id, IndexStep(limits.TRANSFER_SECONDS))
         except Error:

@@ -75,7 +75,7 @@ def _create_triggers(connection: Connection, build: Build) -> Iterator[str]:
 
 
 def _mark_pending(build: Build, select: str) -> str:
-    """Add rowids to the pending table. OR IGNORE would not do, because the outer statement's clause overrides it."""
+    """Return SQL that adds rowids to the pending table. It avoids OR IGNORE, which an outer statement overrides."""
     pending = build.pending
     return (
         f"INSERT INTO {pending} SELECT id FROM ({select}) WHERE id NOT IN {pending} AND {CHANGED}() IS NULL;"

@@ -34,7 +34,7 @@ _HEADER: Final = struct.Struct(">6I")
 """The version, flags, dimensions, codebooks, buckets and metric of a model."""
 _VERSION: Final = 4
 _FLAGS: Final = 1
-"""Product quantization of whole vectors, without a rotation."""
+"""The flags that a model's header must have: product quantization of whole vectors, without a rotation."""
 _METRICS: Final = {"l2": 1, "cosine": 2}
 _CODEBOOK_ENTRIES: Final = 256
 
