@@ -42,7 +42,7 @@ from raylite.router.execution.results import Meta
 CLIENTS_PER_REGION = 2
 PAUSE_SECONDS = 0.02
 CHECK_SECONDS = 30.0
-"""Time that the primary and the replicas have to reach the same bookmark."""
+"""How long the demo waits for the primary and the replicas to reach the same bookmark."""
 REPLICAS_SECONDS = 180.0
 HANDOFFS = "CREATE TABLE IF NOT EXISTS handoffs (region TEXT, client INTEGER, n INTEGER, at REAL)"
 WRITE = "INSERT INTO handoffs VALUES (?, ?, ?, ?)"
@@ -148,7 +148,10 @@ async def _run(
 
 
 async def _create() -> str:
-    """Create a new database for this run, because a reused data directory has the databases of earlier runs."""
+    """Create a database for this run and return its name.
+
+    A reused data directory has the databases of earlier runs, so the name can be `demo-2` or higher.
+    """
     for name in itertools.chain(["demo"], (f"demo-{number}" for number in itertools.count(2))):
         with contextlib.suppress(DatabaseExists):
             return (await api.create_database(name)).name
@@ -193,7 +196,7 @@ async def _run_clients(console: Console, databases: Sequence[AsyncDatabase], sec
 
 
 async def _check_copies(actors: Sequence[str]) -> list[FileCheck]:
-    """Check the primary and the replicas at one bookmark, and leave out any that cannot reach it.
+    """Return the file checks of the primary and the replicas at one bookmark. An actor whose check fails is omitted.
 
     Writes have stopped, so every healthy replica catches up.
     """
@@ -228,7 +231,7 @@ def _conclusion(tally: DemoCounts, copies: Sequence[FileCheck]) -> str:
 
 
 def live(tally: DemoCounts) -> RenderableType:
-    """Render the counts of the running demo."""
+    """Render the tables of stale reads and latencies that are shown while the demo runs."""
     return Group(_guarantees_table(tally), _regions(tally))
 
 

@@ -55,7 +55,7 @@ class SystemStatus(msgspec.Struct, frozen=True):
         crowded: See `Overview`.
         settings: The settings that differ from their defaults.
         hosted: See `Overview`.
-        guests: The guests that `CliSession.activity` sampled, by host.
+        guests: The hosted primaries and replicas that `CliSession.activity` sampled, by host.
         starting: The replicas among `missing` whose process has not started.
         drains: See `Overview`.
         head: The status of Ray's head node, or None without Ray. It does not affect `is_well`.
@@ -113,7 +113,10 @@ class CliSession:
         return background.run(self._system())
 
     def activity(self, pattern: str = "", names: Collection[str] = ()) -> SystemStatus:
-        """Return the status, with each host's busiest matching guests and the guests of the named databases."""
+        """Return the system's status, with a sample of the hosted primaries and replicas.
+
+        The sample has each host's busiest guests that match `pattern`, and those of the databases in `names`.
+        """
         return background.run(self._activity(pattern, tuple(names)))
 
     def queries(self) -> list[QueryInFlight]:
@@ -137,7 +140,7 @@ class CliSession:
         return background.run(work)
 
     def set_placement(self, name: str, placement: str) -> None:
-        """Choose where a database runs."""
+        """Set whether a database runs in dedicated actors or in shared hosts."""
         background.run(background.run(api.connect_async(name)).set_placement(placement))
 
     def delete(self, name: str) -> None:
@@ -170,7 +173,7 @@ class CliSession:
         return True
 
     def connect(self, name: str, *, create: bool, region: str | None = None) -> Database:
-        """Connect to a database. If that creates the database, say so, because the name may be misspelled."""
+        """Connect to a database. Print a note if that creates the database, because the name may be misspelled."""
         try:
             return api.connect(name, region=region)
         except DatabaseNotFound:

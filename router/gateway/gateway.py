@@ -84,7 +84,10 @@ class Gateway:
         await asyncio.wait([self._task], timeout=limits.DRAIN_SECONDS)
 
     async def hand_over(self, node: str) -> None:
-        """Drain, because this node is being drained. Start a successor on `node` if no other gateway has the port."""
+        """Stop serving, because this node is being drained.
+
+        Start a successor on `node`, unless the address is loopback or a gateway on a remaining node has the port.
+        """
         draining = asyncio.create_task(self.drain())
         try:
             staying = (one.id for one in await via_head(nodes.live_nodes) if not one.draining)

@@ -22,7 +22,7 @@ from raylite.policies.tokens import (
 )
 
 _MAX_SINGLE_LOOKUPS = 100
-"""For more databases than this, reading the catalogue in pages takes fewer calls."""
+"""The most databases to look up one by one. For more, reading the catalogue in pages takes fewer calls."""
 
 _DAY_US = 86_400 * 1_000_000
 

@@ -53,7 +53,7 @@ _ACCESS_DENIED: Final = (
 
 
 class BindingRequest(msgspec.Struct, frozen=True):
-    """What a binding's request asks for.
+    """The parsed path and headers of a request from a Worker's D1 binding.
 
     Attributes:
         action: The last segment of the path.

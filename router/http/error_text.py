@@ -26,7 +26,7 @@ TOO_LONG: Final = "statement too long: SQLITE_TOOBIG"
 NO_VACUUM: Final = "cannot VACUUM from within a transaction: SQLITE_ERROR"
 TOO_BIG: Final = "string or blob too big: SQLITE_TOOBIG"
 RETRYABLE: Final = "Network connection lost."
-"""D1's documentation tells Workers to retry an error that contains this text."""
+"""The prefix of a temporary error. D1's documentation tells Workers to retry an error that contains this text."""
 
 _WRONG_COUNT_PREFIX: Final = "Incorrect number of bindings"
 _ABSOLUTE_PATH: Final = re.compile(r"(?<![^\s'\"(])(?:/[^\s/]+)+/([^\s/]+)")

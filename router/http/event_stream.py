@@ -21,10 +21,10 @@ from raylite.router.http.reading import RejectedRequest, cancel_on_disconnect, c
 MEDIA_TYPE: Final = "text/event-stream"
 
 Events = AsyncGenerator[bytes]
-"""Encoded events. The first item, which may be empty, shows that the request is valid and must come without a wait."""
+"""A stream of encoded events. Its first item, which may be empty, confirms the request and must not wait."""
 
 _HEADERS: Final = {"cache-control": "no-store", "x-accel-buffering": "no"}
-"""The second header keeps nginx from holding events back."""
+"""The response headers of an event stream. `x-accel-buffering` keeps nginx from holding events back."""
 _HEARTBEAT: Final = b": heartbeat\n\n"
 _STOPPING: Final = "the gateway is stopping. Reconnect with the header Last-Event-ID to continue."
 _INTERNAL: Final = "the gateway had an internal error, and its log has the traceback"
@@ -38,7 +38,7 @@ def event(name: str, data: object, event_id: str = "") -> bytes:
 
 
 class Streams:
-    """The open streams of one application. They all end soon after `is_stopping` returns true."""
+    """Counts and limits an application's open event streams, which all end soon after `is_stopping` returns true."""
 
     def __init__(self, is_stopping: Callable[[], bool]) -> None:
         self._is_stopping = is_stopping
@@ -71,7 +71,7 @@ class Streams:
 
 
 class EventStream(Response):
-    """A response that lasts until the client leaves or an error occurs.
+    """A response of server-sent events that lasts until the client disconnects or an error occurs.
 
     The next event is produced only after the server has taken the previous one, so a slow client builds up no queue.
 

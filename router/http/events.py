@@ -73,7 +73,7 @@ Tables = Annotated[
 _RESULT_ID: Final = re.compile(rf"([0-9a-f-]+)\.([0-9a-f]{{{2 * DIGEST_BYTES}}})")
 _NO_ACCESS: Final = "the API token was revoked, has expired, or no longer permits this stream"
 _CHANGE_BYTES: Final = 1000
-"""An estimate of the work to encode one change, apart from its text and blobs."""
+"""The estimated cost of encoding one change, in bytes, apart from its text and blobs."""
 
 
 class EventRoutes:
@@ -235,12 +235,12 @@ async def _changes(
 
 
 def _bare_id(cursor: str) -> bytes:
-    """Return an id without an event. It moves the point at which the client would resume."""
+    """Encode a cursor as an `id` field without data, which advances the point at which the client would resume."""
     return f"id: {cursor}\n\n".encode()
 
 
 def _position_event(cursor: str) -> bytes:
-    """Like `_bare_id`, but with data. npm's `eventsource` before version 5 ignores the id of an event without data."""
+    """Encode a cursor as a `position` event. npm's `eventsource` before version 5 ignores an id without data."""
     return event("position", {"cursor": cursor}, cursor)
 
 

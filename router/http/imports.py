@@ -44,7 +44,7 @@ _AUDIT_ACTION: Final = "import"
 _FILES_PATH: Final = "/d1-uploads"
 _MISSING_ADVICE: Final = "The file may have been applied. Check the database before you start a new import."
 _BLOCK_BYTES: Final = 1 << 20
-"""The amount of an upload that one job on a thread writes to the file."""
+"""The size of the blocks in which a thread writes an upload to its file."""
 
 
 class CompletedImport(msgspec.Struct, frozen=True):

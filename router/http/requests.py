@@ -185,7 +185,7 @@ def _well_formed(text: str) -> str:
 
 
 def _without_lone_surrogates(body: bytes) -> bytes:
-    """Apply `_well_formed` to the escapes in JSON, because msgspec rejects a lone surrogate."""
+    """Replace each escaped lone surrogate in a JSON body with U+FFFD, because msgspec rejects lone surrogates."""
     if rb"\ud" not in body and rb"\uD" not in body:
         return body
     # With escaped backslashes spelled as numbers, each remaining backslash starts an escape.

@@ -64,7 +64,7 @@ class TokenAuthorizer:
         return valid.name if valid else ""
 
     def valid_token(self, text: str) -> Token | None:
-        """Return the cached token that `text` proves, or None if it is unknown, wrong or expired."""
+        """Return the cached token that matches the bearer token `text`, or None if it is unknown, wrong or expired."""
         parts = parse_token(text)
         token = self._tokens.get(parts[0]) if parts else None
         return token if parts and token and token.accepts(parts[1], time.time_ns() // 1000) else None

@@ -83,7 +83,7 @@ recovered_retention_option = click.option(
 
 @contextmanager
 def joined(data_dir: Path | None) -> Generator[CliSession]:
-    """Join the running system of a data directory for the duration of a `with` block."""
+    """Connect to the running system of a data directory, and yield a `CliSession` for the `with` block."""
     from raylite.router.cli.commands.suggestions import suggesting_names
     from raylite.router.cli.session import CliSession
 

@@ -23,7 +23,7 @@ from raylite.router.cli.printing import output
 from raylite.router.cli.printing.wording import ACTOR_COLUMNS, runs_in
 
 TABLE_ROWS: Final = 100
-"""Databases that `raylite list` shows to people by default."""
+"""The number of databases that `raylite list` shows by default, without --json."""
 
 
 @click.command(

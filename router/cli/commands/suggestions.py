@@ -1,4 +1,4 @@
-"""Help with a misspelled database name."""
+"""Suggest an existing database name when a command gets a misspelled one."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from raylite.router.client import api
 from raylite.router.execution.background import background
 
 _CANDIDATES: Final = 500
-"""Only the first names are compared, so that an error stays quick in a system with many databases."""
+"""The number of names that are compared with a misspelled one. The limit keeps errors quick with many databases."""
 
 
 @contextmanager

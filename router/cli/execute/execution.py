@@ -33,7 +33,7 @@ _FAILS_WITHOUT_TABLES: Final = ("no such table", "syntax error", "incomplete inp
 
 
 class Execution(msgspec.Struct, frozen=True):
-    """One `raylite execute` command, in a process that has joined the system."""
+    """Runs the SQL of one `raylite execute` command. The process must already be connected to the system."""
 
     session: CliSession
     printer: ResultPrinter
@@ -106,7 +106,7 @@ class Execution(msgspec.Struct, frozen=True):
         self.printer.add(result)
 
     def _connect(self, statements: Sequence[str]) -> Database:
-        """Connect, but do not create a database in which the first statement is certain to fail."""
+        """Connect to the database, and create it if that is allowed and the first statement is not certain to fail."""
         reason = _failure_in_empty_database(statements) if self.create else ""
         try:
             return self.session.connect(self.name, create=self.create and not reason, region=self.region)
@@ -123,7 +123,10 @@ def _are_queries(statements: Sequence[str]) -> bool:
 
 
 def _short_text(path: Path) -> str:
-    """Return the SQL of a small regular file, or "". The reader of the whole file reports any problem."""
+    """Return the SQL of a small regular file, or "" for any other file.
+
+    Errors are ignored here, because the import of the file reports them.
+    """
     with suppress(Invalid, OSError):
         if not is_stream(path) and path.stat().st_size <= limits.SQL_BYTES:
             return read_sql(path)

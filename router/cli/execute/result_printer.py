@@ -59,7 +59,7 @@ class ResultPrinter:
 
 
 def _exact(value: Value) -> Value | msgspec.Raw:
-    """Keep an infinite number, which msgspec would write as null."""
+    """Return a value for JSON encoding. An infinite number becomes raw JSON, because msgspec would write null."""
     return msgspec.Raw(json_value(value)) if isinstance(value, float) and math.isinf(value) else value
 
 

@@ -35,11 +35,11 @@ from raylite.router.execution.background import background
 from raylite.router.features.files.transfer.common import Step
 
 _UPLOAD_SECONDS = 5 * limits.COLD_FLUSH_SECONDS
-"""Time for the uploads of all awake databases. Without it, each group of a host's guests could time out in turn."""
+"""The total time that a backup waits for all awake databases to upload. Otherwise their timeouts could add up."""
 
 
 class BackupResult(msgspec.Struct, frozen=True):
-    """The result of restoring one database from the backup alone.
+    """The result of verifying one database in a backup, by restoring it from the backup alone.
 
     Attributes:
         bookmark: The bookmark of the newest log entry, or "" if the database has never been used.

@@ -82,7 +82,7 @@ class RecoveredSystem(msgspec.Struct, frozen=True):
 
 
 class _StartOptions(msgspec.Struct, frozen=True):
-    """The options of `up`. One that the user did not give is empty, zero or, for `hibernate_seconds`, None."""
+    """The options of `raylite up`. An omitted option is empty, zero or None."""
 
     regions: str
     cold: str
@@ -276,7 +276,10 @@ def down(data_dir: Path | None) -> dict[str, object]:
 
 
 def _upload(recorded: ClusterFile | None) -> Report:
-    """Upload from the head node that `up` started, else from RAY_ADDRESS, else from the cluster that `up` joined."""
+    """Upload the latest writes to cold storage before a shutdown, and return the outcome.
+
+    The cluster is the head node that `up` started, or else RAY_ADDRESS, or else the cluster that `up` joined.
+    """
     if recorded is not None and not recorded.starting and recorded.live_processes():
         if not recorded.is_joinable:
             return Report(Outcome.FAILED, f"Ray does not respond at {recorded.address}")
@@ -382,7 +385,7 @@ TEMP_PREFIX = "raylite-"
 STOP_SECONDS = 15.0
 POLL_SECONDS = 0.1
 _PORTS = range(20_000, 32_768)
-"""Above the ports of Ray's workers, and below those that Linux assigns to outgoing connections and to port 0."""
+"""The ports for a new head node: above those of Ray's workers, and below Linux's ephemeral ports."""
 _PORT_PROBES = 200
 _RAY_SOCKET_BYTES = 87
 """The length of Ray's longest socket path within the temporary directory: `raylite-*/session_*/sockets/NAME`."""

@@ -43,13 +43,13 @@ TABLE: Final = "d1_migrations"
 CHECKSUMS: Final = "d1_migrations_checksums"
 SUFFIX: Final = ".sql"
 _NESTED: Final = "migration.sql"
-"""The file in each migration's own folder, as Prisma and Drizzle write them."""
+"""The file name of a migration that has a folder of its own, as in Prisma and Drizzle."""
 _DOWN: Final = ".down.sql"
 """The ending of a file that reverts a migration, as golang-migrate and sqlx write them."""
 _DIGITS: Final = 4
 _NUMBER: Final = re.compile(r"\d+")
 _NAME_MAX: Final = 255
-"""The longest file name, and so the longest number in one."""
+"""The maximum length of a file name. Numbers in migration names are padded to this length for sorting."""
 _CREATE_TABLE: Final = (
     f'CREATE TABLE IF NOT EXISTS "{TABLE}"('
     "id INTEGER PRIMARY KEY AUTOINCREMENT, name TEXT UNIQUE, "
@@ -62,13 +62,16 @@ _CREATE_CHECKSUMS: Final = (
 _READ_CHECKSUMS: Final = OwnSql(
     f'SELECT c.name, c.sha256 FROM "{CHECKSUMS}" c JOIN "{TABLE}" m ON m.rowid = c.migration_id AND m.name = c.name'
 )
-"""The join leaves out a migration whose row was deleted, even if wrangler has applied the migration again."""
+"""The query for the checksums of applied migrations.
+
+The join leaves out a migration whose row was deleted, even if wrangler has applied the migration again.
+"""
 _RECORD_STATEMENTS: Final = 4
 """The number of statements that `_write` puts before a migration."""
 _BATCH_BYTES: Final = 64 << 10
-"""The largest migration that is kept in memory and sent as a batch."""
+"""The size of the largest migration that is kept in memory and sent as a batch."""
 _BATCH_SECONDS: Final = 5.0
-"""The timeout of that batch. It is short, because a slower migration starts again as an import."""
+"""The timeout of a migration that is sent as a batch. It is short, because a slower one is retried as an import."""
 
 
 class Migration(NamedTuple):
@@ -163,7 +166,7 @@ async def pending_among(
 
 
 def with_checksums(found: Sequence[Migration]) -> list[Migration]:
-    """Add the checksum of each file that can be read. Any other file is reported when it is applied."""
+    """Return the migrations with their checksums. An unreadable file gets none, and fails when it is applied."""
     return [one._replace(checksum=_read_checksum(one.path)) for one in found]
 
 
@@ -182,7 +185,7 @@ async def changed_among(database: AsyncDatabase, found: Sequence[Migration]) -> 
 
 
 def change_warning(name: str, databases: str) -> str:
-    """Return the warning for a changed file. `databases` names those that have applied other SQL."""
+    """Return the warning that a migration file has changed since it was applied to `databases`."""
     return (
         f"Warning: {name!r} has changed since it was applied to {databases}, and will not run there again. "
         "Restore the file, and put the change in a new migration."
@@ -347,7 +350,9 @@ def _reason_to_skip(name: str, known: frozenset[str], newest: str | None) -> str
 
 
 def _write(migration: Migration, target: Path) -> Migration:
-    """Write a migration, preceded on its first line by the SQL that records it, so that lines keep their numbers.
+    """Copy a migration to `target`, and prefix its first line with the SQL that records it as applied.
+
+    The prefix adds no line, so errors keep their line numbers.
 
     At the end of the file, that SQL could become part of a comment that the migration does not close.
 

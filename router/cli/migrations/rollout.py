@@ -20,7 +20,7 @@ from raylite.router.client import api
 
 @dataclass(slots=True)
 class Outcome:
-    """The result for one database.
+    """The result of a migration rollout for one database.
 
     Attributes:
         database: The database's name.

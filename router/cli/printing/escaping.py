@@ -1,4 +1,4 @@
-"""Escape the characters that a terminal would obey, so that users' data stays text."""
+"""Escape control characters, so that a terminal displays users' data instead of interpreting it."""
 
 from __future__ import annotations
 

@@ -27,7 +27,7 @@ _LABELS: Final = {
     "undo": "undo bookmark",
     "upload": "upload to cold storage",
 }
-"""What people see instead of the JSON keys that do not explain themselves."""
+"""Readable headings for the JSON keys that are not self-explanatory."""
 
 
 def problem(error: Error) -> None:
@@ -43,7 +43,7 @@ def note(text: str) -> None:
 
 
 def understood_time(moment: str | None) -> None:
-    """Print a given time in UTC, so that the user notices a missing zone."""
+    """Print how a time argument was interpreted, in UTC, so that the user notices a missing time zone."""
     if moment is not None and bookmark_in(moment) is None:
         note(f"Using the time {describe(moment)} (UTC).")
 

@@ -25,11 +25,11 @@ Row = Sequence[Value]
 
 SAMPLE_ROWS: Final = 1000
 SAMPLE_CHARACTERS: Final = 1 << 22
-"""A table's column widths are measured on its first rows, up to these two limits."""
+"""The limit on the characters that are read to measure a table's column widths. `SAMPLE_ROWS` limits the rows."""
 _PADDED_WIDTH: Final = 80
-"""In a pipe, a longer value overflows its column. Otherwise one huge value would pad every row to its size."""
+"""The maximum column width in a pipe. Longer values overflow, so that one huge value does not pad every row."""
 _FOLDED_WIDTH: Final = 12
-"""A terminal that cannot give each folded column this width gets one field per line."""
+"""The minimum width of a wrapped column. If the terminal is too narrow for it, each field gets its own line."""
 _GAP: Final = " | "
 _NULL: Final = "NULL"
 
@@ -162,7 +162,7 @@ def _fit(widths: list[int], terminal: int) -> list[int] | None:
 def _table_row(
     cells: Sequence[str], widths: Sequence[int], is_numeric: Sequence[bool], terminal: int | None
 ) -> Iterator[str]:
-    """Yield one line, or several if the line is too long for the terminal."""
+    """Yield a table row as one line, or as several if it is too wide for the terminal."""
     line = _aligned(cells, widths, is_numeric)
     if terminal is None or _width(line) <= terminal:
         yield line
@@ -228,7 +228,10 @@ def _markdown(layout: _Layout, rows: Iterator[Row]) -> Iterator[str]:
 
 
 def _delimited(delimiter: str, layout: _Layout, rows: Iterator[Row]) -> Iterator[str]:
-    """As in PostgreSQL, NULL is an empty field and the empty text is quoted. Python 3.11's `csv` cannot do that."""
+    """Yield the lines of a CSV or TSV result.
+
+    As in PostgreSQL, NULL is an empty field and the empty text is quoted. Python 3.11's `csv` cannot do that.
+    """
     needs_quotes = re.compile(f'[{delimiter}"\r\n]').search
 
     def field(value: Value) -> str:
@@ -269,7 +272,7 @@ def json_value(value: Value) -> str:
 
 
 def _unique(names: Sequence[str]) -> list[str]:
-    """Number the repeated names (`id`, `id_2`), because JSON readers keep only one value of a key."""
+    """Return the column names with repeats numbered (`id`, `id_2`), because JSON readers keep one value per key."""
     keys: dict[str, None] = {}
     given = set(names)
     for name in names:

@@ -32,7 +32,7 @@ def printable(text: str) -> str:
 
 
 def runs_in(host: str, *, asleep: bool) -> str:
-    """Say where a database's primary runs. The host of a dedicated actor is ""."""
+    """Return where a database's primary runs: "hibernating", the name of its host, or "dedicated" if `host` is ""."""
     return "hibernating" if asleep else host or "dedicated"
 
 
@@ -42,7 +42,7 @@ def not_responding(actor: str, starting: Collection[str] = ()) -> str:
 
 
 def fault_tolerance(nodes: int) -> str:
-    """Describe what the loss of nodes does, given the number of nodes that every database's quorum can spare."""
+    """Return a sentence that says how many nodes can be lost without losing committed data."""
     if not nodes:
         return "No fault tolerance: losing one node can lose committed data."
     return f"Committed data survives the loss of any {counted(nodes, 'node')}."
@@ -76,7 +76,7 @@ def head_loss(head: HeadStatus | None, tolerated_nodes: int) -> list[str]:
 
 
 def tolerance_summary(tolerated_nodes: int, head: HeadStatus | None) -> str:
-    """Combine `fault_tolerance` with the summary of `head_loss`, if raylite runs on more than the head."""
+    """Summarize how many nodes can be lost and, if raylite also runs on other nodes, what losing the head does."""
     summary = head_loss(head, tolerated_nodes)[:1] if head and head.outlive_seconds else []
     return " ".join([fault_tolerance(tolerated_nodes), *summary])
 

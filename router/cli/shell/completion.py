@@ -22,7 +22,7 @@ from raylite.router.client.sync import Database
 LOOKUP_SECONDS: Final = 5.0
 LOOKUP_NAMES: Final = 10_000
 LOOKUP_TABLES: Final = 16
-"""The number of tables in a statement whose columns are offered."""
+"""The maximum number of a statement's tables whose columns are offered as completions."""
 
 _BEFORE_TABLE: Final = frozenset({"FROM", "JOIN", "INTO", "UPDATE", "TABLE", "VIEW", "REFERENCES"})
 _FIRST_KEYWORDS: Final = (
@@ -42,7 +42,7 @@ _ALL_COLUMNS: Final = f"""
 
 
 class ShellCompleter(Completer):
-    """Looks names up at each Tab, so they are never stale.
+    """Tab completion for the shell. Table and column names are queried at each Tab, so they are never stale.
 
     The lookups run outside the shell's transaction, so that Tab does not extend the time for which writers wait.
     """

@@ -115,7 +115,7 @@ class ShellConnection:
 
     @contextmanager
     def if_interrupted(self, outcome: Interruption) -> Generator[None]:
-        """Tell `await_cancellation` what Ctrl-C inside the block means."""
+        """If Ctrl-C interrupts the block, record `outcome` for `await_cancellation` to report."""
         self._asker.abandoned = None
         try:
             yield
@@ -124,7 +124,7 @@ class ShellConnection:
             raise
 
     def check_transaction(self) -> None:
-        """Find out whether the transaction has survived an error."""
+        """After an error, run a trivial query to detect whether the open transaction was rolled back."""
         if self._began is not None and self.lost is None:
             with suppress(Error):
                 self.rows("SELECT 1")
@@ -152,7 +152,7 @@ class ShellConnection:
         return Interruption.ROLLED_BACK if is_known else Interruption.UNKNOWN
 
     def roll_back(self) -> None:
-        """End any transaction."""
+        """Roll back the transaction, if there is one."""
         self._connection.rollback()
         self._track_transaction()
 

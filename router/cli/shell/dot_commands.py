@@ -68,7 +68,7 @@ class Operand(enum.Enum):
 
 @dataclass(frozen=True)
 class DotCommand:
-    """A command. Its function takes the shell and the arguments, and the function's docstring is the help.
+    """A dot command, such as `.tables`. Its function takes the shell and the arguments, and has the help as docstring.
 
     Attributes:
         operands: For each argument, its kind or its possible values.
@@ -289,7 +289,10 @@ def _path(file: str) -> Path:
 
 
 def _outside_transaction(shell: Shell, name: str) -> Database:
-    """Return the database for a command that would miss the writes of the shell's transaction, or wait for it."""
+    """Return the shell's database, or raise `NotAllowed` if the shell is in a transaction.
+
+    The dot command `name` would otherwise miss the transaction's writes, or wait for the transaction.
+    """
     if shell.connection.state is not TransactionState.NONE:
         raise NotAllowed(f"{name} inside a transaction", "Enter COMMIT; or ROLLBACK; first.")
     return shell.connection.database

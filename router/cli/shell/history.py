@@ -16,7 +16,7 @@ from prompt_toolkit.history import History
 
 KEPT_ENTRIES: Final = 1000
 ENTRY_CHARACTERS: Final = 20_000
-"""A longer entry is not saved."""
+"""The length of the longest entry that is saved in the history."""
 _PRIVATE: Final = 0o600
 
 
@@ -77,7 +77,7 @@ def _open_private(path: str | Path, flags: int) -> int:
 
 
 def _load(path: Path) -> list[str]:
-    """Return the newest entries, oldest first. Remove the others from the file once they outnumber those."""
+    """Return the last `KEPT_ENTRIES` entries, oldest first. Trim the file to them once it has twice as many."""
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     with open(path, "a+b", opener=_open_private) as file:
         file.seek(0)

@@ -29,11 +29,11 @@ _CONTEXT_CHARACTERS: Final = 35
 
 
 class _Stopped(Exception):
-    """An error has been reported, and every running script must stop. The argument names the innermost one."""
+    """Raised to stop all running scripts after an error was reported. The argument names the innermost script."""
 
 
 class Interpreter:
-    """The state of one shell.
+    """Runs the statements and dot commands of one shell, and holds its settings.
 
     Attributes:
         status: The exit status. A script's first error sets it.
@@ -71,7 +71,7 @@ class Interpreter:
         self.run(lines, "the input" if len(lines) > 1 and ";" in "".join(lines[:-1]) else "")
 
     def run_script(self, lines: Iterable[str], source: str) -> None:
-        """Run a script, which may be a part of another one."""
+        """Run the statements and dot commands of a script. Scripts can be nested with `.read`."""
         if self._depth > NESTED_SCRIPTS:
             raise ParameterError(
                 f"more than {NESTED_SCRIPTS} files are nested", "Check whether a file reads itself."

@@ -72,7 +72,7 @@ class Printer:
                 previous.close()
 
     def end_command(self) -> None:
-        """Return to standard output if a file was opened for one result and has it."""
+        """Switch back to standard output if the file of `.once` has received its result."""
         if self._once and self._has_printed:
             self.redirect(None)
 
@@ -94,7 +94,7 @@ def error(text: str, excerpt: str = "") -> None:
 
 
 def end_line() -> None:
-    """Leave the line on which a terminal has echoed "^C"."""
+    """Start a new line after a terminal has echoed "^C"."""
     if sys.stderr.isatty():
         click.echo(err=True)
 

@@ -11,7 +11,7 @@ from raylite.policies.errors import Invalid, LimitExceeded, ParameterError
 from raylite.policies.sql.tokens import TokenKind, is_empty, statement_end, tokens, tokens_of
 
 _MAY_END_STATEMENT: Final = re.compile(r";\s*+(?:--|/\*|\Z)")
-"""Only such a line starts a search for the ends of statements, so a long statement is not scanned for every line."""
+"""Matches a line that may end a statement. Other lines are not parsed, so a long statement is not rescanned."""
 _TEXT_AFTER_CR: Final = re.compile(r"\r[ \t]*+\S", re.ASCII)
 _USE_IMPORT: Final = "`raylite import` reads large files, SQLite files, gzip and UTF-16."
 
@@ -33,7 +33,9 @@ class Entry(NamedTuple):
 
 
 def entries(lines: Iterable[str]) -> Iterator[Entry]:
-    """Yield the entries of the lines, which keep their line ends. A dot command is a line between statements.
+    """Yield the SQL statements and dot commands in `lines`, which must include their line endings.
+
+    A dot command is recognized only on a line between statements.
 
     Raises:
         LimitExceeded: A statement is too long.

@@ -105,7 +105,7 @@ def _key_bindings() -> KeyBindings:
 
 
 class _SqlLexer(Lexer):
-    """Highlights with the tokenizer that also decides where a statement ends, so an unclosed quote is visible."""
+    """A SQL highlighter. It uses the tokenizer that also splits statements, so an unclosed quote is visible."""
 
     def lex_document(self, document: Document) -> Callable[[int], StyleAndTextTuples]:
         text, end = document.text, 0

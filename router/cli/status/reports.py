@@ -40,7 +40,7 @@ from raylite.router.cli.status.node_lines import node_lines
 from raylite.router.client.database import DatabaseInfo, info_of, running_actors
 
 _SQL_CHARACTERS = 200
-"""The characters of a statement that a terminal shows."""
+"""The maximum number of characters of a statement that a terminal shows."""
 _LATER_WRITES_LOST: Final = "Any writes that were acknowledged after the recovered bookmark are lost."
 
 
@@ -255,7 +255,7 @@ def actors(
 _WIDE_COLUMNS = ("node", "uptime", "size")
 _WIDE_TERMINAL_WIDTH = 110
 _PRECISE_LAG_MS = 1000
-"""A longer lag is shown without decimals, so that the table fits 80 columns."""
+"""The replication lag from which decimals are omitted, so that the table fits 80 columns."""
 
 
 def _lag(milliseconds: float | None) -> str:

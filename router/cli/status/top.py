@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 _FIXED_LINES = 7
 """The number of screen lines that show neither a database nor a problem."""
 _NOTE_WIDTH = 80
-"""Notes are wrapped to a fixed width, so that their number of lines does not depend on the terminal."""
+"""The width to which notes are wrapped. It is fixed, so that their number of lines is the same in any terminal."""
 LOAD_COLUMNS: Final = {
     "database": "The name of the database. "
     "A row such as `host:enam:0` is the total of all primaries and replicas in that host.",
@@ -58,7 +58,7 @@ class ActorRates(msgspec.Struct, frozen=True):
     Attributes:
         database: The database's name, or the host's name in the rate of a host.
         seconds: The summed time of all queries, from arrival to response.
-        host: The host of a guest. The host's own rate includes the guest's.
+        host: The host of a hosted primary or replica, or "". The host's own rates include these rates.
     """
 
     database: str
@@ -80,7 +80,7 @@ class DatabaseLoad(msgspec.Struct):
         replica_share: The fraction of the queries that replicas served.
         seconds: The mean latency of a query.
         lag_ms: The lag of the slowest replica.
-        host: The host of the primary, if the primary is a guest.
+        host: The host of the primary, or "" if the primary is a dedicated actor.
     """
 
     database: str
@@ -106,7 +106,7 @@ def actor_rates(
             old, new = earlier.get((one.actor, one.pid), one.work), one.work
             if (
                 new.queries < old.queries or new.refused < old.refused
-            ):  # a guest restarted in the same process
+            ):  # a hosted primary or replica restarted in the same process
                 old = new
             did = (
                 new.queries - old.queries, new.seconds - old.seconds, new.rows_read - old.rows_read,
@@ -121,8 +121,8 @@ def actor_rates(
 
 
 def system_rates(before: SystemStatus, now: SystemStatus, elapsed: float) -> list[ActorRates]:
-    """Return the rates of the dedicated actors, the hosts and the sampled guests."""
-    everything = chain(now.actors, *now.guests.values())  # a guest's primary may run in a different host
+    """Return the rates of the dedicated actors, the hosts, and the sampled primaries and replicas in hosts."""
+    everything = chain(now.actors, *now.guests.values())  # a replica's primary may run in another host
     current = {(one.actor, one.pid): one for one in with_current_lag(everything)}
     found = actor_rates(before.actors, (current[one.actor, one.pid] for one in now.actors), elapsed)
     for host, guests in now.guests.items():
@@ -133,7 +133,7 @@ def system_rates(before: SystemStatus, now: SystemStatus, elapsed: float) -> lis
 
 
 def total_queries(found: Iterable[ActorRates]) -> float:
-    """Return the queries per second of the whole system. A guest's queries count once, as its host's."""
+    """Return the queries per second of the whole system. Hosted primaries and replicas count only in their host."""
     return sum(one.queries for one in found if not one.host)
 
 

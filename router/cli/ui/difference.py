@@ -17,7 +17,7 @@ _Rows = dict[tuple[Value, ...], dict[str, Value]]
 
 @dataclass(frozen=True)
 class Difference:
-    """The rows that differ.
+    """The rows of a table that differ between two points in time.
 
     Attributes:
         columns: The names of the table's columns, at either time.

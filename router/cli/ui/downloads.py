@@ -25,12 +25,12 @@ SPREADSHEET: Final = "CSV for spreadsheets"
 FORMATS: Final = {"CSV": "csv", SPREADSHEET: "csv", "JSON": "json", "JSON Lines": "jsonl"}
 """The formats for rows, with their file suffixes."""
 WAITING_FILES: Final = 8
-"""Files that the browser has not fetched yet. A further file replaces the oldest."""
+"""The maximum number of files that wait for the browser to fetch them. A further file replaces the oldest."""
 _CHUNK_BYTES: Final = 1 << 20
 
 
 class Downloads:
-    """Holds each file, already unlinked, until the browser fetches it once."""
+    """The temporary files that wait to be downloaded. Each is already unlinked, and can be fetched once."""
 
     def __init__(self) -> None:
         self._files: dict[str, BinaryIO] = {}

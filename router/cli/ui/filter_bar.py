@@ -15,7 +15,7 @@ from raylite.router.cli.ui.table_sql import OPERATORS, Column, Filter
 
 
 class FilterBar:
-    """Calls `on_change` after each change of the filters.
+    """The toolbar that edits a table's row filters. It calls `on_change` after each change.
 
     Attributes:
         applied: The filters. A row must match all of them.

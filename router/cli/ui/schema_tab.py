@@ -32,7 +32,7 @@ _EXPORTS: Final = {
 
 @dataclass(frozen=True)
 class Schema:
-    """One row for each column, and the statements that create the table with its indexes and triggers."""
+    """A table's schema for display: one row for each column, and the SQL of the table, its indexes and triggers."""
 
     columns: list[dict[str, str]]
     sql: str
@@ -61,7 +61,7 @@ def _constraints(column: Column) -> str:
 
 
 class SchemaTab:
-    """Shows one table at a time, and offers the whole database for download."""
+    """The tab that shows the schema of one table at a time, and offers the whole database for download."""
 
     def __init__(self, database: Database, downloads: Downloads) -> None:
         self._database, self._downloads = database, downloads

@@ -28,7 +28,7 @@ from raylite.router.client import api
 
 COOKIE: Final = "raylite-ui"
 RECONNECT_SECONDS: Final = 60.0
-"""A browser that is silent for longer reloads the page, which discards its filters and the text in the SQL editor."""
+"""How long a browser may stay disconnected. After that it reloads the page, and loses its filters and SQL text."""
 
 
 class KeyMiddleware:

@@ -39,7 +39,7 @@ def run_sql(database: Database, sql: str, *, explain: bool = False) -> tuple[lis
 
 
 class SqlTab:
-    """Runs one statement or several. Each statement commits separately."""
+    """The tab with a SQL editor and its results. Each statement commits separately."""
 
     def __init__(self, database: Database, downloads: Downloads) -> None:
         self._database = database

@@ -18,7 +18,7 @@ PageRow = Sequence[Value]
 """A row as `Table.page` selects it: the key, and then the shown values."""
 
 OWN_QUERY: Final = "/* raylite ui */ "
-"""The start of the browser's own reads, which the Queries tab leaves out."""
+"""The SQL comment that marks the web UI's own queries, so that the Queries tab can leave them out."""
 OPERATORS: Final = {
     "=": "{} IS ?",
     "≠": "{} IS NOT ?",
@@ -102,40 +102,40 @@ class Table:
     key: tuple[str, ...]
 
     def page(self, filters: Sequence[Filter], sort: Sort | None, limit: int, offset: int) -> Sql:
-        """Select the key and then the columns of some rows. Long values are cut just beyond what a cell shows."""
+        """Build the query for a page of rows: the key, then the values, cut just beyond what a cell shows."""
         text, params = self._select(
             [*map(_qualified, self.key), *map(_cell_expression, self.columns)], filters, sort
         )
         return Sql(f"{text} LIMIT ? OFFSET ?", (*params, limit, offset))
 
     def rows(self, filters: Sequence[Filter] = (), sort: Sort | None = None) -> Sql:
-        """Select the complete values of all matching rows."""
+        """Build the query for the complete values of all matching rows."""
         return self._select([_qualified(column.name) for column in self.columns], filters, sort)
 
     def keyed_rows(self, limit: int) -> Sql:
-        """Select the key and then the complete values of the first rows."""
+        """Build the query for the key and the complete values of the first `limit` rows."""
         names = (*self.key, *(column.name for column in self.columns))
         return Sql(f"{self._select([*map(_qualified, names)], (), None).text} LIMIT ?", (limit,))
 
     def count(self, filters: Sequence[Filter]) -> Sql:
-        """Count the matching rows."""
+        """Build the query that counts the matching rows."""
         text, params = self._from(filters)
         return Sql(f"SELECT count(*) {text}", params)
 
     def insert(self, values: Mapping[str, Value]) -> Sql:
-        """Insert one row. Columns without a value get their defaults."""
+        """Build the INSERT of one row. Columns without a value get their defaults."""
         names, marks = ", ".join(map(quoted, values)), ", ".join("?" * len(values))
         row = f"({names}) VALUES ({marks})" if values else "DEFAULT VALUES"
         return Sql(f"INSERT INTO {quoted(self.name)} {row}", tuple(values.values()))
 
     def update(self, row: PageRow, column: str, value: Value) -> Sql:
-        """Change one value of one row."""
+        """Build the UPDATE of one value in one row."""
         where, params = self._identify(row)
         assignment = f"{quoted(column)} = ?{len(params) + 1}"
         return Sql(f"UPDATE {quoted(self.name)} AS t SET {assignment} WHERE {where}", (*params, value))
 
     def delete(self, row: PageRow) -> Sql:
-        """Delete one row."""
+        """Build the DELETE of one row."""
         where, params = self._identify(row)
         return Sql(f"DELETE FROM {quoted(self.name)} AS t WHERE {where}", params)
 
@@ -182,7 +182,7 @@ class Table:
 
 
 def _qualified(column: str) -> str:
-    """SQLite can read an unknown name in double quotes as a string, but not if it is qualified."""
+    """Return a column name with the table alias. Without it, SQLite can read an unknown quoted name as a string."""
     return f"t.{quoted(column)}"
 
 

@@ -32,7 +32,7 @@ COUNT_SECONDS: Final = 5.0
 
 
 class TablesTab:
-    """Shows the current state of a table, or an earlier state, which is read-only."""
+    """The tab that browses and edits a table. It can also show an earlier state, which is read-only."""
 
     def __init__(self, database: Database, downloads: Downloads) -> None:
         self._database, self._downloads = database, downloads
@@ -89,7 +89,7 @@ class TablesTab:
             await self.refresh()
 
     def _open(self, table: Table | None, source: Source) -> None:
-        """Keep the filters, sorting and page unless the grid must be rebuilt."""
+        """Switch to a table and a state of the database. Keep the filters, sorting and page where possible."""
         was_editable, is_same = self._is_editable, table is not None and table == self._table
         self._table, self._source, self._total = table, source, None
         if not is_same:
@@ -162,7 +162,7 @@ class TablesTab:
         self._pager.show(len(cells), self._total, has_more=has_more)
 
     async def _count(self) -> None:
-        """Count outside the lock, because a count can take much longer than a page."""
+        """Count the matching rows and show the total. The count runs outside the lock, because it can be slow."""
         table, source, filters = asked = self._table, self._source, self._filters.applied
         if table is None or self._total is not None:
             return
@@ -218,7 +218,7 @@ class TablesTab:
             await self.refresh()
 
     async def _write(self, statements: Sequence[Sql]) -> int | None:
-        """Return the number of changes, or None after showing an error."""
+        """Run statements in one transaction. Return the number of changes, or None after showing an error."""
         async with self._lock:
             return await run_or_notify(partial(self._apply, statements))
 
@@ -241,5 +241,5 @@ def _write_table(source: Source, table: Table, sql: Sql, form: str, path: Path) 
 
 
 def _row_id(table: str, key: object) -> str:
-    """Name a row for the browser. The key itself stays on the server, where no conversion can change it."""
+    """Return a row's id for the browser, as a hash. The key stays on the server, where no conversion can change it."""
     return hashlib.blake2b(ascii((table, key)).encode(), digest_size=12).hexdigest()

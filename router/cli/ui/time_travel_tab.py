@@ -22,7 +22,7 @@ from raylite.router.client.sync import Database
 
 
 class TimeTravelTab:
-    """All actions use the text field. The slider only fills it in."""
+    """The tab that compares, forks or restores the state named in its text field. The slider only fills that field."""
 
     def __init__(self, database: Database, downloads: Downloads) -> None:
         self._database, self._undo_bookmark = database, ""

@@ -9,7 +9,7 @@ from typing import Final
 from raylite.policies.query import Value
 
 SHOWN_LENGTH: Final = 2000
-"""The characters or bytes of a value that a cell shows. A longer value cannot be edited in a grid."""
+"""The maximum number of characters or bytes that a cell shows. A longer value cannot be edited in a grid."""
 INPUT_HINT: Final = "Type NULL for NULL and x'00ff' for a blob. Single quotes force text, as in 'NULL'."
 
 _BLOB: Final = re.compile(r"[xX]'((?:[0-9a-fA-F]{2})*)'")
@@ -17,7 +17,7 @@ _QUOTED: Final = re.compile(r"'((?:[^']|'')*)'")
 _INTEGER: Final = re.compile(r"-?(?:0|[1-9][0-9]{0,18})")
 _REAL: Final = re.compile(r"-?(?:(?:0|[1-9][0-9]*)(?=[.eE])(?:\.[0-9]+)?(?:[eE][-+]?[0-9]+)?|Inf)")
 _LOST_IN_EDITORS: Final = re.compile("[\0\r\ud800-\udfff]")
-"""A browser's text field would change these characters."""
+"""Matches the characters that a browser's text field would change."""
 
 
 def parse(text: str, *, is_text: bool) -> Value:
@@ -57,7 +57,7 @@ def editable_text(value: Value, *, is_text: bool) -> str | None:
 
 
 def kind_of(value: Value) -> str:
-    """Return `null`, `number`, `text` or `blob`."""
+    """Return the kind of a SQLite value: `null`, `number`, `text` or `blob`."""
     if value is None:
         return "null"
     return "text" if isinstance(value, str) else "blob" if isinstance(value, bytes) else "number"
