@@ -20,7 +20,7 @@ from raylite.policies.system import Settings
 
 
 class RayConnection:
-    """Implements `RayBackend`. The caller lets one thread at a time connect or close.
+    """This process's connection to Ray. Implements `RayBackend`. Only one thread at a time may connect or close.
 
     Attributes:
         _cluster: The name of the connected cluster. See `nodes.cluster_name`.

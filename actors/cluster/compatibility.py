@@ -20,7 +20,7 @@ from raylite.policies.versions import PROTOCOL, RELEASE
 _FORMAT: Final = "raylite {} (protocol {})"
 VERSION: Final = _FORMAT.format(RELEASE, PROTOCOL)
 UNVERSIONED: Final = "raylite 0.1.0"
-"""The release that neither announces nor checks a version."""
+"""The version string for raylite 0.1.0, which neither announces nor checks a version."""
 
 
 def check_cluster(found: str) -> None:
@@ -47,7 +47,7 @@ def node_mismatch(node: str, found: str) -> UnsupportedVersion:
 
 @cache
 def checked_task() -> Callable[[str, bytes], tuple[str, object]]:
-    """Return a task that gives its node's version and, if that is the expected one, the result of pickled work."""
+    """Return a task function that reports its node's raylite version, and runs pickled work only if that matches."""
 
     def run(expected: str, work: bytes) -> tuple[str, object]:
         importlib.import_module("raylite")

@@ -11,11 +11,11 @@ from raylite.actors.cluster import ray_private
 ray: Any = _ray  # Ray leaves parts of its API untyped
 
 _MOST_HANDLES: Final = 1024
-"""Handles that are kept. Only actors with their own process have one, so few systems reach this number."""
+"""Maximum number of cached handles. Only actors with their own process have one, so few systems reach it."""
 
 
 class HandleCache:
-    """Saves `ray.get_actor`, which may block and so needs a thread, and takes a third of a call's CPU time.
+    """Caches actor handles, because `ray.get_actor` may block, needs a thread and takes a third of a call's CPU time.
 
     A handle is returned only while Ray, which tells this process of every change, regards its actor as alive. A call
     therefore never goes to an actor that is known to have been replaced. Any thread may use the cache.
@@ -32,7 +32,7 @@ class HandleCache:
         return handle if ray_private.is_known_alive(handle) else None
 
     def put(self, actor: str, handle: Any) -> None:
-        """Keep the result of a lookup."""
+        """Cache an actor's handle."""
         if len(self._handles) >= _MOST_HANDLES:
             self._handles.clear()
         self._handles[actor] = handle

@@ -29,7 +29,7 @@ _ADVICE: Final = "Check that Ray's head node is running, then try again."
 
 
 class HeadWatch:
-    """Tells a slow request from a silent head. It sends no probe while requests are fast. Any thread may use it.
+    """Detects that Ray's head node is slow or down. It probes only after a slow request. Any thread may use it.
 
     Args:
         probe: Blocks until the head responds.
@@ -49,7 +49,7 @@ class HeadWatch:
 
     @property
     def is_slow(self) -> bool:
-        """Whether a caller that has another way should avoid the head."""
+        """Whether the head node is so slow that callers should avoid it if they can."""
         return self.silent_seconds >= limits.HEAD_SLOW_SECONDS
 
     @contextlib.contextmanager
@@ -64,7 +64,7 @@ class HeadWatch:
             timer.cancel()
 
     def suspect(self) -> None:
-        """Start a probe, unless one is waiting."""
+        """Start a probe of the head node on a thread, unless one is in progress."""
         with self._lock:
             if self._probed_at is None:
                 threading.Thread(target=self._wait, name="raylite-head", daemon=True).start()
@@ -79,7 +79,7 @@ class HeadWatch:
 
 
 def _probe() -> None:
-    """Look up a name that no actor has. Any outcome but a timeout ends the wait."""
+    """Block until the head node responds to the lookup of an unused actor name. Only a timeout is retried."""
     while ray.is_initialized():
         try:
             ray.get_actor("probe of the head", namespace=NAMESPACE)

@@ -68,7 +68,7 @@ def system_environment(job: Mapping[str, Any], needs_files: Callable[[], bool]) 
 
 
 def overrides(system: Mapping[str, Any], own: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the fields that an actor must set, if a process with the `runtime_env` `own` starts it."""
+    """Return the `runtime_env` fields that give an actor the environment `system`, if its creator's is `own`."""
     wanted = {field: empty for field, empty in _NO_FILES.items() if field in own} | dict(system)
     return {field: value for field, value in wanted.items() if own.get(field) != value}
 
@@ -88,7 +88,7 @@ def _current() -> dict[str, Any]:
 
 
 def _needs_job_files() -> bool:
-    """Ask a worker, because a driver imports from other paths than the workers of its job do."""
+    """Return whether raylite needs the job's files. A worker checks, because a driver has other import paths."""
     variables = tuple(_current().get("env_vars", {}).values())
     found = nodes.run_on_nodes([Node(nodes.own_node(), "")], partial(_uses_job_files, variables), {})
     return next(iter(found.values()), True)

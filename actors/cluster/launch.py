@@ -44,7 +44,7 @@ T = TypeVar("T")
 
 
 class RayCluster:
-    """Implements `Cluster`, which documents the methods."""
+    """Starts, stops and locates actors on Ray. Implements `Cluster`, which documents the methods."""
 
     def __init__(self, settings: Settings, call_process: Call) -> None:
         self._settings, self._call = settings, call_process
@@ -52,7 +52,7 @@ class RayCluster:
     def actor(
         self, kind: Callable[..., T], name: str, *, host: str = "", seconds: float = limits.CALL_SECONDS
     ) -> T:
-        """Return a typed proxy for an actor, or for a guest of `host`."""
+        """Return a typed proxy for an actor, or for a primary or replica that runs in `host`."""
         return remote(kind, through_host(self._call, host), name, seconds)
 
     async def start_host(
@@ -171,7 +171,7 @@ class RayCluster:
 
 
 class RayRoutingSurroundings(RaySurroundings):
-    """Implements `RoutingSurroundings`."""
+    """Gives the routing actor what it needs of a Ray cluster. Implements `RoutingSurroundings`."""
 
     async def replace_registry(self, node: str) -> None:
         """Move the registry off a node. If this process dies midway, the registry's next caller starts it."""
@@ -213,7 +213,10 @@ def start_registry(plan: RegistryPlan, call_process: Call, avoid: str = "") -> A
 
 
 def start_routing(call_process: Call, avoid: str = "", sites: Sequence[Site] = ()) -> Any:
-    """Start the routing actor, as `start_registry` starts the registry. See `on_held_nodes` for `sites`."""
+    """Return the handle of the routing actor. Start it if necessary, off the node `avoid` if there is another.
+
+    `sites` says where the followers run, if Ray does not have the system's plan yet. Blocks.
+    """
     from raylite.actors.routing.routing import Routing
 
     options = on_held_nodes(avoid=avoid, sites=sites)

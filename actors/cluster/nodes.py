@@ -50,7 +50,7 @@ ACCELERATOR_LABEL = "ray.io/accelerator-type"
 _HEAD_RESOURCE = "node:__internal_head__"
 _ACCELERATORS = ("GPU", "TPU", "neuron_cores", "HPU", "NPU")
 _PLAN_DECODER = msgspec.msgpack.Decoder(RegistryPlan)
-"""Built at import, because msgspec can crash if two threads decode a type for the first time at once."""
+"""The plan's decoder. It is built at import, because msgspec can crash if two threads first decode a type at once."""
 _plan_lock = threading.Lock()
 """Keeps the registry's threads from undoing each other's changes of the plan."""
 _PLAN = b"registry-plan"
@@ -246,7 +246,7 @@ def _task(function: Callable[..., object], **options: Any) -> Any:
 
 
 def _call(_work: object) -> None:
-    """Refuse a start by raylite 0.1.0, which calls this function by name to read and write a node's disk."""
+    """Raise `NotAllowed` for raylite 0.1.0, which calls this function by name to read and write a node's disk."""
     raise compatibility.refusal_of_unversioned()
 
 
@@ -307,7 +307,7 @@ def store_registry_members(members: Members) -> None:
 
 
 def store_sites(sites: Sequence[Site], goal: NodeGoal) -> None:
-    """Change the sites and the goal in the plan."""
+    """Update the followers' sites and the node goal in the plan that the GCS stores."""
     _change_plan(sites=tuple(sites), goal=goal)
 
 
@@ -395,7 +395,7 @@ def actors_by_node() -> dict[str, list[str]]:
 
 
 def report() -> NodeReport:
-    """Return the report of the Ray cluster that this process is connected to. Needs no raylite actor, and blocks."""
+    """Return the nodes that raylite holds in the connected Ray cluster, and why. Needs no raylite actor. Blocks."""
     plan = load_plan()
     if plan is None:
         return NodeReport()

@@ -47,7 +47,7 @@ def named(prefix: str) -> list[str]:
 
 
 def named_or_restarting(prefix: str) -> list[str]:
-    """Return the result of `named`, plus dead actors that may be restarted. Use it to find the actors to stop."""
+    """Return the names with this prefix of the actors that run or may be restarted. Use it to find those to stop."""
     return sorted({*restarter.with_recipe(prefix), *named(prefix)})
 
 

@@ -28,7 +28,7 @@ from raylite.policies.versions import PROTOCOL
 ray: Any = _ray  # Ray leaves parts of its API untyped
 
 _lookups: Final = DaemonExecutor(8, "raylite-lookup")
-"""Threads for lookups only. While Ray's head is down each lookup blocks, and must not take a thread from other work."""
+"""Threads that look up actor handles. A lookup blocks while Ray's head is down, and must not starve other work."""
 _registry_checks: Final[dict[tuple[asyncio.AbstractEventLoop, Any], asyncio.Task[bool]]] = {}
 """The checks in progress of whether a registry hangs, by event loop and handle."""
 
@@ -63,7 +63,7 @@ async def call_process(
 peers: Final = ray_peers(call_process)
 """The actors of the system in the Ray cluster that this process is connected to."""
 call: Final = peers.call
-"""Calls a method of a named actor or guest. See `Peers.call`."""
+"""Calls a method of a named actor, which may be a hosted primary or replica. See `Peers.call`."""
 
 
 def _look_up(actor: str) -> Any:
@@ -100,7 +100,10 @@ async def _unless_it_hangs(registry: Any, reply: Any) -> Any:
 
 
 def _shared_check(registry: Any) -> asyncio.Task[bool]:
-    """Return the check that all waiting calls share. It outlives them, because a replacement must not stop midway."""
+    """Return the task that checks whether the registry hangs, and start it if necessary.
+
+    All waiting calls share the task. It outlives them, because a replacement must not stop midway.
+    """
     key = asyncio.get_running_loop(), registry
     if key not in _registry_checks:
         _registry_checks[key] = asyncio.create_task(_check_registry(registry))

@@ -12,7 +12,7 @@ import sys
 
 
 async def _skip(_module: object) -> None:
-    """Replace the task. The module stays loaded, because the dashboard's page uses its routes."""
+    """Do nothing in place of the statistics task. Its module stays loaded, as the dashboard uses its routes."""
 
 
 def main() -> None:

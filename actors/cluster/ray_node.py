@@ -82,7 +82,7 @@ def joinable(address: str) -> str:
 
 
 def is_published_loopback(address: str) -> bool:
-    """Return whether `joinable` spelled this address."""
+    """Return whether an address has the loopback spelling "127.0.0.01", which `joinable` produces."""
     return address.rpartition(":")[0] == _LOOPBACK_ALIAS
 
 

@@ -116,7 +116,7 @@ def actor_death(hex_id: str) -> tuple[str, str] | None:
 
 
 def previous_death(hex_id: str) -> tuple[str, str] | None:
-    """Return the result of `actor_death` for the previous process of an actor that Ray has restarted, or None."""
+    """Return Ray's reason and message for the death of a restarted actor's previous process, or None."""
     accessor, messages = _accessor(), _module("ray.core.generated.gcs_pb2")
     raylet = _module("ray._raylet")
     record = messages.ActorTableData.FromString(accessor.get_actor_info(raylet.ActorID.from_hex(hex_id)))

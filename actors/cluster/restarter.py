@@ -209,7 +209,7 @@ class Restarter:
                 one.alive_at = now
 
     def _count_failure(self, name: str, *, is_first: bool) -> float:
-        """Return the delay of the actor's restart."""
+        """Count a failure of an actor, and return the delay of its restart in seconds."""
         earlier = 0 if is_first else self._failures.get(name, 0)
         self._failures[name] = earlier + 1
         return BACKOFF.delay(earlier - 1, machine.here.random()) if earlier else 0.0
@@ -238,7 +238,10 @@ class Restarter:
             self._report(name, cause, message)
 
     def _start(self, name: str, recipe: bytes) -> Any:
-        """Give up a recipe that does not work here, such as a gateway's on a node without its packages."""
+        """Start an actor from its pickled recipe, and return its handle or None.
+
+        A recipe that does not work here, such as a gateway's on a node without its packages, is logged and given up.
+        """
         try:
             return start(cast("Recipe", cloudpickle.loads(recipe)), self._actors)
         except RayError:

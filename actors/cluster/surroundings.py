@@ -28,20 +28,20 @@ def ray_peers(call_process: Call) -> Peers:
 
 
 def _is_lookup_slow(actor: str) -> bool:
-    """Return whether to avoid the first call of this actor, which needs Ray's head."""
+    """Return whether this actor's lookup would wait for a slow head node, while the routing actor needs no lookup."""
     cache = handle_cache.cache
     return head.watch.is_slow and cache.get(actor) is None and cache.get(ROUTING) is not None
 
 
 class RaySurroundings:
-    """Implements `Surroundings`. An instance is pickled as an argument of its actor."""
+    """Gives an actor access to Ray and its own process. Implements `Surroundings`, and is pickled with the actor."""
 
     def __init__(self, call_process: Call) -> None:
         self._call_process = call_process
 
     @cached_property
     def peers(self) -> Peers:
-        """The other actors. They are created in the actor's process."""
+        """The object through which this actor calls the others. It is created in the actor's process."""
         return ray_peers(self._call_process)
 
     def host(self) -> str:

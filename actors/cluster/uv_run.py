@@ -19,7 +19,7 @@ _open_blocks: Final[list[None]] = []
 
 @contextmanager
 def unneeded() -> Generator[None]:
-    """Declare that connections made inside the block need no copy. The environment stays unchanged for children."""
+    """Keep `ray.init` inside the block from copying the `uv run` environment. Child processes are not affected."""
     _open_blocks.append(None)
     try:
         yield

@@ -216,7 +216,7 @@ class LocalSystem:
     async def call_process(
         self, actor: str, method: str, *arguments: object, seconds: float = limits.CALL_SECONDS
     ) -> Any:
-        """Call a method of an actor that is not a guest, from any event loop. Implements `Call`."""
+        """Call a method of an actor that does not run in a host, from any event loop. Implements `Call`."""
         work = self._invoke(actor, method, arguments)
         try:
             async with asyncio.timeout(seconds):

@@ -100,10 +100,10 @@ class RegistryMethods(Protocol):
         """Return up to `limit` databases whose names match a GLOB pattern and sort after `after`."""
 
     async def locate(self, actor: str, /) -> str:
-        """Return the host of a primary or replica, or "" if it is not a guest."""
+        """Return the host of a primary or replica, or "" if it is not hosted."""
 
     async def locate_all(self, actors: Sequence[str], /) -> list[str]:
-        """Return the result of `locate` for each actor."""
+        """Return the host of each primary or replica, or "" for one that is not hosted."""
 
     async def overview(self) -> Overview:
         """Return the actors that should run, and how many nodes may be lost."""
@@ -164,7 +164,7 @@ class RegistryMethods(Protocol):
         """Let raylite use a drained node again."""
 
     async def take_nodes(self) -> list[str]:
-        """Take all the nodes that raylite can use. Return the new followers."""
+        """Start followers on all nodes that add fault tolerance or cover a region. Return the new followers."""
 
     async def crowded(self) -> dict[str, tuple[str, ...]]:
         """Return by database name the followers that should move to less used nodes."""

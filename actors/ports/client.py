@@ -24,7 +24,7 @@ class Backend(Protocol):
 
     @property
     def peers(self) -> Peers:
-        """The actors of the system."""
+        """The object through which the client finds and calls the system's actors."""
 
     @property
     def is_connected(self) -> bool:
@@ -146,7 +146,7 @@ class ReadTally(Protocol):
     """Counts a client's in-process reads of one replica."""
 
     def take(self) -> ReadCounts:
-        """Return the counts since the previous call."""
+        """Return the counts of in-process reads since the previous call."""
 
 
 class ReplicaReader(Protocol):

@@ -49,12 +49,12 @@ class Cluster(Protocol):
     """Starts and stops actors by name. Every method has a deadline, and raises an `Error` if it fails."""
 
     def actor(self, kind: Callable[..., T], name: str, *, host: str = "", seconds: float = ...) -> T:
-        """Return a typed stand-in for an actor, or for a guest of `host`. See `rpc.remote`."""
+        """Return a typed proxy for an actor, or for a primary or replica that runs in `host`. See `rpc.remote`."""
 
     async def start_host(
         self, name: str, region: str, node: str = "", avoid: str = "", *, strictly: bool = False
     ) -> None:
-        """Start a host on `node` if that node is alive, and otherwise as `start_primary` does."""
+        """Start a host on `node` if that node is alive, and otherwise in its region. See `start_primary`."""
 
     async def hosts(self) -> Sequence[str]:
         """Return the names of all hosts, including those that await a restart."""
@@ -74,7 +74,7 @@ class Cluster(Protocol):
     async def start_replica(
         self, entry: DatabaseEntry, region: str, avoid: str = "", *, strictly: bool = False
     ) -> None:
-        """Start a replica, as `start_primary` does."""
+        """Start a database's dedicated replica in a region, unless it is running. See `start_primary`."""
 
     async def kill(self, actor: str) -> None:
         """Kill the named actor permanently, if it exists, and free its name."""
@@ -127,7 +127,7 @@ class Surroundings(Protocol):
 
     @property
     def peers(self) -> Peers:
-        """The other actors."""
+        """The object through which this actor finds and calls the others."""
 
     def host(self) -> str:
         """Return the address at which other nodes reach this node."""
@@ -145,7 +145,7 @@ class Surroundings(Protocol):
         """Terminate this actor without a restart."""
 
     def exit(self) -> None:
-        """Carry out `leave`. Must be called inside an actor method."""
+        """Terminate this actor now, as `leave` has requested. Must be called inside an actor method."""
 
     def crash(self, error: BaseException) -> None:
         """End the actor after a fault, and have it restarted.
@@ -159,7 +159,7 @@ class RoutingSurroundings(Protocol):
 
     @property
     def peers(self) -> Peers:
-        """The other actors."""
+        """The object through which this actor finds and calls the others."""
 
     async def replace_registry(self, node: str) -> None:
         """If the registry runs on this node, kill it and start another elsewhere. Raises `Unreachable`."""

@@ -11,7 +11,7 @@ from raylite.policies.catalogue import DatabaseEntry, DatabasePage
 from raylite.policies.system import REGISTRY
 
 PAGE_ENTRIES: Final = 500
-"""Databases that one call fetches, so that a long list does not stall the registry."""
+"""Number of databases that one call fetches, so that a long list does not stall the registry."""
 
 
 async def list_databases(
@@ -31,7 +31,7 @@ async def fetch_page(
     awake: bool = False,
     seconds: float = limits.CALL_SECONDS,
 ) -> DatabasePage:
-    """Return the result of `Registry.page`, with as many calls as the limit needs.
+    """Return up to `limit` matching databases, sorted by name, in as many calls of `Registry.page` as needed.
 
     Each call may take `seconds`. The result is not a snapshot: a database that is created or deleted meanwhile
     may or may not be in it.

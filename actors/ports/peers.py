@@ -27,7 +27,7 @@ _BATCH_SECONDS: Final = 0.1
 
 
 class Peers:
-    """The actors of a system, as one client or actor sees them. A guest is called through its host.
+    """Finds and calls a system's actors by name. A hosted primary or replica is called through its host.
 
     Args:
         call_process: The cluster's call of an actor that has a process of its own.
@@ -45,7 +45,7 @@ class Peers:
     async def call(
         self, actor: str, method: str, /, *arguments: object, seconds: float = limits.CALL_SECONDS
     ) -> Any:
-        """Call any actor or guest. Ask the registry only if a primary or replica is not where it was last."""
+        """Call a method of any actor, hosted or not. Ask the registry only if a primary or replica has moved."""
         cached = self.host_of(actor)
         try:
             return await through_host(self.call_process, cached)(actor, method, *arguments, seconds=seconds)

@@ -331,12 +331,12 @@ class Registry:
         return DatabasePage(tuple(entries), await self._catalogue.count(pattern, awake=awake))
 
     async def locate(self, actor: str) -> str:
-        """Return the host of a primary or replica, or "" if it is not a guest. This needs no quorum."""
+        """Return the host of a primary or replica, or "" if it is not hosted. This needs no quorum."""
         await self._wait_until_open()
         return self._awake.host_of(actor)
 
     async def locate_all(self, actors: Sequence[str]) -> list[str]:
-        """As `locate`, for several actors."""
+        """Return the host of each primary or replica, or "" for one that is not hosted."""
         await self._wait_until_open()
         return [self._awake.host_of(actor) for actor in actors]
 
@@ -478,7 +478,7 @@ class Registry:
         return entry
 
     async def open_replica(self, name: str, region: str) -> None:
-        """Start a replica that waits for the first session read in its region. Do nothing for any other."""
+        """Start a database's on-demand replica in a region, for its first session read. Do nothing if there is none."""
         await self.ready()
         if (entry := self._databases.active(name)) and region in entry.on_demand:
             async with self._databases.locked(name):
@@ -601,18 +601,18 @@ class Registry:
     # Failure reports
 
     async def report_missing(self, name: str) -> bool:
-        """Take a report that a database's primary is unreachable. Return whether the primary was replaced."""
+        """Handle a report that a database's primary is unreachable. Return whether the primary was replaced."""
         await self._wait_until_open()
         return await self._reports.primary_missing(name)
 
     async def report_silent(self, database_ids: Sequence[str]) -> tuple[str, ...]:
-        """Take a follower's report of silent primaries. Return the ids that belong to no database."""
+        """Handle a follower's report of silent primaries. Return the ids that belong to no database."""
         if not self._is_open:
             raise Unreachable("the registry", "the catalogue of databases is not open yet")
         return await self._reports.primaries_silent([one for one in database_ids if one != self._id])
 
     async def report_lost(self, replica: str) -> bool:
-        """Take a report that a replica has long been silent. Return whether the replica was replaced."""
+        """Handle a report that a replica has long been silent. Return whether the replica was replaced."""
         await self._wait_until_open()
         return await self._reports.replica_lost(replica)
 
@@ -661,7 +661,7 @@ class Registry:
         return tuple(one for one, former in zip(database_ids, found, strict=True) if former is True)
 
     async def take_nodes(self) -> list[str]:
-        """Take all the nodes that fault tolerance and the regions can use. Return the new followers."""
+        """Start followers on all nodes that add fault tolerance or cover a region. Return the new followers."""
         await self.ready()
         return await self._surveyor.take_nodes()
 

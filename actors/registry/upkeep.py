@@ -47,7 +47,10 @@ class PeriodicChecks:
         self._removal_due.set()
 
     async def survey(self) -> None:
-        """Keep the followers running, even without a quorum. Once open, also watch routing and new regions."""
+        """Keep the followers running until cancelled, even without a quorum.
+
+        Once the catalogue is open, also check the routing actor and add replicas in new regions.
+        """
         served: set[str] = set()
         extending: asyncio.Task[None] | None = None
         checking: asyncio.Task[None] | None = None

@@ -1,6 +1,6 @@
 """Finds out, on behalf of all clients, which primaries and replicas are alive and how far each replica lags.
 
-A dedicated actor is asked for its status. Guests are never asked: their host reports the bookmarks that have changed.
+A dedicated actor is asked for its status. A hosted one is never asked: its host reports the bookmarks that changed.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class _Host:
 
 
 class HealthWatch:
-    """Polls hosts and dedicated actors. A round of a host costs time only for its changed and lagging guests.
+    """Polls hosts and dedicated actors for health. A host's poll costs time only for its changed or lagging guests.
 
     Args:
         peers: Calls the actors.
@@ -170,7 +170,7 @@ class HealthWatch:
                     host.to_check[actor] = None
 
     def _saw_primary(self, database: _Database, bookmark: str, now: float) -> None:
-        """Note the primary's bookmark. A hosted replica that stops following reports nothing, so mark it here."""
+        """Record the primary's bookmark, and schedule a check of its hosted replicas, which are silent if stalled."""
         if bookmark:
             database.trail.record(bookmark, now)
             for replica in database.route.replicas:
@@ -201,7 +201,7 @@ class HealthWatch:
                 await asyncio.sleep(limits.HEALTH_PAUSE_SECONDS * copies)
 
     async def _poll_dedicated(self, name: str) -> None:
-        """Ask the primary first, so that a replica that is not behind shows at least the primary's bookmark."""
+        """Poll a database's dedicated actors. The primary goes first, so that a current replica shows no lag."""
         if name not in self._dedicated:
             return
         route, loop = self._dedicated[name].route, asyncio.get_running_loop()
@@ -228,7 +228,7 @@ class HealthWatch:
             await self._peers.report_lost(actor)
 
     def _current(self, route: RouteEntry, copy: Placement) -> _Database | None:
-        """Return the route's database, or None if the copy was moved or removed while it was being asked."""
+        """Return the route's database, or None if the primary or replica moved or was removed during the poll."""
         found = self._databases.get(route.name)
         is_same = found and found.route.database_id == route.database_id and copy in copies_of(found.route)
         return found if is_same else None

@@ -40,7 +40,7 @@ class Routing:
         return "routing"
 
     async def publish(self, table: RoutingTable) -> None:
-        """Apply a table from the registry. Ignore an older table, and a change to a version that is not current."""
+        """Apply a routing table from the registry. Ignore an older table, and a delta based on another version."""
         if table.version <= self._version or table.since not in (0, self._version):
             return
         if not self._version:

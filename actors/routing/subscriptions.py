@@ -19,7 +19,7 @@ EXPIRY_SECONDS: Final = 3 * limits.ROUTE_POLL_SECONDS
 
 
 class Subscription:
-    """One client's databases. Dictionaries serve as ordered sets.
+    """The databases whose route changes one client receives. Dictionaries serve as ordered sets.
 
     Attributes:
         names: The databases that the client uses.
@@ -50,7 +50,7 @@ class Subscription:
                 await self.due.wait()
 
     def take(self, acknowledged: int) -> list[str]:
-        """Begin the next response, and return the names that belong in it."""
+        """Advance the version, and return the databases to report: the changed ones, and those of a lost response."""
         if acknowledged != self.version:  # the client did not receive the last response
             self.pending |= {name: None for name in self._sent if name in self.names}
             self.needs_policy = True
@@ -99,7 +99,7 @@ class Subscriptions:
                 one.due.set()
 
     def notify_all(self, *, policy: bool = False, routes: bool = False) -> None:
-        """Wake every client. The arguments say what it must receive again."""
+        """Wake every client's poll. `policy` resends the routing policy, and `routes` resends all of its routes."""
         for one in self._by_id.values():
             one.needs_policy |= policy
             if routes:

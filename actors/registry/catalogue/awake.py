@@ -16,7 +16,7 @@ class AwakeDatabases:
     Attributes:
         by_name: The entries.
         dedicated: The names of the active databases that have their own actors.
-        hosted: The number of databases whose primaries are guests.
+        hosted: The number of databases whose primaries run in hosts.
     """
 
     def __init__(self) -> None:
@@ -28,7 +28,7 @@ class AwakeDatabases:
         self._reserved: dict[str, str] = {}
 
     def put(self, name: str, entry: DatabaseEntry | None) -> None:
-        """Record what the catalogue holds under a name."""
+        """Mirror the catalogue's entry for a name. None, or a hibernating entry, removes the name."""
         if (before := self.by_name.pop(name, None)) is not None:
             del self._names_by_id[before.database_id]
             self.dedicated.pop(name, None)
@@ -48,7 +48,7 @@ class AwakeDatabases:
         return self.by_name.get(self._names_by_id.get(database_id, ""))
 
     def host_of(self, actor: str) -> str:
-        """Return the host of a primary or replica, or "" if it is not a guest."""
+        """Return the host of a primary or replica, or "" if it is not hosted."""
         entry = self.by_name.get(database_of(actor))
         return entry.hosts.get(actor, "") if entry else ""
 

@@ -28,14 +28,14 @@ _SELECT_ENTRIES = (
     " LEFT JOIN forks USING (id) LEFT JOIN rebuilt USING (id)"
 )
 _AWAKE = "state IN ('active', 'recovering')"
-"""The condition of the partial index `awake`."""
+"""The SQL condition that selects awake databases. It matches the partial index `awake`."""
 _SET_NO_LOG = f"members = NULL, hosts = '{{}}', state = iif({_AWAKE}, 'recovering', 'creating')"
 
 RunQuery = Callable[[Query], Awaitable[Answer | Failure]]
 
 
 class Tombstone(msgspec.Struct, frozen=True):
-    """A tombstone. `members` is None if they are unknown, and `deleted_us` is Unix time in microseconds."""
+    """The record of a deleted database. `members` is None if unknown. `deleted_us` is Unix time in microseconds."""
 
     database_id: str
     members: Members | None
@@ -43,7 +43,7 @@ class Tombstone(msgspec.Struct, frozen=True):
 
 
 class DeletedDatabase(msgspec.Struct, frozen=True):
-    """A deleted database. Each field before `tombstone_ids` is a column of both `databases` and `former`."""
+    """What undelete needs of a deleted database. Each field but the last is a column of `databases` and `former`."""
 
     name: str
     region: str
@@ -193,7 +193,7 @@ class Catalogue:
         return count
 
     async def with_members(self, followers: Collection[str], after: str, limit: int) -> list[DatabaseEntry]:
-        """As `page`, for the databases in which one of the followers is a member."""
+        """Return one page of the databases in which one of the followers is a member, sorted by name."""
         condition, values = _member_condition(followers)
         select = f"{_SELECT_ENTRIES} WHERE name > ? AND ({condition}) ORDER BY name LIMIT ?"
         return [_decode_entry(row) for row in await self.run(select, after, *values, limit)]
@@ -283,7 +283,7 @@ class Catalogue:
         )
 
     async def was_rebuilt_for(self, system_id: str) -> bool:
-        """Return whether `rebuild` has run for this system."""
+        """Return whether the recovery points of all databases have been recorded for this system."""
         return bool(await self.run("SELECT id FROM systems WHERE id = ?", system_id))
 
     async def rebuild(self, system_id: str, rebuilt: Mapping[str, Rebuilt]) -> None:
@@ -300,7 +300,7 @@ class Catalogue:
         )
 
     async def rebuild_one(self, database_id: str, rebuilt: Rebuilt) -> None:
-        """As `rebuild`, for one database."""
+        """Record one database's recovery point and remove its members, in one transaction."""
         insert = "INSERT OR REPLACE INTO rebuilt (id, rebuilt) VALUES (?, ?)"
         await self._run_all(
             Statement(f"UPDATE databases SET {_SET_NO_LOG} WHERE id = ?", (database_id,)),

@@ -23,7 +23,7 @@ _LOCK_SECONDS: Final = 2 * limits.START_SECONDS
 
 
 class Databases:
-    """The desired state of the cluster.
+    """The catalogue's databases, with a lock for each name and an in-memory copy of the awake ones.
 
     Invariant: a task holds a name's lock while it changes that database or starts or stops its actors, and it holds no
     other lock of this class.

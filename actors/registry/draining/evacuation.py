@@ -40,7 +40,7 @@ _PROCESSES_AT_ONCE: Final = 2 * limits.REPAIR_WAKES_PER_NODE
 
 
 class Evacuation:
-    """Runs one task for each actor that must move. A task that fails is started again by the next `advance`.
+    """Moves actors off draining nodes, with one task for each actor. The next `advance` retries a failed move.
 
     The routing actor moves first, because it then replaces the registry. The registry is next: without it, nothing
     could fail over when the node ends. Primaries and hosts follow, then replicas, and gateways last.
@@ -93,7 +93,7 @@ class Evacuation:
         self._is_uploading = False
 
     def advance(self, actors: Mapping[str, str], moved: Callable[[], None]) -> None:
-        """Start the moves that are next. `actors` maps those that must move to their nodes."""
+        """Start the next stage of moves. `actors` maps each actor that must move to its current node."""
         self.problems = {actor: why for actor, why in self.problems.items() if actor in actors}
         # A move that has failed does not hold up the later ones.
         stage = min((_move_order(actor) for actor in actors if actor not in self.problems), default=0)

@@ -25,14 +25,14 @@ from raylite.policies.system import REGISTRY, REGISTRY_DATABASE, primary_name
 _DATABASES_AT_ONCE: Final = 64
 _PAGE_DATABASES: Final = 8 * _DATABASES_AT_ONCE
 _REPLACE_SECONDS: Final = 3 * limits.CALL_SECONDS
-"""Time that one replacement holds its turn. The primary continues a slower one, and the next pass asks again."""
+"""Time to wait for one follower's replacement. The primary continues a slower one, and the next pass asks again."""
 _YIELD_SECONDS: Final = 10.0
 """Time that a pass waits for primaries to move. The download of a large database must not hold up the others."""
 _HIBERNATION_ATTEMPTS: Final = 10
 
 
 class Retirement:
-    """Replaces followers with the primaries' own membership changes. The catalogue shows which databases are left.
+    """Has each database's primary replace the followers on draining nodes. The catalogue shows what is left to do.
 
     Attributes:
         problem: Why the last pass did not finish, or "".
@@ -69,7 +69,10 @@ class Retirement:
             self.problem = ""
 
     async def run(self, is_quiet: asyncio.Event) -> None:
-        """Make a pass after each call of `replace`, until cancelled. A pass first waits a while for `is_quiet`."""
+        """Replace followers in all databases after each call of `replace`, until cancelled.
+
+        Each pass first waits a limited time for the event, which is set while no critical move runs.
+        """
         while True:
             await self._due.wait()
             with contextlib.suppress(TimeoutError):

@@ -50,7 +50,7 @@ def _retry_problem(error: Error) -> str:
 
 
 class DatabaseRebuilder:
-    """The registry's part in a recovery.
+    """Rebuilds databases that have lost their quorum from cold storage, and records their recovery points.
 
     `rebuilt` is the catalogue's own recovery point, or None if the system was never rebuilt.
 
@@ -83,7 +83,7 @@ class DatabaseRebuilder:
         self.problem = ""
 
     async def _record_points(self, system_id: str) -> None:
-        """Make one attempt. Results are kept for the next, because each database takes about a second."""
+        """Read and record the recovery points of all databases. A retry reuses them, as each takes about a second."""
         entries, slots = await self._catalogue.all(), asyncio.Semaphore(limits.RECONCILED_AT_ONCE)
 
         async def read_point(entry: DatabaseEntry) -> None:
@@ -175,7 +175,7 @@ class DatabaseRebuilder:
             )
 
     async def _drop_stale_rescue(self, database_id: str, log: m.LogStatus) -> None:
-        """Drop the entries that a failed attempt rescued if this log is longer. The database has advanced since."""
+        """Drop the entries that a failed recovery rescued, if this log shows that the database has advanced since."""
 
         def drop() -> None:
             rescue = RescueStore(self._open_archive(database_id).store, database_id)
@@ -207,7 +207,10 @@ class DatabaseRebuilder:
             return Rebuilt("", 0, problem=error.summary)
 
     def _recovery_point(self, entry: DatabaseEntry) -> Rebuilt:
-        """As `plan_recovery`. Raise `Corrupt` for a fork without an archive, which predates its catalogue entry."""
+        """Read a database's recovery point from cold storage.
+
+        Raise `Corrupt` for a fork without an archive, because a fork's archive is written before its catalogue entry.
+        """
         found = plan_recovery(self._archive_with_rescue(entry.database_id))
         if entry.fork is not None and found.bookmark == str(origin(entry.database_id)):
             raise Corrupt(

@@ -27,7 +27,7 @@ Clock = Callable[[], float]
 
 
 class _ScanRetry(msgspec.Struct, frozen=True):
-    """When a node whose scan failed is scanned again, and the pause that led to that time."""
+    """The time at which a node's failed disk scan is retried, and the length of the current backoff."""
 
     due: float
     seconds: float
@@ -114,26 +114,26 @@ class NodeSurveyor:
         )
 
     async def available_sites(self, *, cached: bool = False) -> tuple[Site, ...]:
-        """Return the present sites that may become members of a database: those that are not being drained."""
+        """Return the sites of the followers that may join a database: those on live nodes that are not draining."""
         present = await self.present_sites(cached=cached)
         draining = self.draining
         return tuple(site for site in present if site.node not in draining)
 
     async def take_nodes(self) -> list[str]:
-        """Take all the nodes that fault tolerance and the regions can use. Return the new followers, or raise."""
+        """Start followers on all nodes that add fault tolerance or cover a region. Return the new ones, or raise."""
         before = {site.follower for site in await self.present_sites()}
         await self._grow(FULL_GROWTH)
         return [site.follower for site in await self.available_sites() if site.follower not in before]
 
     async def add_node(self) -> None:
-        """Take one more node if there is one, so that its follower can replace another. Raises an `Error`."""
+        """Start a follower on one more node, if any is unused, to replace another follower. Raises an `Error`."""
         if self._unused_nodes():
             held = {site.node for site in self.sites if site.node in self._live}
             count = sum(self._live[node].suitability < Suitability.EXCLUDED for node in held)
             await self._grow(Growth(count=count + 1))
 
     async def cover_regions(self, regions: Collection[str]) -> None:
-        """Take a node in each of these regions in which raylite has none, if it can. Never raises."""
+        """Start a follower in each of these regions in which raylite has no node yet, if possible. Never raises."""
         with contextlib.suppress(Error):  # the caller then uses the nearest region
             if missing := {*regions} - {"", *await self.regions(cached=True)}:
                 await self._refresh(cached=False)
@@ -182,7 +182,7 @@ class NodeSurveyor:
         return {site.node: site.node in draining for site in self.sites if site.node in self._live}
 
     def _unscanned_nodes(self, now: float) -> list[str]:
-        """Return the nodes that are new, or are due another attempt."""
+        """Return the ids of the nodes whose disks need a scan: new nodes, and those whose retry is due."""
         waiting = {node for node, retry in self._retries.items() if now < retry.due}
         unscanned = (node for node in self._live.values() if node.id not in self._scanned)
         return [node.id for node in unscanned if not node.draining and node.id not in waiting]

@@ -23,19 +23,19 @@ from raylite.policies.quorum import Members
 from raylite.policies.system import database_of, primary_name
 
 EVICTION_IDLE_SECONDS: Final = 0.25
-"""Idle time below which a guest is not evicted. The client that woke it may still be connecting."""
+"""Minimum idle time before a host evicts a primary or replica. The client that woke it may still be connecting."""
 _CLOSING_PER_HOST: Final = 64
 """Maximum number of one host's guests that are being closed or are queued for it."""
 _CLOSING_AT_ONCE: Final = 8
 """Guests of one host that upload and close at a time."""
 _RETRY_SECONDS: Final = 2.0
-"""Time before a guest that could not be closed is tried again. Other guests get their turn meanwhile."""
+"""Time before another attempt to close a hosted primary or replica. The host's other guests are tried meanwhile."""
 _REPLICATED_RETRY_SECONDS: Final = 30.0
 """The longest retry delay for a database with replicas. Its primary can be idle for days while a replica is in use."""
 
 
 class Hibernation:
-    """Stops the actors and guests of idle databases.
+    """Stops the primaries and replicas of idle databases, whether dedicated or hosted.
 
     Attributes:
         seconds: The idle time after which a database hibernates, or 0 if only a full host hibernates databases.
@@ -170,7 +170,7 @@ class Hibernation:
 async def quiesce(
     cluster: Cluster, entry: DatabaseEntry, idle_seconds: float, *, compacts: bool
 ) -> Members | None:
-    """Call `Primary.quiesce` on a database's primary."""
+    """Quiesce a database's primary if it has been idle this long. Return its members, or None if it refuses."""
     seconds = limits.QUIESCE_SECONDS + limits.CALL_SECONDS
     primary = cluster.actor(Primary, primary_name(entry.name), host=entry.host, seconds=seconds)
     return await primary.quiesce(entry.database_id, idle_seconds, compacts)

@@ -17,7 +17,7 @@ _WAIT_SECONDS: Final = 0.8 * limits.CALL_SECONDS
 _CHECK_SECONDS: Final = 0.05
 """Interval at which a caller checks whether a dedicated primary has had its turn to start."""
 _WAKES_AT_ONCE: Final = 64
-"""Wakes that use the catalogue and the hosts at a time. One group commit holds that many writes."""
+"""Maximum number of wakes that use the catalogue and the hosts at once. One group commit holds that many writes."""
 _MAX_WAITING_WAKES: Final = 10_000
 
 WakeOutcome = asyncio.Future[DatabaseEntry | Error]

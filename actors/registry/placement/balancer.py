@@ -31,7 +31,7 @@ _SAMPLED_AT_ONCE: Final = 16
 
 
 class Balancer:
-    """Moves one database at a time: first those that are not where they are pinned, then the busiest."""
+    """Moves databases between hosts and dedicated actors, one at a time: first misplaced ones, then the busiest."""
 
     def __init__(
         self,
@@ -51,7 +51,7 @@ class Balancer:
         self._due = asyncio.Event()
 
     def check_placement(self, name: str) -> None:
-        """Move a database soon if it is not where its placement says."""
+        """Schedule a check that moves a database if it does not run as its `PlacementMode` requires."""
         self._to_check[name] = None
         self._due.set()
 

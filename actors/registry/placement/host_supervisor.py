@@ -31,11 +31,11 @@ REPORT_SECONDS: Final = 1.0
 _PROBE_SECONDS: Final = 0.25
 """Interval of further polls while a report is overdue. Ray takes up to 2 s to fail a call to a dead process."""
 _OVERDUE_SECONDS: Final = 1.0
-"""Delay of a report after which the host gets no new guests."""
+"""Time by which a host's report may be late before the host gets no new guests."""
 _SILENT_SECONDS: Final = 3.0
-"""Further delay after which the host may have failed. It then gets one poll a second, because polls add to its load."""
+"""Time after which a host with an overdue report may have failed. Polls add load, so they then slow to one a second."""
 _ASSIGN_SECONDS: Final = 1.0
-"""Time that a change waits for a host. A slower host applies the change later."""
+"""Time to wait for a host to start or stop its guests as assigned. A slower host applies the change later."""
 _CUT_OFF_SECONDS: Final = 5.0
 """Time for which a host must miss a quorum of reachable followers before it moves to another node."""
 _RELOCATION_SECONDS: Final = 30.0
@@ -65,7 +65,7 @@ class HostContext:
 
 
 class HostSupervisor:
-    """Supervises one host. Guests are never supervised singly: an idle guest has no lease, and is not dead.
+    """Keeps one host running. Its guests are not supervised singly, because an idle one has no lease but is alive.
 
     Attributes:
         node: The node on which the host runs or should start, or "".
@@ -124,7 +124,7 @@ class HostSupervisor:
     # Assignments
 
     async def assign(self, start: tuple[GuestConfig, ...] = (), stop: tuple[str, ...] = ()) -> None:
-        """Send a committed change. Never raises: a host that misses the change gets a complete list."""
+        """Tell the host to start and stop guests. Never raises: a host that misses this gets its complete list."""
         change, done = Assignments(self._context.versions.next_version(), start, stop), asyncio.Event()
 
         async def send() -> None:
@@ -167,13 +167,13 @@ class HostSupervisor:
     # Supervision
 
     async def refresh(self) -> None:
-        """Fetch a report now. Never raises."""
+        """Fetch and handle the host's report now. Never raises."""
         with contextlib.suppress(Error):
             host = self._cluster.actor(Host, self.name, seconds=limits.REGISTRY_SECONDS)
             self._handle_report(await host.report(0.0, self._context.unclosable_guests(self.name)))
 
     async def locate(self) -> None:
-        """Ask Ray where the host runs. Raises an `Error`."""
+        """Update `node` from Ray's record of the host. Raises an `Error`."""
         self.node = (await self._cluster.whereabouts(self.name)).node or self.node
 
     async def replace(self, *, elsewhere: bool = False) -> None:

@@ -31,11 +31,11 @@ from raylite.policies.placement.hosts import (
 from raylite.policies.system import Node, Settings, database_of, primary_name
 
 _SLOT_WAIT_SECONDS: Final = 3.0
-"""Time that a guest waits for an eviction from full hosts."""
+"""Time that a primary or replica waits for a slot while all hosts are full."""
 _EVICTION_SECONDS: Final = 0.1
-"""Interval at which full hosts are asked for idle guests while a guest waits."""
+"""Interval at which full hosts are asked for idle guests to evict, while a primary or replica waits for a slot."""
 _REMEMBERED_GUESTS: Final = 65_536
-"""Closed guests whose nodes are remembered. Any other guest may have to restore its file from cold storage."""
+"""Number of closed hosted actors whose last node is remembered. Others may have to restore from cold storage."""
 
 
 class Hosts:
@@ -106,9 +106,9 @@ class Hosts:
 
     @contextlib.asynccontextmanager
     async def reserve_slot(self, actor: str, region: str, node: str = "") -> AsyncGenerator[str]:
-        """Reserve a slot for a guest, preferably on `node`, and yield its host. Commit the placement in the block.
+        """Reserve a host's slot for an actor, preferably on `node`. Yield the host; commit the placement in the block.
 
-        Without a `node`, the guest's last node is preferred.
+        Without a `node`, the node on which the actor last ran is preferred.
 
         Raises:
             Overloaded: The region's hosts are full of databases that are in use.

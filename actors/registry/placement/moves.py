@@ -36,7 +36,7 @@ _EVACUATED_AT_ONCE: Final = 16
 
 
 class Moves:
-    """Carries out moves. Each method raises an `Error` if it fails, and the reconciler then cleans up."""
+    """Moves a database's actors between processes. If a method raises an `Error`, the reconciler cleans up."""
 
     def __init__(self, databases: Databases, reconciler: Reconciler, hosts: Hosts, cluster: Cluster) -> None:
         self._databases, self._reconciler, self._hosts, self._cluster = databases, reconciler, hosts, cluster
@@ -77,7 +77,7 @@ class Moves:
             return True
 
     async def retire(self, host: HostSupervisor, stuck: tuple[str, ...]) -> None:
-        """Pin the databases of stuck guests to dedicated actors, move the other guests, and replace the host."""
+        """Replace a host that cannot stop some guests. First make their databases dedicated, and move the rest."""
         for name in dict.fromkeys(map(database_of, stuck)):
             with contextlib.suppress(DatabaseNotFound):
                 await self._isolate(name, stuck)
@@ -122,7 +122,7 @@ class Moves:
         await self._cluster.actor(Service, actor, seconds=limits.START_SECONDS).up()
 
     async def next_node(self, actor: str, source: HostSupervisor) -> str:
-        """Return the node of a host that has a slot for a guest of `source`. Start such a host if necessary."""
+        """Return the node of a host with a free slot for an actor that leaves `source`. Start a host if necessary."""
         async with (
             self._databases.locked(database_of(actor)),
             self._hosts.reserve_slot(actor, source.region) as host,
@@ -130,7 +130,7 @@ class Moves:
             return self._hosts[host].node
 
     async def evacuate(self, actor: str, source: HostSupervisor, node: str, seconds: float = 0.0) -> None:
-        """Move a guest out of a retiring host, preferably to `node`. See `_drain_within` for `seconds`."""
+        """Move a primary or replica out of a retiring host, preferably to `node`. A primary has `seconds` to drain."""
         name = database_of(actor)
         async with self._databases.locked(name):
             entry = self._databases.active(name)

@@ -48,7 +48,7 @@ class ActorInstance:
 
 
 class Reconciler:
-    """Starts and stops actors and guests until they are those of the catalogue.
+    """Starts and stops primaries and replicas, dedicated or hosted, until they match the catalogue.
 
     Invariant: every primary or replica that may be running has an `ActorInstance`, unless its host is due a complete
     list. A stale actor therefore stops before another database takes its name.
@@ -86,7 +86,7 @@ class Reconciler:
         )
 
     async def adopt(self) -> None:
-        """Take over from an earlier registry, which may have died at any step."""
+        """Record and reconcile the actors left by an earlier registry, which may have died at any step."""
         running = dict.fromkeys(await self._cluster.copies())
         await self._hosts.adopt()  # each host gets a complete list
         for name, entry in self._awake.by_name.items():
@@ -116,7 +116,10 @@ class Reconciler:
         )
 
     def is_adopted(self, entry: DatabaseEntry) -> bool:
-        """Return False while this registry's first complete list of guests may still restart the hosted primary."""
+        """Return whether a database is dedicated, or its host has applied a complete list from this registry.
+
+        Until then, that list may still restart the hosted primary.
+        """
         return not entry.host or self._hosts[entry.host].is_adopted
 
     def schedule(self, name: str) -> None:
@@ -174,7 +177,7 @@ class Reconciler:
             raise
 
     async def ensure_log(self, entry: DatabaseEntry) -> DatabaseEntry:
-        """Give a database followers and a log, unless it has them."""
+        """Give a database followers and a log, unless it has them. Return its current entry."""
         if entry.members is None:
             await self._rebuilding.write_log_base(entry)
             entry = await self._databases.commit(entry, await self._bootstrapper.join(entry))

@@ -18,7 +18,7 @@ from raylite.policies.errors import Error
 from raylite.policies.system import ROUTING
 
 _COALESCE_SECONDS: Final = 0.1
-"""Pause after each message, during which changes gather for the next."""
+"""Pause after each update of the routing actor, so that route changes are sent in batches."""
 
 
 class RoutePublisher:

@@ -50,7 +50,7 @@ class StartQueue:
         return True
 
     def started(self, actor: str) -> None:
-        """End the actor's turn once it is up."""
+        """Wait in the background until a starting actor is up, and then let the next one start."""
         turn = self._starting[actor]
 
         async def wait() -> None:

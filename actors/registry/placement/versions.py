@@ -6,7 +6,7 @@ from raylite.policies.hosting import VERSION_COUNTER_BITS
 
 
 class MessageVersions:
-    """Issues increasing message versions, above those of all earlier registries. Set `epoch` before the first."""
+    """Issues increasing message versions, above those of all earlier registries. Set `epoch` before use."""
 
     def __init__(self) -> None:
         self.epoch, self._counter = 0, 0

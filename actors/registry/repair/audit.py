@@ -16,7 +16,7 @@ from raylite.policies.errors import Error
 from raylite.policies.quorum import Members
 
 PAGE_DATABASES: Final = 1000
-"""Databases that one step of the audit checks. A step blocks the registry's event loop for a few milliseconds."""
+"""Number of databases that one audit step checks. A step blocks the registry's event loop for a few milliseconds."""
 _STEPS_PER_INTERVAL: Final = 60
 """Number of audit steps within `limits.AUDIT_INTERVAL_SECONDS`, which is also the pause between two passes."""
 
@@ -55,7 +55,9 @@ def followers_of(members: Members | None) -> list[str]:
 
 
 class FollowerAudit:
-    """Checks the catalogue page by page. A hibernating database has no primary that would notice a lost follower.
+    """Checks, page by page, that each database's followers still hold its log, and repairs hibernating databases.
+
+    A hibernating database has no primary that would notice a lost follower.
 
     Args:
         page: Returns up to a number of databases whose names follow a name.
@@ -100,7 +102,7 @@ class FollowerAudit:
             self._this_pass.add(frozenset(followers_of(members)))
 
     def forget_followers(self, followers: Collection[str]) -> None:
-        """Remove the sets with followers that are members of no database any more."""
+        """Remove from `holder_sets` every set with one of these followers, which belong to no database any more."""
         self._last_pass = {one for one in self._last_pass if one.isdisjoint(followers)}
         self._this_pass = {one for one in self._this_pass if one.isdisjoint(followers)}
 

@@ -21,11 +21,11 @@ from raylite.policies.errors import Error
 from raylite.policies.system import primary_name
 
 _BOOTSTRAPS_AT_ONCE: Final = 8
-"""Hosted databases whose followers are reminded of their logs within `limits.PRIMARY_MISSING_SECONDS`."""
+"""Maximum number of hosted databases whose logs are bootstrapped again within `limits.PRIMARY_MISSING_SECONDS`."""
 
 
 class MembershipRepair:
-    """The registry's part in keeping each database at five followers."""
+    """Restores lost logs and replaces lost followers through a database's primary, so that it keeps five followers."""
 
     def __init__(
         self,

@@ -20,7 +20,8 @@ from raylite.policies.system import database_of, primary_name, replica_name
 class FailureReports:
     """Passes reports of dedicated actors to `ActorSupervisor`.
 
-    A report never ends a guest, because its host is supervised. It never starts an actor that waits for its turn.
+    A report never stops a hosted primary or replica, because its host is supervised. Nor does a report start an
+    actor that waits in the start queue.
     """
 
     def __init__(

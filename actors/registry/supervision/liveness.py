@@ -95,7 +95,7 @@ class FailureDetector:
         return factor if boottime() - replaced_at < _BACKOFF_SECONDS else 1
 
     def record_replacement(self, actor: str) -> None:
-        """Give the successor twice as much time, because the actor may only have been slow."""
+        """Record that an actor was replaced, and double its time limits, because it may only have been slow."""
         self._replacements = {name: one for name, one in self._replacements.items() if self.backoff(name) > 1}
         self._replacements[actor] = min(2 * self.backoff(actor), _MAX_BACKOFF), boottime()
 

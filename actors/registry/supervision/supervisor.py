@@ -41,7 +41,9 @@ _OPEN, _OVER = "open", "over"
 
 
 class ActorSupervisor:
-    """Handles one report for each actor at a time, however many arrive. `FailureDetector` decides what has failed.
+    """Replaces dedicated actors that were reported as unresponsive, if `FailureDetector` finds that they have failed.
+
+    Only one report for each actor is handled at a time, however many arrive.
 
     If the actor's node does not respond, the replacement starts on any other node. Otherwise it starts on another node
     of the same region, if there is one. A report can be stale, so the actors of a database that has since taken the
@@ -149,7 +151,7 @@ class ActorSupervisor:
 async def registry_failure(
     detector: FailureDetector, responds: Callable[[], Awaitable[object]], members: Members, inspect: AskMember
 ) -> ActorFailure | None:
-    """Return how the registry has failed, if it has a process and certainly has no lease."""
+    """Return the registry's failure if its process hangs or is cut off and certainly has no lease, or else None."""
     failure = await detector.watch(REGISTRY, responds)
     if failure is None or failure.cause is Cause.CRASH:  # its next caller starts it
         return None
