@@ -81,7 +81,7 @@ def origin(database_id: str) -> Bookmark:
 
 
 def extend(digest: bytes, encoded: bytes | memoryview) -> bytes:
-    """Return the log's running digest after `encoded`: BLAKE2b over the previous digest and those bytes."""
+    """Return the log's running digest after the bytes `encoded`. It is BLAKE2b of `digest` followed by those bytes."""
     state = blake2b(digest, digest_size=DIGEST_BYTES)
     state.update(encoded)
     return state.digest()

@@ -18,17 +18,17 @@ class DatabaseState(enum.StrEnum):
     """The lifecycle state of a database. A database can be deleted in any state, and then leaves a tombstone."""
 
     CREATING = "creating"
-    """It has no actors, and its followers may not have its log yet. It is new, or was recovered while it hibernated."""
+    """The database is new, or was recovered while hibernating. It has no actors, and followers may lack its log."""
     HIBERNATED = "hibernated"
-    """It has a log and no actors."""
+    """The database has a log on its followers, but no running primary or replica."""
     ACTIVE = "active"
-    """It has a log, and runs where the catalogue says."""
+    """The database has a log, and its primary and replicas run where the catalogue has placed them."""
     RECOVERING = "recovering"
-    """It lost its log while it was active. It becomes active again when new followers have a log."""
+    """The database lost its log while it was active. It becomes active again when new followers have a log."""
 
     @property
     def is_awake(self) -> bool:
-        """Whether the database runs without a further request."""
+        """Whether the database is running, or will start by itself without a request to wake it."""
         return self in (DatabaseState.ACTIVE, DatabaseState.RECOVERING)
 
 
@@ -79,7 +79,7 @@ class DatabaseEntry(msgspec.Struct, frozen=True):
         asleep: Whether the database has no actors until it is next used. It follows from `state`.
         rebuilt: The last recovery from cold storage.
         placement: The `PlacementMode` that was set for this database.
-        hosts: The host of each primary or replica that is a guest, by actor name.
+        hosts: The host of each primary or replica that runs in a shared host, by actor name.
         on_demand: Those of `replicas` that have not started.
     """
 
@@ -105,7 +105,7 @@ class DatabaseEntry(msgspec.Struct, frozen=True):
 
     @property
     def copies(self) -> dict[str, str]:
-        """The database's primary and replicas that should run, primary first, mapped to their hosts or to ""."""
+        """The host of each actor that should run, by actor name, primary first. A dedicated actor has the host ""."""
         if self.state is not DatabaseState.ACTIVE:
             return {}
         route = self.route

@@ -13,7 +13,7 @@ from raylite.policies.port_range import ANY_PORT, parse_port_range
 _DAY_SECONDS = 86_400
 PLACEMENTS = ("auto", "dedicated", "shared")
 CHOICES = {"placement": PLACEMENTS, "functions": ("on", "off")}
-"""The values of the settings that are not numbers."""
+"""The allowed values of each setting that is a choice between words."""
 
 
 class Range(NamedTuple):

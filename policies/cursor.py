@@ -12,7 +12,7 @@ from raylite.policies.query import Failure
 
 
 class FetchCursor(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Ask for a batch, counted from 0, and release the batches before it. The request is safe to repeat.
+    """A request for a cursor's batch, counted from 0. It releases the earlier batches, and is safe to repeat.
 
     The response is a `CursorBatch`, or empty if the statement has not produced that batch after a while.
     """

@@ -1,4 +1,4 @@
-"""What a cluster tolerates of the loss of Ray's head node (docs/operations/head-node.md)."""
+"""How well a cluster survives the loss of Ray's head node (docs/operations/head-node.md)."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ RECONNECT_SETTING: Final = "gcs_rpc_server_reconnect_timeout_s"
 """Ray's setting for the time after which a process exits if it cannot reach the head."""
 RECONNECT_VARIABLE: Final = f"RAY_{RECONNECT_SETTING}"
 RAY_RECONNECT_SECONDS: Final = 60
-"""Ray's default for that setting."""
+"""Ray's default for the time after which a process that cannot reach the head exits."""
 
 
 class HeadStatus(msgspec.Struct, frozen=True):
@@ -31,7 +31,7 @@ class HeadStatus(msgspec.Struct, frozen=True):
 
 
 def head_status(gcs_storage: str, head_actors: list[str], worker_seconds: list[int]) -> HeadStatus:
-    """Build the status. `worker_seconds` has the reconnect timeout of each worker that runs an actor."""
+    """Build a `HeadStatus`. `worker_seconds` has the reconnect timeout of each worker that runs an actor."""
     is_persistent = gcs_storage not in ("", "memory")
     return HeadStatus(gcs_storage, is_persistent, min(worker_seconds, default=0), tuple(sorted(head_actors)))
 

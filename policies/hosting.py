@@ -15,7 +15,7 @@ from raylite.policies.system import PrimaryConfig, ReplicaConfig, primary_name, 
 
 HOST_PREFIX = "host:"
 VERSION_COUNTER_BITS = 32
-"""The low bits of a version, which count one registry's messages. The registry's epoch is above them."""
+"""The number of low bits of `Assignments.version` that count messages. The higher bits hold the registry's epoch."""
 
 GuestConfig = PrimaryConfig | ReplicaConfig
 
@@ -39,7 +39,7 @@ class PlacementMode(enum.StrEnum):
 class Assignments(msgspec.Struct, frozen=True):
     """A change to the guests of one host.
 
-    The registry draws `version` after it has committed a change, and before it reads the catalogue for a complete list.
+    The registry assigns `version` after committing a change, and before it reads the catalogue for a complete list.
     A host can therefore ignore whatever is older than what it already knows about a guest.
 
     Attributes:
@@ -89,11 +89,11 @@ class GuestBookmarks(msgspec.Struct, frozen=True):
 
 
 class GuestMissing(msgspec.Struct, frozen=True):
-    """A host's response to a call for a guest that it does not run."""
+    """A host's response to a call for a primary or replica that it does not run."""
 
 
 def epoch_of(version: int) -> int:
-    """Return the epoch of the registry that drew a version."""
+    """Return the epoch of the registry that issued an `Assignments.version`."""
     return version >> VERSION_COUNTER_BITS
 
 
@@ -110,5 +110,5 @@ def guest_name(config: GuestConfig) -> str:
 
 
 def is_copy(actor: str) -> bool:
-    """Return whether the actor is a primary or replica, which may be a guest."""
+    """Return whether the actor is a primary or replica, the two roles that can run inside a host."""
     return actor.startswith(("primary:", "replica:"))

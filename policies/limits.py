@@ -341,7 +341,7 @@ QUARANTINE_FILES = 256
 JOURNAL_ZERO_BYTES = 256 << 10
 """Size of the zeros written ahead of the journal's end. An overwrite halves the fsync time of filling new blocks."""
 REJOIN_SECONDS = 5.0
-"""Time for which a member must report that it lacks a database's log before the primary has it join again."""
+"""Time for which a follower must report that it lacks a database's log before the primary makes it rejoin."""
 FOLLOWER_GONE_SECONDS = 600.0
 """Time after which an unresponsive follower is replaced, if another follower is available."""
 UNUSED_COPY_SECONDS = 3 * 24 * 3600.0
@@ -353,7 +353,7 @@ MEMBERSHIP_CHECK_DATABASES = 16
 REPLACING_SECONDS = 600.0
 """Time that a request to replace a follower waits for the new follower to catch up."""
 MEMBER_LOOKUP_SECONDS = 2.0
-"""Time without a quorum's promise after which a starting primary looks up the database's current members."""
+"""Time without votes from a quorum after which a starting primary looks up the database's current members."""
 JOURNAL_INDEXED_SEGMENTS = 3
 """Number of its newest journal files whose chunks a follower indexes in memory. It scans older files on demand."""
 JOURNAL_DISCARD_SECONDS = 1.0
@@ -550,7 +550,7 @@ RESTART_HISTORY_SECONDS = 86_400.0
 REPORTED_DATABASES = 1000
 """Maximum number of databases in one report of silent primaries that a follower sends."""
 FINAL_DROP_SECONDS = 30.0
-"""Time after a deletion when no actor of the database can still be starting. Followers then drop it once more."""
+"""Delay after a deletion before followers drop the database a second time. None of its actors can still be starting."""
 REPLACED_AT_ONCE = 16
 """Maximum number of the silent primaries in one report that the registry checks or replaces at a time."""
 NODE_SCAN_SECONDS = 20.0

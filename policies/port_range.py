@@ -9,7 +9,7 @@ from raylite.policies.errors import ParameterError
 
 ANY_PORT: Final = "any"
 PORTS_TO_START: Final = 8
-"""Ports for five followers, the registry, a primary and a replica on one node. No range is smaller."""
+"""The minimum size of a port range: enough for five followers, the registry, a primary and a replica on one node."""
 _VALID: Final = range(1024, 65_536)
 _RANGE: Final = re.compile(r"([0-9]{1,5})-([0-9]{1,5})")
 

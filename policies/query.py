@@ -86,7 +86,7 @@ class Statement(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Watch(msgspec.Struct, frozen=True, array_like=True):
-    """Makes a read a long poll, which waits for its result to change. Without statements it waits for any commit.
+    """The options of a long poll: a read that waits for its result to change, or without statements for any commit.
 
     Attributes:
         after: `Answer.seen` of the previous poll. The read runs once the server is past it, or at once if it is "".

@@ -52,5 +52,5 @@ def has_quorum_without(members: Members, without: Iterable[Member]) -> bool:
 
 
 def agreed(members: Members, value: Callable[[Member], float]) -> float:
-    """Return the highest value that a quorum has reached: the lowest, over the sets, of what a majority has reached."""
+    """Return the highest `value` that a majority of every member set has reached, as for Raft's commit index."""
     return min(sorted(map(value, part), reverse=True)[len(part) // 2] for part in members.sets)

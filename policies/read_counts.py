@@ -11,9 +11,9 @@ from raylite.policies.status import StatementTotals
 REPORT_SECONDS: Final = 0.25
 """Minimum time between two reports of one client. It is short compared with the interval of `raylite top`."""
 REPORTED_STATEMENTS: Final = 256
-"""Distinct statements in one report. Further statements count only in the totals."""
+"""Maximum number of distinct statements in one report. Further statements count only in the totals."""
 OTHER_STATEMENTS: Final = ""
-"""The key under which those further statements are counted."""
+"""The key under which a report counts the statements that exceed `REPORTED_STATEMENTS`."""
 FASTEST_EXPONENT: Final = -12
 """The first bucket of the latency histogram ends at 2 to this power, in seconds."""
 

@@ -54,7 +54,7 @@ class Restart(msgspec.Struct, frozen=True):
 
 
 def recent(history: Iterable[Restart], now: float) -> tuple[Restart, ...]:
-    """Return the entries that `raylite status` shows."""
+    """Return the restarts that are recent enough for `raylite status` to show."""
     return tuple(one for one in history if now - one.time <= limits.RESTART_HISTORY_SECONDS)
 
 

@@ -10,7 +10,7 @@ from raylite.policies.catalogue import Placement, RouteEntry
 from raylite.policies.freshness import Health
 
 CLIENT_ROUTES: Final = 10_000
-"""Databases whose routes one client keeps and subscribes to."""
+"""Maximum number of databases whose routes one client caches and subscribes to."""
 
 _ALIVE: Final = Health()
 _NOT_SERVING: Final = Health(alive=False)
@@ -24,8 +24,8 @@ class RouteChanges(msgspec.Struct, frozen=True):
         version: The number of this response. The next poll acknowledges it.
         policy: The pickled routing policy, b"" for the default, or None if the client already has it.
         routes: Routes by database name. A database that is hibernating or deleted has None.
-        health: The health of the copies in `routes`, by actor name.
-        silent_hosts: All hosts that do not respond. Their guests are not alive, whatever `health` says.
+        health: The health of the primaries and replicas in `routes`, by actor name.
+        silent_hosts: All hosts that do not respond. Their databases count as down, whatever `health` says.
     """
 
     subscription: str

@@ -48,7 +48,9 @@ class SessionState(msgspec.Struct, frozen=True):
         return SessionState(seen, text, self.always_primary, self.always_primary)
 
     def see(self, text: str) -> SessionState:
-        """Return a state whose next query must also see this bookmark. `needs_primary` stays. Raises as `advance`.
+        """Return a state whose next query must also see this bookmark. `needs_primary` is unchanged.
+
+        Raises `BookmarkError` if the bookmark is malformed or belongs to another database.
 
         Pass `FIRST_PRIMARY` after a write whose outcome is unknown. Only the primary knows that outcome, so it then
         serves the next query.

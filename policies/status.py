@@ -180,7 +180,7 @@ class Overview(msgspec.Struct, frozen=True):
         asleep: The number of hibernating databases. Their members are taken from the catalogue.
         crowded: Whether some database's followers share a node although less used nodes could replace them. See
             `Registry.crowded`.
-        hosted: The number of awake databases whose primaries are guests.
+        hosted: The number of awake databases whose primaries run in hosts.
         drains: The nodes that raylite is leaving.
     """
 

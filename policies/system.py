@@ -164,7 +164,7 @@ def checked_hibernation(seconds: float) -> float:
 
 
 def checked_retention(days: float) -> float:
-    """Validate a user's retention in days, and return it in seconds. 0 keeps the earlier one.
+    """Validate a user's retention in days, and return it in seconds. 0 means keep the previous setting.
 
     Raises `ParameterError`.
     """
@@ -175,7 +175,7 @@ def checked_retention(days: float) -> float:
 
 
 class RegistryPlan(msgspec.Struct, frozen=True):
-    """What it takes to start the registry.
+    """The arguments with which the registry actor starts.
 
     Attributes:
         members: The last known members of the catalogue's database.
@@ -194,7 +194,7 @@ class RegistryPlan(msgspec.Struct, frozen=True):
 
 
 class PrimaryConfig(msgspec.Struct, frozen=True):
-    """What a primary is started with.
+    """The arguments with which a primary starts.
 
     Attributes:
         members: The followers to contact first.
@@ -211,7 +211,7 @@ class PrimaryConfig(msgspec.Struct, frozen=True):
 
 
 class ReplicaConfig(msgspec.Struct, frozen=True):
-    """What a replica is started with. `directory` is relative to its node's data directory."""
+    """The arguments with which a replica starts. `directory` is relative to its node's data directory."""
 
     database_id: str
     database: str

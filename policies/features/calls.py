@@ -14,14 +14,14 @@ import msgspec
 from raylite.policies.query import Failure, Query, Rows, StatementMeta
 
 PYTHON: Final = f"{sys.implementation.name} {sys.version_info.major}.{sys.version_info.minor}"
-"""Pickled functions contain bytecode, which only the same minor version of Python can run."""
+"""This interpreter's name and minor version. Only the same version can run the bytecode of a pickled function."""
 FUNCTION_PROCESS_VARIABLE: Final = "RAYLITE_FUNCTION_PROCESS"
 """An environment variable that is set in the processes that run functions."""
 CONNECTING_IN_FUNCTION: Final = (
     "using a raylite connection inside a function that `call` runs",
     "Use the function's `tx` argument. The function holds the database's writer, so it would wait for itself.",
 )
-"""Arguments of `NotAllowed`."""
+"""The message and advice of the `NotAllowed` error for a function that opens its own raylite connection."""
 _LABEL: Final = "CALL "
 
 
@@ -67,12 +67,12 @@ class CallOutput(msgspec.Struct, frozen=True, array_like=True):
     stderr: bytes = b""
 
     def as_rows(self, meta: StatementMeta) -> Rows:
-        """Return the result of the call's statement."""
+        """Encode this output as a query result with one row."""
         return Rows(self.__struct_fields__, [(self.pickled, self.stdout, self.stderr)], meta)
 
     @classmethod
     def from_rows(cls, rows: Rows) -> CallOutput:
-        """Undo `as_rows`."""
+        """Decode a function's output from the one-row query result that `as_rows` built."""
         return msgspec.convert(rows.rows[0], cls)
 
 

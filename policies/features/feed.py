@@ -23,9 +23,12 @@ ALTER_FEED: Final = "ALTER CHANGE FEED ?"
 
 TRANSACTION_BYTES: Final = 8
 ROW_OVERHEAD_BYTES: Final = 32
-"""A row's position is the previous row's position, plus this number, plus the size of the row's body."""
+"""The fixed size that each feed row counts for.
+
+A row advances the feed's position by this plus the size of its body.
+"""
 WHOLE_RECORD: Final = 0xFFFFFFFF
-"""The `count` of a cursor that follows all changes of its record."""
+"""The value of `FeedCursor.count` that places the cursor after all changes of its record."""
 
 _CURSOR: Final = re.compile(r"([0-9a-f]{8})-([0-7][0-9a-f]{15})-([0-9a-f]{8})-([0-9a-f]{16})")
 
@@ -41,7 +44,7 @@ class FeedTable(msgspec.Struct, frozen=True):
 
 
 class FeedSettings(msgspec.Struct, frozen=True):
-    """The content of the settings table, as JSON.
+    """The change feed's settings, which its settings table stores as JSON.
 
     Attributes:
         tables: The tables whose changes are recorded.
@@ -57,7 +60,7 @@ class FeedSettings(msgspec.Struct, frozen=True):
 
 
 class Alteration(msgspec.Struct, frozen=True):
-    """A change of the settings, as JSON. None leaves a limit as it is."""
+    """A change to the change feed's settings, sent as JSON. None leaves a limit as it is."""
 
     enable: tuple[str, ...] = ()
     disable: tuple[str, ...] = ()
@@ -88,7 +91,7 @@ class SchemaEntry(msgspec.Struct, array_like=True, tag=2):
 
 
 class GapEntry(msgspec.Struct, array_like=True, tag=3):
-    """Says that a table was enabled again, so its changes since it was disabled are missing."""
+    """A feed entry that marks a table as enabled again. The changes made while it was disabled are missing."""
 
     table: str
 

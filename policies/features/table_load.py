@@ -21,7 +21,7 @@ STAGING_COLUMNS: Final = (
     "chunk BLOB, PRIMARY KEY (attempt, number))"
 )
 COMMITTED: Final = "committed"
-"""The `attempt` of the row that shows that the chunks of a staging table have been loaded."""
+"""The value in a staging table's `attempt` column that marks the table's chunks as loaded."""
 
 
 class ColumnType(enum.StrEnum):
@@ -35,7 +35,7 @@ class ColumnType(enum.StrEnum):
 
 
 class Chunk(msgspec.Struct, frozen=True, array_like=True):
-    """Some rows. `values` has one value for each of `columns`, row after row.
+    """A batch of rows to load. `values` has one value for each of `columns`, row after row.
 
     `absent` has the positions in `values` at which the column's default applies instead.
     """
@@ -46,7 +46,7 @@ class Chunk(msgspec.Struct, frozen=True, array_like=True):
 
 
 class StagedChunks(msgspec.Struct, frozen=True, array_like=True):
-    """Chunks that are already in a staging table. `attempts` has the number of chunks of each attempt to load."""
+    """Chunks that are already in a staging table. `attempts` maps each attempt to load to its chunk count."""
 
     table: str
     attempts: dict[str, int]

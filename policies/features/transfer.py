@@ -43,7 +43,7 @@ class OpenExport(_Message, frozen=True):
 class ReadExport(_Message, frozen=True):
     """A request for an export's bytes from `offset` on.
 
-    Response: a `ExportPart`, empty if no bytes are ready after a wait.
+    Response: an `ExportPart`, empty if no bytes are ready after a wait.
     """
 
     transfer: str

@@ -54,7 +54,7 @@ def internal_names(sql: str) -> Iterator[str]:
 
 
 def creates_requests(sql: str) -> bool:
-    """Return whether this is `CREATE_REQUESTS`, as written or as SQLite stores it."""
+    """Return whether the SQL creates the table of index requests, in raylite's spelling or as SQLite stores it."""
     text = sql.strip().removesuffix(";")
     return text in (CREATE_REQUESTS, CREATE_REQUESTS.replace(" IF NOT EXISTS", ""))
 

@@ -23,7 +23,7 @@ CREATE_REQUESTS: Final = (
 DISTANCE_FUNCTIONS: Final = {"cosine": "vec1_cos_distance", "l2": "vec1_l2_distance"}
 ELEMENT_BYTES: Final = 4
 MAX_SQUARED_NORM: Final = 1e30
-"""Keeps the distance between any two vectors finite in 32-bit arithmetic."""
+"""The largest squared length of an indexed vector. It keeps all distances finite in 32-bit arithmetic."""
 TUNED_K: Final = 10
 """An index is tuned for this many neighbours. A search for fewer does the same work."""
 MIN_OVERSAMPLING: Final = 10
@@ -85,7 +85,7 @@ class VectorIndex(msgspec.Struct, frozen=True):
 
 
 def needs_training(trained_rows: int, rows: int, dimensions: int) -> bool:
-    """Return whether a table has outgrown its index, or exact search."""
+    """Return whether a table is too large for exact search, and has grown enough since any earlier training."""
     is_large = rows >= limits.VECTOR_EXACT_ROWS and dimensions >= limits.VECTOR_TRAINED_DIMENSIONS
     return is_large and rows >= _RETRAINING_GROWTH * trained_rows
 

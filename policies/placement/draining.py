@@ -42,7 +42,10 @@ def find_node(text: str, nodes: Sequence[NodeNames]) -> str:
 
 
 def has_other_node(nodes: Sequence[Node], held: Collection[str], leaving: Collection[str]) -> bool:
-    """Return whether raylite has somewhere to go from the `leaving` nodes. `held` are the nodes with a follower."""
+    """Return whether a usable node remains once raylite leaves the nodes `leaving`.
+
+    `held` are those with a follower.
+    """
     staying = [node for node in nodes if node.id not in leaving]
     labelled = any(node.storage for node in nodes)
     serving = serving_nodes(staying, held, labelled=labelled)

@@ -1,4 +1,4 @@
-"""Decides which databases run in hosts, which host gets a guest, and when another host starts."""
+"""Decides which databases run in hosts, which host gets a primary or replica, and when another host starts."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from raylite.policies.config import Config
 from raylite.policies.hosting import PlacementMode
 
 SPREAD_GUESTS: Final = 64
-"""Guests in a region's least loaded host at which another host starts. Fewer do not justify a process."""
+"""Another host starts once each host of a region runs this many primaries and replicas. Fewer justify no process."""
 _HEADROOM_SHARE: Final = 8
 """One part in this many of a host's capacity is kept free, so that a wake rarely waits for an eviction."""
 
 
 class HostLoad(msgspec.Struct, frozen=True):
-    """A host as placement sees it. `capacity` is 0 while the host cannot take guests."""
+    """A host's node, and how many primaries and replicas it runs. `capacity` is 0 while it can accept none."""
 
     name: str
     node: str
@@ -48,7 +48,10 @@ def choose_host(hosts: Sequence[HostLoad], node: str = "") -> str:
 
 
 def choose_host_for_wake(hosts: Sequence[HostLoad], node: str) -> str:
-    """As `choose_host`, but ignore `node` if its hosts are much fuller than another. A new node thus gets guests."""
+    """Return the host for a waking database, as `choose_host` does, but skip hosts much fuller than the emptiest.
+
+    This overrides the preference for `node`, so that the hosts of a new node get databases too.
+    """
     with_free_slot = [host for host in hosts if host.guests < host.capacity]
     fewest = min((host.guests for host in with_free_slot), default=0)
     return choose_host(
@@ -79,7 +82,7 @@ def node_for_host(
 
 
 def excess_guests(guests: int, capacity: int) -> int:
-    """Return how many guests a host must lose to regain its headroom."""
+    """Return how many primaries and replicas a host must close to have its reserve of free slots again."""
     return max(0, guests - capacity + _headroom(capacity))
 
 

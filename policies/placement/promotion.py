@@ -1,4 +1,4 @@
-"""Decides which hosted database gets dedicated actors, and which database gives its own up."""
+"""Decides which hosted database gets dedicated actors, and which database loses them in exchange."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ import msgspec
 from raylite.policies.system import database_of
 
 BUSY_QUERIES_PER_SECOND: Final = 20.0
-"""A database with fewer queries gains nothing from its own process."""
+"""The query rate from which a hosted database counts as busy. Below it, a dedicated process gains nothing."""
 SUSTAINED_SECONDS: Final = 30.0
 """Time that a database must stay busy before it is promoted. A burst does not justify starting processes."""
 PAUSE_SECONDS: Final = 5.0
-"""A busy period survives a pause of this length."""
+"""The longest drop in load that does not end a database's busy period."""
 MINIMUM_STAY_SECONDS: Final = 300.0
 """Time after a move during which load does not move the database again."""
 DISPLACEMENT_RATIO: Final = 4.0
@@ -34,7 +34,7 @@ class BusyDatabases:
         self._periods: dict[str, _BusyPeriod] = {}
 
     def observe(self, busy: Iterable[tuple[str, float]], now: float) -> None:
-        """Record a `HostReport.busy`. A database is as busy as its busiest primary or replica."""
+        """Record the query rates that a host reported. A database is as busy as its busiest primary or replica."""
         self._periods = {name: one for name, one in self._periods.items() if now - one.seen <= PAUSE_SECONDS}
         for actor, rate in busy:
             if rate >= BUSY_QUERIES_PER_SECOND:

@@ -40,7 +40,7 @@ NO_GOAL: Final = NodeGoal()
 
 
 class SurveyScope(msgspec.Struct, frozen=True):
-    """Which nodes a survey looks at, besides the held ones.
+    """The nodes whose disks the registry scans for journals, besides the nodes that already run a follower.
 
     Attributes:
         growth: See `Growth`.

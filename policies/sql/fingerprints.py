@@ -22,7 +22,7 @@ def without_literals(sql: str) -> str:
 
 
 def fingerprint(sql: str) -> str:
-    """Return `without_literals` of a short statement that reads or changes rows, and any other text unchanged.
+    """Replace the literals of a short statement that reads or changes rows with `?`. Return other SQL unchanged.
 
     In other statements, such as a PRAGMA, a literal can decide what the statement does.
     """

@@ -35,7 +35,10 @@ _CLOSED_TOKENS: Final = re.compile(
 )
 """Matches up to a semicolon, or up to a quote or comment that the text does not close."""
 _LONG_STATEMENT_WORDS: Final = ("INSERT", "REPLACE")
-"""The statements that may exceed `SQL_BYTES`. A longer schema statement would be unreadable for other connections."""
+"""The first words of the statements that may exceed `SQL_BYTES`.
+
+A longer schema statement would be unreadable for other connections.
+"""
 
 
 class FileStatement(msgspec.Struct, frozen=True):

@@ -141,7 +141,7 @@ _NEXT_SEMICOLON: Final = _skipping_to(";")
 
 
 def main_keyword(sql: str) -> str:
-    """Return `first_word`, or for a WITH statement the keyword after its common table expressions, or ""."""
+    """Return the keyword that gives a statement's kind, such as SELECT, or "". A leading WITH clause is skipped."""
     word = first_word(sql)
     if word != "WITH":
         return word

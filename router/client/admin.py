@@ -57,7 +57,7 @@ class DatabaseAdmin:
         return info_of(entry, await statuses_of([one.actor for one in placements], peers.call))
 
     async def set_placement(self, mode: PlacementMode) -> None:
-        """Record where the database is to run."""
+        """Record whether the database should run in dedicated actors or in shared hosts."""
         with changing(self._name):
             registry = await self._registry()
             await registry.set_placement(self._name, mode.value, self._database_id)
@@ -99,7 +99,7 @@ class DatabaseAdmin:
         return open_handle(await self._router.runtime(), entry, where)
 
     async def verify(self) -> Verified:
-        """Check the database's integrity."""
+        """Compare the live database with one that is rebuilt from cold storage."""
         seconds = self._config.max_query_seconds
         return await self._ask_primary(lambda primary: primary.verify(self._database_id), seconds)
 
@@ -126,7 +126,7 @@ class DatabaseAdmin:
         request: Callable[[PrimaryMethods], Awaitable[T]],
         seconds: float = limits.COLD_FLUSH_SECONDS + limits.CALL_SECONDS,
     ) -> T:
-        """Call the primary, and retry while it moves or restarts. `request` must be safe to repeat then."""
+        """Call the primary, and retry while it moves or restarts. `request` must therefore be safe to repeat."""
         until = boottime() + limits.START_SECONDS
         while True:
             actor, peers = (await self._primary()).actor, (await self._router.runtime()).peers

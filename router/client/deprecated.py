@@ -12,7 +12,10 @@ _CALLER_STACK_LEVEL = 3
 
 
 def answer_mode(mode: Mode | None, together: bool | None, after: str, see: Callable[[str], None]) -> Mode:
-    """Return the mode for a session's `answer`, and pass the bookmark `after` to the session's `see`."""
+    """Handle the deprecated arguments of `Session.answer`, with a warning for each. Return the query's mode.
+
+    `together` selects the mode, and the bookmark `after` is passed to `see`.
+    """
     if (mode is None) == (together is None):
         raise TypeError("answer() needs exactly one of 'mode' and the deprecated 'together'")
     if mode is None:

@@ -27,7 +27,7 @@ from raylite.router.transport.caller import FORKED, Caller
 
 
 class SystemReference(msgspec.Struct, frozen=True):
-    """What a pickled handle says about its system. It holds no secret: the receiver needs its own access.
+    """The description of a raylite system in a pickled handle. It holds no secret: the receiver needs its own access.
 
     Attributes:
         system_id: The system's id.
@@ -43,7 +43,10 @@ class SystemReference(msgspec.Struct, frozen=True):
 
 
 class HandleRouter(Router):
-    """A router that is detached after unpickling and after its event loop has ended. Its next query attaches it.
+    """A database handle's router, which can move between processes and event loops.
+
+    After unpickling, and after its event loop has ended, it is detached: it has no connections. The next query
+    attaches it to those of the running loop.
 
     Args:
         name: The database's name.

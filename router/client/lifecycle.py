@@ -174,7 +174,7 @@ def join_running(data_dir: str | os.PathLike[str] | None = None) -> None:
 
 
 def join_for_handle(data_dir: str) -> None:
-    """As `join_running`, but also use the Ray cluster that this process is already in, as a Ray task does."""
+    """Join the running system of an unpickled handle. The Ray cluster that this process is in may be used for that."""
     _join(Path(data_dir), use_current=True)
 
 
@@ -266,7 +266,7 @@ def _remove(folder: Path) -> None:
 
 
 async def joined_settings() -> Settings:
-    """Return the system's settings. Only a process that has yet to connect needs a thread for that."""
+    """Return the system's settings. If the process is not connected yet, connect first on a worker thread."""
     joined = process.settings
     if joined is None or process.is_forked or not process.is_connected:
         return await to_daemon_thread(settings)

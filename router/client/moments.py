@@ -90,7 +90,7 @@ def past_time_us(moment: Moment) -> int:
 
 
 def describe(moment: Moment) -> str:
-    """Return the moment as raylite understands it: a bookmark, or a time in UTC."""
+    """Format a point in a database's history for display, as a bookmark or as a time in UTC."""
     return bookmark_in(moment) or as_text(time_us(moment))
 
 

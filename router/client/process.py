@@ -35,7 +35,7 @@ class Options:
 
 
 class Process:
-    """This process's membership in a system.
+    """The state of this process's connection to a raylite system.
 
     Attributes:
         joined_as: The id of the process that connected, or 0 after `shutdown`.
@@ -74,7 +74,7 @@ class Process:
 
     @property
     def peers(self) -> Peers:
-        """The actors of the system. In a process that has not joined one, those of its Ray cluster."""
+        """The interface for calling the system's actors. Until the process has joined one, it uses the Ray cluster."""
         return (self.backend or backends.ray()).peers
 
     async def runtime(self, joined: Settings) -> Runtime:

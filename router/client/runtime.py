@@ -52,7 +52,7 @@ class Runtime:
         self._is_closed = False
 
     def caller(self, region: str) -> Caller:
-        """Return the caller that all clients in `region` share."""
+        """Return the transport that all of this loop's handles in `region` share. Create it on first use."""
         if region not in self._callers:
             self._callers[region] = Caller(
                 self.settings, region, self.peers, self.routing, streams=self.streams

@@ -118,7 +118,7 @@ class AsyncStatement:
         return self._text
 
     def read(self, seconds: float) -> TimedAnswer | None:
-        """Internal: try to run a read within `seconds` on the calling thread. Return None if `ask` is needed."""
+        """Internal: try to run a read on the calling thread within `seconds`. Return None if it needs an event loop."""
         return self._asker.read(Mode.RUN, (self._text,), seconds)
 
     async def ask(self, seconds: float | None, permit: WritePermit | None = None) -> TimedAnswer:

@@ -34,7 +34,7 @@ class Asker(Protocol):
         ...
 
     def read(self, mode: Mode, statements: tuple[Statement, ...], seconds: float) -> TimedAnswer | None:
-        """Try to run a read on the calling thread. Return None if `ask` is needed.
+        """Try to run a read on the calling thread. Return None if it must be sent from the event loop instead.
 
         `seconds` is 0 if the thread must not block.
         """
@@ -57,7 +57,7 @@ class Asker(Protocol):
 async def select(
     asker: Asker, sql: str, params: tuple[Value, ...], seconds: float | None
 ) -> list[tuple[Any, ...]]:
-    """Run a read that raylite itself has written, and return its rows. See `OwnSql`."""
+    """Run one of raylite's internal SELECT statements, and return its rows. See `OwnSql`."""
     asked = await asker.ask(Mode.RUN, (checked_statement(Mode.RUN, OwnSql(sql), params),), seconds)
     return asked.answer.results[0].rows
 
@@ -96,7 +96,7 @@ class PrimaryAsker:
         seconds: float | None,
         permit: WritePermit | None = None,
     ) -> TimedAnswer:
-        """Run a query, as `Asker.ask` describes. If the caller is cancelled, a write may still take effect."""
+        """Run a query and return its response. If the caller is cancelled, a write may still take effect."""
         given = timeout_seconds(seconds, self.seconds, self.config)
         query = Query(self.database_id, mode, statements, "", given, self._primary, self._at)
         return answer_or_raise(await self.router.ask(query, permit))

@@ -165,7 +165,7 @@ background = Background()
 
 
 def run_read_only(work: Coroutine[object, object, T], seconds: float | None = None) -> T:
-    """Run an operation that changes no data on the background loop. Its outcome is never unknown."""
+    """Run a read-only coroutine on the background loop. Raise `Unreachable` in place of `OutcomeUnknown`."""
     try:
         return background.run(work, seconds)
     except OutcomeUnknown as error:

@@ -32,7 +32,7 @@ def in_batches(statement: Statement) -> Statement:
 
 
 class LaterBatches:
-    """The batches that follow a first response. The cursor is closed when this object is garbage-collected.
+    """The batches of rows that a server-side cursor holds after the first. Garbage collection closes the cursor.
 
     Any failure, even an interrupt, is final, because the batch that was in transit may be lost.
 

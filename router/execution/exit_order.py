@@ -24,7 +24,7 @@ def at_exit(handler: Callable[[], object]) -> None:
 
 
 def postpone_ray_shutdown() -> None:
-    """Move Ray's exit handler to the position of `import raylite`, unless Ray was imported before that."""
+    """Make Ray's exit handler run as if `import raylite` had registered it. Do nothing if Ray was imported earlier."""
     if not _was_ray_imported:
         shutdown = sys.modules["ray"].shutdown
         atexit.unregister(shutdown)

@@ -1,4 +1,4 @@
-"""What the iterators over row streams, snapshots, changes and live results share."""
+"""Base classes and helpers for the iterators over row streams, snapshots, changes and live results."""
 
 from __future__ import annotations
 

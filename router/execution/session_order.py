@@ -131,7 +131,7 @@ class SessionAsker:
         left: float,
         permit: WritePermit | None,
     ) -> Reply:
-        """Run a query as `ask` does, but return a failure as a reply. `build` takes the fields of `Query`."""
+        """Run a query in session order, and return even a failure as a reply. `build` takes the fields of `Query`."""
         if not self._lock.try_acquire():
             left = await self._lock.acquire(left)
         if self.doubts:
@@ -164,7 +164,7 @@ class SessionAsker:
         return reply
 
     def read_query(self, statement: Statement, seconds: float) -> Query:
-        """Return a read with the session's dialect, permissions and counters, but without its bookmark."""
+        """Build a read query with the session's dialect, permissions and write counters, but without its bookmark."""
         return Query(
             self.database_id, Mode.RUN, (statement,), "", seconds, dialect=self._dialect,
             only_reads=self._only_reads, recalls=self.recalls,

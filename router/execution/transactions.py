@@ -127,7 +127,10 @@ class TransactionAsker:
             self.is_over = True
 
     def check_outcome(self, raised: BaseException | None) -> None:
-        """Raise another error if `raised`, which ends the `with` block, would wrongly say that nothing was applied."""
+        """Replace an error that ends the `with` block if it would wrongly say that nothing was applied.
+
+        Raise `PartlyApplied` if the transaction has committed writes, and `OutcomeUnknown` if it may have.
+        """
         if self._has_applied is False or (not_applied := not_applied_error_in(raised)) is None:
             return
         if self._has_applied is None:
@@ -213,7 +216,7 @@ class TransactionAsker:
 
 
 def not_applied_error_in(raised: BaseException | None) -> Error | None:
-    """Return the error that reports that nothing was applied: `raised` itself, or a member of that exception group.
+    """Find a raylite error that claims nothing was applied, in an exception or exception group. Return None if none.
 
     Such an error about one statement must not pass for the outcome of a transaction that has committed.
     """

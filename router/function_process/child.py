@@ -23,7 +23,7 @@ from raylite.policies.config import Config
 from raylite.router.function_process.runner import Runner
 
 _SPARE_ADDRESS_BYTES: Final = 4 << 30
-"""Address space beyond the memory limit, which the primary enforces. Libraries reserve much more than they use."""
+"""Address space allowed beyond the memory limit that the primary enforces. Libraries reserve more than they use."""
 
 
 def main(config_json: str, parent: Parent) -> NoReturn:
@@ -64,7 +64,7 @@ class _Output(io.RawIOBase):
         return len(data)
 
     def close(self) -> None:
-        """Stay open for the next function."""
+        """Do nothing, so that the stream stays open for the next function."""
 
 
 def _text_stream(send: Callable[[bytes], None]) -> io.TextIOWrapper[Any]:

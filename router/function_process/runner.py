@@ -48,11 +48,11 @@ class FunctionTransaction(Transaction):
         """Do nothing, because the primary ends the transaction."""
 
     def commit(self, *, timeout: float | None = None) -> None:
-        """Keep the writes even if the function raises an exception later."""
+        """Mark the transaction to commit when the function ends, even if the function raises an exception later."""
         run_unsuspended(self._inner.commit(timeout=timeout))
 
     def rollback(self) -> None:
-        """Discard the writes even if the function returns."""
+        """Mark the transaction to roll back when the function ends, even if the function returns normally."""
         self._inner.leave()
 
 
@@ -115,7 +115,7 @@ class Runner:
         return Finished(pickled, asker.ending is not Mode.ROLLBACK, asker.recalls)
 
     def print(self, data: bytes, *, is_stderr: bool) -> None:
-        """Send output of the running function. The primary reports that it discarded what exceeds the limit."""
+        """Send the function's printed output to the primary, which reports it as truncated if it exceeds the limit."""
         with self._lock:
             if self._output_room >= 0:
                 self._channel.send(Printed(data[: self._output_room + 1], is_stderr))

@@ -21,7 +21,7 @@ class Route(msgspec.Struct, frozen=True):
         database_id: The database's id.
         primary: The primary's actor.
         nearest: The actors that can serve a read, best first. The list includes the primary.
-        is_hosted: Whether the first of `nearest` is a guest, whose database file only its host may open.
+        is_hosted: Whether the first of `nearest` runs in a host. Only the host may then open its database file.
         on_demand: The region of a nearer replica that a session read should start, or "".
     """
 
@@ -59,7 +59,7 @@ class Transport(Protocol):
     """Sends one query to one actor."""
 
     def start(self, actor: str, query: Query) -> asyncio.Future[Answer | Failure] | None:
-        """Send a query as `ask` does, but without a task or a timeout. Return None if no connection is open."""
+        """Send a query without a task or a timeout. Return the future response, or None if no connection is open."""
         ...
 
     async def ask(self, actor: str, query: Query, seconds: float) -> Answer | Failure:
@@ -130,7 +130,7 @@ class Directory(Protocol):
         ...
 
     def responded(self, name: str) -> None:
-        """Record that a database has responded after `await_change`."""
+        """Record that a database responds again after failed attempts."""
         ...
 
     def open_replica(self, name: str, route: Route) -> None:

@@ -97,7 +97,7 @@ class ReadRequest(Request):
         return self._query if self._successor is None else self._successor.query
 
     def cancel(self) -> None:
-        """See `Request.cancel`. A cancelled read never moves to the write path."""
+        """Ask the server to interrupt the query, as `Request.cancel` does. It then never moves to the write path."""
         self._is_cancelled = True
         if self._successor is not None:
             self._successor.cancel()
@@ -107,7 +107,7 @@ class ReadRequest(Request):
             super().cancel()
 
     async def abandon(self) -> None:
-        """See `Request.abandon`."""
+        """Cancel the query and send no further attempt, even if it has moved to the write path."""
         await (super().abandon() if self._successor is None else self._successor.abandon())
 
     def _first_actor(self, route: Route) -> str:

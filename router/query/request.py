@@ -1,4 +1,4 @@
-"""What reads and writes share: the first attempt, the deadline, route lookups and cancellation."""
+"""The base class of read and write requests: the first attempt, the deadline, route lookups and cancellation."""
 
 from __future__ import annotations
 
@@ -38,7 +38,10 @@ SHUT_DOWN: Final = "the client shut down before the response arrived"
 
 _RETRIED_UNTIL_DEADLINE: Final = (Unreachable, NotPrimary, Interrupted)
 _RETRIED_BRIEFLY: Final = (NoQuorum, DatabaseNotFound)
-"""Errors that are brief if followers are restarting or a routing table is in transit. If one lasts, it is raised."""
+"""Errors that are retried briefly, because restarting followers or a stale route can cause them.
+
+Then they are raised.
+"""
 _REPORTED_AS_TIMEOUT: Final = (Unreachable, NotPrimary, OutcomeUnknown)
 
 query_numbers: Final = count(1 << 47 | secrets.randbits(47))

@@ -58,7 +58,7 @@ class Router:
             raise
 
     def begin(self, query: Query, permit: WritePermit | None = None) -> Request:
-        """Start a query as `ask` does, and return the request without waiting for it."""
+        """Start a query on the read path or the write path, and return the request without waiting for its reply."""
         request: Request
         needs_writer = query.transaction or query.key
         if not needs_writer and (query.at or query.only_reads or query.watch or looks_like_read(query)):
@@ -86,7 +86,7 @@ class Router:
         return read_directly(query, self._destination, self.region, seen, may_block=waits)
 
     def current_ports(self) -> tuple[Transport, Directory]:
-        """Return the ports for background work, which must not reconnect a client that has shut down."""
+        """Return the current transport and directory. Background work keeps them, so it never reconnects the client."""
         return self._transport, self._directory
 
     async def nearest_actors(self) -> list[str]:

@@ -61,11 +61,11 @@ class WritePermit:
         self._taken = threading.Lock()
 
     def use(self) -> bool:
-        """Return whether the query may be sent as a write."""
+        """Claim the right to send the query as a write. Return False if the permit was already revoked."""
         return self._taken.acquire(blocking=False)
 
     def revoke(self) -> bool:
-        """Return whether the query was not sent as a write. If so, it never will be."""
+        """Prevent the query from ever being sent as a write. Return False if it is too late for that."""
         return self._taken.acquire(blocking=False)
 
 

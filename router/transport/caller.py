@@ -38,7 +38,10 @@ CLOSED_HANDLE = (
 
 
 class Caller:
-    """Sends the requests of one client region, over direct connections or, without `streams`, as Ray calls."""
+    """Finds routes and sends queries for the clients in one region.
+
+    It uses direct connections if `streams` is true, and Ray calls otherwise.
+    """
 
     def __init__(
         self,
@@ -108,7 +111,7 @@ class Caller:
         """Return the cached route, or None if it must be fetched.
 
         Raises:
-            NotAllowed: This process was forked, or the caller is closed.
+            NotAllowed: This process was forked, or this transport is closed.
         """
         if os.getpid() != self._process:
             raise NotAllowed(*(FORKED if self._process else CLOSED_HANDLE))
@@ -124,7 +127,7 @@ class Caller:
         await self._routing.await_change(name, seconds, had_route=failed is not None)
 
     def responded(self, name: str) -> None:
-        """Record that a database has responded after `await_change`."""
+        """Record that a database responds again after failed attempts."""
         self._routing.responded(name)
 
     def open_replica(self, name: str, route: Route) -> None:

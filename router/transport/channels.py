@@ -1,4 +1,4 @@
-"""A client's connections to guests, which are channels on one trunk for each host."""
+"""A client's connections to hosted primaries and replicas. Each is a channel on the one socket to its host."""
 
 from __future__ import annotations
 
@@ -13,13 +13,16 @@ from raylite.policies import limits
 from raylite.policies.query import Mode, Query
 
 KEPT_CHANNELS: Final = 1024
-"""Channels that a client keeps open. Each costs a few KB on both sides, and reopening one costs a round trip."""
+"""Number of channels that a client keeps open. Each costs a few KB on both sides, and a round trip to reopen."""
 _CHECKED_CHANNELS: Final = 8
-"""Channels that are considered for closing whenever one opens."""
+"""Number of least recently used channels that are considered for closing whenever one opens."""
 
 
 class GuestConnection(Connection):
-    """A connection that tells from its own requests whether the guest keeps any state for it."""
+    """A connection to a hosted primary or replica.
+
+    It tracks its transactions and transfers, which closing would end.
+    """
 
     _transactions: dict[bytes, float] | None = None
     """When each open transaction sent its latest query."""
@@ -56,7 +59,7 @@ class GuestConnection(Connection):
 
 
 class ChannelCache:
-    """Open channels by guest name. Beyond KEPT_CHANNELS, it closes the least recently used ones that are not needed."""
+    """The open channels, by actor name. Beyond `KEPT_CHANNELS`, it closes the least recently used idle ones."""
 
     def __init__(self, transaction_seconds: float) -> None:
         self._transaction_seconds = transaction_seconds
@@ -66,7 +69,7 @@ class ChannelCache:
         return len(self._open)
 
     def get(self, actor: str) -> Connection | None:
-        """Return the open channel to a guest, if any."""
+        """Return the open channel to a hosted primary or replica, if any."""
         found = self._open.get(actor)
         if found is None or not found[0].is_open:
             return None

@@ -28,7 +28,8 @@ from raylite.router.transport.latency import RoundTrips, watch
 class ConnectionPool:
     """One multiplexed connection per actor for the event loop, and idle blocking connections for other threads.
 
-    A dedicated actor has its own socket. A guest has a channel on the trunk to its host, and no blocking connection.
+    A dedicated actor has its own socket. A hosted primary or replica has a channel on the shared socket (trunk) to its
+    host, and no blocking connection.
     """
 
     def __init__(self, settings: Settings, region: str, peers: Peers, round_trips: RoundTrips) -> None:

@@ -15,13 +15,13 @@ from raylite.policies.errors import Error
 PING_PAUSES = Backoff(0.1, limits.PEER_SILENCE_SECONDS)
 """Pauses between pings. They start short, because a sample taken during startup is often too high."""
 MEASURED_ACTORS: Final = 1024
-"""Actors whose samples are kept. A guest has none, because its host is measured instead."""
+"""Maximum number of actors whose round trips are kept. For a hosted primary or replica, its host is measured."""
 _LATE_SECONDS: Final = 0.5
 """Delay from which a timer counts as late."""
 
 
 class Pingable(Protocol):
-    """The part of a connection that `watch` uses."""
+    """The methods of a connection that are needed to ping it, and to abort it if its peer is silent."""
 
     @property
     def is_open(self) -> bool:

@@ -40,7 +40,10 @@ class _Lookup:
 
 
 class LocalReplicas:
-    """Open replica files by database id, not by name: a deleted database's name can be reused."""
+    """A cache of the replica files on this node that the client has open for in-process reads.
+
+    Its keys are database ids, because a deleted database's name can be reused.
+    """
 
     def __init__(self, settings: Settings, routing: RoutingTableWatcher, region: str, call: Call) -> None:
         self._settings, self._routing, self._region = settings, routing, region

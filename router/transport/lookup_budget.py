@@ -17,7 +17,7 @@ _PROCESSES: Final = 1024
 
 
 class LookupBudget:
-    """A token bucket for each host or dedicated actor.
+    """Limits a client's registry lookups, with a token bucket for each host or dedicated actor.
 
     A lookup that helps is refunded. So a working host can have any number of its databases woken, and a failed host
     causes few lookups, however many of its databases have waiting queries.
@@ -42,7 +42,7 @@ class LookupBudget:
             self._full_at[process] -= 1 / LOOKUPS_PER_SECOND
 
     def may_report(self, primary: Placement, now: float) -> bool:
-        """Return whether to report the primary as silent. One report covers all guests of a host."""
+        """Return whether to report the primary as silent. One report covers all databases of a host."""
         process = primary.host or primary.actor
         if now - self._reported_at.get(process, -REPORT_SECONDS) < REPORT_SECONDS:
             return False

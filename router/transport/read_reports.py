@@ -13,8 +13,9 @@ from raylite.policies.read_counts import REPORT_SECONDS
 
 
 class ReadReporter:
-    """Sends at most one report per replica in `REPORT_SECONDS`. Without reads it has no task and no timer.
+    """Reports the counts of in-process reads to each replica, at most once in `REPORT_SECONDS`.
 
+    Without reads it has no task and no timer.
     A report is never repeated, so a failed one loses its counts and cannot double them.
 
     Attributes:
@@ -49,7 +50,7 @@ class ReadReporter:
             del self._tasks[reader], self.watched[reader]
 
     async def _report(self, reader: ReplicaReader) -> bool:
-        """Send the counts of a file. Return whether there were any."""
+        """Send a file's read counts to its replica. Return whether there were any reads."""
         (actor, database_id), counts = self.watched[reader], reader.counter.take()
         if counts.queries:
             with contextlib.suppress(Error):

@@ -37,7 +37,7 @@ def wanted_region(entry: RouteEntry, region: str, regions: Regions) -> str:
 
 
 class ReplicaRequests:
-    """Sends each request for a replica once, in the background. No query waits for it."""
+    """Asks the registry to start on-demand replicas, once each and in the background. No query waits for that."""
 
     def __init__(self, call: Call) -> None:
         self._call, self._loop = call, asyncio.get_running_loop()

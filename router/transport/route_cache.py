@@ -18,7 +18,9 @@ from raylite.router.transport.routing_table import RoutingTableWatcher
 
 
 class RouteCache:
-    """Ranks a route when it is first used, and again after its record, the policy or a round trip has changed.
+    """A cache of routes whose actors are ranked by the routing policy for one client region.
+
+    A route is ranked on first use, and again after its record, the policy or a round trip has changed.
 
     Attributes:
         ranked: The ranked routes by database name. Any thread may look one up, and call `rank` if it is missing.
@@ -79,7 +81,7 @@ def candidates(
     round_trips_ms: Mapping[str, float],
     silent_hosts: Collection[str] = (),
 ) -> tuple[Candidate, ...]:
-    """List the replicas and then the primary for a routing policy. A guest has the round trip of its host."""
+    """List the replicas and then the primary for a routing policy. A hosted one gets the round trip of its host."""
 
     def candidate(one: Placement) -> Candidate:
         known = health.get(one.actor) or assumed_health(entry, one)

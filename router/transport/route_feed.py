@@ -20,7 +20,9 @@ BUSY_POLL_SECONDS: Final = 0.02
 
 
 class RouteFeed:
-    """Delivers the changes to the databases in `names`, a live view, to `apply`.
+    """A subscription to route changes at the routing actor.
+
+    `names` is a live view of the databases to subscribe to. `apply` is called with each set of changes.
 
     Attributes:
         follows: Whether the last poll succeeded.
@@ -34,7 +36,7 @@ class RouteFeed:
         self.follows = False
 
     def changed(self, name: str) -> None:
-        """Note that a name was added to `names` or removed from it."""
+        """Queue a subscription update for a database that was added to `names` or removed from it."""
         if self._subscription:  # otherwise all names are sent once there is one
             self._unsent[name] = None
             self._is_due.set()
@@ -44,7 +46,7 @@ class RouteFeed:
                 self._subscription, self._unsent = "", {}
 
     async def poll(self) -> None:
-        """Receive changes until cancelled."""
+        """Long-poll the routing actor for route changes, and apply them. Run until cancelled."""
         while True:
             routing = remote(
                 RoutingMethods, self._call, ROUTING, limits.ROUTE_POLL_SECONDS + limits.CALL_SECONDS
@@ -63,7 +65,7 @@ class RouteFeed:
             await asyncio.sleep(BUSY_POLL_SECONDS)
 
     async def subscribe(self) -> None:
-        """Send the changes to `names` until cancelled."""
+        """Tell the routing actor which databases were added to the subscription or removed. Run until cancelled."""
         while True:
             await self._is_due.wait()
             await asyncio.sleep(SUBSCRIBE_SECONDS)

@@ -30,21 +30,21 @@ from raylite.router.transport.lookup_budget import LookupBudget
 from raylite.router.transport.route_feed import RouteFeed
 
 PUBLICATION_SECONDS: Final = 2.0
-"""Time after a response of the registry in which older changes may still arrive, even after one that agrees."""
+"""Time after a registry response in which the routing actor may still send older routes, even after a matching one."""
 DISPUTE_SECONDS: Final = 0.25
 """Time that the routing actor has to catch up before the registry is asked to resolve a dispute."""
 RECHECK_SECONDS: Final = 1.0
 """The shortest time between two lookups of a database that keeps failing."""
 LOOKUPS_IN_FLIGHT: Final = 32
-"""Calls of `Registry.wake` that one client makes at a time."""
+"""Maximum number of route lookups (`Registry.wake`) that one client has in flight."""
 
 
 class RouteRecord:
-    """What a client knows about one name. Other threads may read `route` and `health`, and set `is_used`.
+    """A client's routing state for one database. Other threads may read `route` and `health`, and set `is_used`.
 
     Attributes:
         route: The route in use, or None if the database must be looked up.
-        health: The health of the route's copies by actor name. It is replaced, never changed.
+        health: The health of the route's primary and replicas by actor name. It is replaced, never changed.
         is_used: Whether the route was ranked or looked up since it last came up for eviction.
         is_disputed: Whether `route` is waiting to be checked with the registry.
         published: The last route from the routing actor. `publications` counts these.
@@ -110,7 +110,7 @@ class RoutingTableWatcher:
         return None if record is None or record.is_disputed else record.route
 
     def remember(self, entry: DatabaseEntry) -> None:
-        """Use an entry that the registry has just returned, which saves the first query a lookup."""
+        """Cache the route of a catalogue entry that the registry has just returned. The first query needs no lookup."""
         self._accept(entry.name, self._record(entry.name), _route_of(entry))
 
     async def entry(self, name: str) -> RouteEntry:
@@ -130,7 +130,7 @@ class RoutingTableWatcher:
         return route
 
     async def await_change(self, name: str, seconds: float, *, had_route: bool) -> None:
-        """Look up a database that did not respond, within the budget. Wait at most `seconds` for its next route."""
+        """Wait at most `seconds` for a silent database's new route. Ask the registry if the lookup budget allows."""
         record, now = self._record(name), self._loop.time()
         if record.route is None and had_route and now >= record.retry_at:
             record.retry_at = now + RECHECK_SECONDS  # the route has just been withdrawn, so `entry` wakes it
@@ -171,7 +171,11 @@ class RoutingTableWatcher:
         return record
 
     def _evict(self) -> None:
-        """Evict a record that was not used while it was in the older half. This approximates LRU."""
+        """Evict one record if the cache is full, in approximate LRU order.
+
+        The names move from a queue of recent ones to a queue of candidates for eviction, each half the cache's size.
+        A candidate that is used before it reaches the front of its queue becomes recent again.
+        """
         while True:
             while len(self._recent) >= CLIENT_ROUTES // 2:
                 self._aging.append(name := self._recent.popleft())
@@ -239,7 +243,7 @@ class RoutingTableWatcher:
         return self._look_up(name, record)
 
     def _look_up(self, name: str, record: RouteRecord) -> asyncio.Task[RouteEntry]:
-        """Return the lookup that all queries of a database share. It outlives a query that gives up."""
+        """Start or join the registry lookup that a database's queries share. It outlives a query that gives up."""
 
         def ended(task: asyncio.Task[RouteEntry]) -> None:
             del self._tasks[task]
@@ -275,7 +279,7 @@ class RoutingTableWatcher:
         return entry.route
 
     def _accept(self, name: str, record: RouteRecord, route: RouteEntry | None) -> None:
-        """Install a response of the registry."""
+        """Store the route that the registry returned. Check it again later if the routing actor sent another."""
         if self.records.get(name) is not record:  # it was evicted during the call
             return
         record.answered_at = self._loop.time()
@@ -319,7 +323,7 @@ class RoutingTableWatcher:
         self._has_disputes.set()
 
     async def _resolve_disputes(self) -> None:
-        """Ask the registry about one database at a time, without waking it."""
+        """Check each route on which the routing actor and the registry disagree, one at a time, waking no database."""
         while True:
             if not self._disputes:
                 self._has_disputes.clear()

@@ -36,7 +36,7 @@ class Blocking:
     def _wait(
         self, ask: Callable[[float, WritePermit], Coroutine[object, object, T]], timeout: float | None
     ) -> T:
-        """Run a query other than COMMIT, and raise `OutcomeUnknown` only if it was sent as a write.
+        """Run a query other than COMMIT and block for its result. Only a sent write can raise `OutcomeUnknown`.
 
         `Background.run` raises that error for any work that is cut off by a shutdown or by a blocked event loop.
         """
