@@ -48,7 +48,7 @@ class SendRebase(msgspec.Struct, frozen=True):
 
 
 class CatchUp:
-    """Chooses the follower to read from, and checks which of its chunks are safe to forward."""
+    """Catches up a lagging peer: picks a follower to read from, and forwards the chunks that are in this log."""
 
     def __init__(
         self, window: Window, peers: dict[str, PeerProgress], commit_index: CommitIndex, sender: AppendSender
@@ -106,7 +106,7 @@ class CatchUp:
         return [SendRebase(peer.id, self._sender.number, base)]
 
     def rebased(self, peer: PeerProgress, reply: m.Rebased, now: float) -> Sequence[FetchChunks | SendAppend]:
-        """Continue with the entries after the peer's new base, if there are any."""
+        """Handle the reply to a rebase: send the peer the entries after its new base, if there are any."""
         if peer.state is not PeerState.CATCHING_UP or not peer.is_current(reply.number):
             return []
         peer.record_reply(now)

@@ -93,7 +93,7 @@ def encode(header: ChunkHeader, pages: ChunkPages) -> bytes:
 
 
 def decode_header(encoded: bytes | memoryview) -> tuple[ChunkHeader, int]:
-    """Return a chunk's header and page count. Raise `Corrupt` unless `encode` could have written the bytes."""
+    """Return a chunk's header and page count. Raise `Corrupt` if the header or the length is invalid."""
     if len(encoded) < _HEADER.size:
         raise Corrupt(
             "a chunk of a log entry",

@@ -54,7 +54,7 @@ Effect = Store | SendReply | ReadIndexed | ReadUnindexed
 
 
 def disk_full_reply(message: m.ToFollower) -> m.DiskFull | None:
-    """Return the reply to a request that a full disk keeps from being processed, if its type has such a reply."""
+    """Return the `DiskFull` reply for a request, or None if this type of request has no such reply."""
     match message:
         case m.Append() | m.Promise() | m.Rebase():
             return m.DiskFull(message.database, message.number, message.epoch)
@@ -125,15 +125,15 @@ class FollowerLog:
         return self.promise_state.lease_seconds(now)
 
     def lease_overdue_seconds(self, now: float) -> float:
-        """Return the seconds since an unreleased lease expired, or 0. Only leases since this start count.
+        """Return the seconds since an unreleased lease expired, or 0. Leases from before a restart do not count.
 
-        A leader without periodic heartbeats is never missed.
+        The result is always 0 if the leader sends no periodic heartbeats, because its silence is normal.
         """
         return 0.0 if self._on_demand else self.promise_state.lease_overdue_seconds(now)
 
     @property
     def expects_heartbeats(self) -> bool:
-        """Whether `lease_overdue_seconds` can become positive without another message."""
+        """Whether a leader holds an unreleased lease that it should keep renewing with periodic heartbeats."""
         return self.lease_overdue_seconds(math.inf) > 0
 
     def leaderless_seconds(self, now: float) -> float:
@@ -375,7 +375,7 @@ class PromiseState:
         self.waiting: list[PendingPromise] = []
 
     def _lease_at_start(self, started: float) -> Lease:
-        """Cover a lease granted before this start. A primary relies on no more than the minimum lease."""
+        """Return a lease that outlasts any granted before a restart. A primary relies only on the minimum lease."""
         return Lease(self.promised, "", started + m.MIN_LEASE_SECONDS if self.promised else started)
 
     def promise(self, epoch: int) -> list[Store]:
@@ -431,5 +431,5 @@ class PromiseState:
         return max(0.0, self._lease.until - now)
 
     def lease_overdue_seconds(self, now: float) -> float:
-        """Return the seconds since an unreleased lease expired, or 0. Only leases since this start count."""
+        """Return the seconds since an unreleased lease expired, or 0. Leases from before a restart do not count."""
         return max(0.0, now - self._lease.until) if self._lease.directory else 0.0

@@ -242,7 +242,7 @@ class QueryGate:
         return [self._fail(one) for one in waiting]
 
     def _release(self, waiting: Sequence[HeldResponse], now: float) -> list[Respond]:
-        """Release committed responses. A write's commit proves leadership, but a read needs a valid lease now."""
+        """Release committed responses. Reads also need a valid lease, whereas a write's commit proves leadership."""
         reads = [one for one in waiting if not one.wrote]
         if reads and not self._leader.holds_lease(now):
             self.awaiting_lease += reads

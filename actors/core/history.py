@@ -45,7 +45,7 @@ class History:
         self._epochs = reported + [entry for entry in self._epochs if entry > last]
 
     def extend(self, position: Bookmark) -> None:
-        """Append an entry."""
+        """Record the position and digest of the log's next entry."""
         if not self._epochs or self._epochs[-1][0] != position.epoch:
             record_epoch(self._epochs, position)
         self.end = position
@@ -76,11 +76,11 @@ class History:
         return self.covers(bookmark) and self._matches(bookmark)
 
     def remembers(self, bookmark: Bookmark) -> bool:
-        """Return whether `contains` compares digests for this entry, and so is exact."""
+        """Return whether this entry's digest is still kept, which makes the result of `contains` exact."""
         return bookmark.sequence in self._digests
 
     def contradicts(self, committed: Bookmark) -> bool:
-        """Return whether the log has passed this committed entry without including it, which means data loss.
+        """Return whether the log extends to this committed position but has another entry there. That is data loss.
 
         Entries that an operator gave up with `raylite recover` do not count.
         """

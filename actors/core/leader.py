@@ -62,7 +62,7 @@ class MembershipChange:
 
     @property
     def in_progress(self) -> bool:
-        """Whether a change begun by this leader or an earlier one is not yet known to be complete and committed."""
+        """Whether a membership change may be unfinished or uncommitted, including one from an earlier leader."""
         changes = self.target or self._proposed or self._voters.members.following
         return bool(changes or self._uncommitted_ordinal or self._awaits_first_commit)
 
@@ -299,7 +299,7 @@ class Leader:
             del self.peers[peer_id]
 
     def isolate(self, peer_id: str, committed: Bookmark, now: float) -> None:
-        """Leave the log of this follower untouched: it has a committed entry that this log lacks."""
+        """Stop replicating to a follower that has a committed entry which this log lacks, to preserve its log."""
         peer = self.peers[peer_id]
         peer.record_reply(now)
         peer.isolate(committed)
@@ -334,7 +334,7 @@ class Leader:
         """Correct the clock offset from the median of the followers' clocks.
 
         Most clocks may have been wrong at the takeover, for example if all followers share a machine that had just
-        booted. The offset from the promises is less exact than one from append replies, so the first of those is always
+        booted. Append replies give a more exact offset than promises do, so the first offset from them is always
         adopted.
         """
         middle = self.voters.clock_us(now)

@@ -104,7 +104,7 @@ class StoredLog:
         return [StoreBootstrap(members)]
 
     def rebase(self, base: LogBase) -> list[Store]:
-        """Restart the log after the committed entry `base`, unless it holds that entry or a later commit."""
+        """Restart the log after the committed entry `base`. Do nothing if the log has that entry or a later commit."""
         if self.index.find(base.position) is not None or self.committed.sequence >= base.position.sequence:
             return []
         self.start_after(base)

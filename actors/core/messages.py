@@ -13,7 +13,7 @@ from raylite.policies.bookmark import Bookmark
 from raylite.policies.quorum import Members
 
 MIN_LEASE_SECONDS = 2.0
-"""The lease that every follower grants at least, and the only lease that a primary relies on.
+"""The minimum duration of a follower's lease. A primary never relies on a longer one.
 
 This is part of the protocol and not a setting. It keeps reads safe when processes have different `lease_seconds`, and
 when a follower restarts with a lower value. Changing it requires a new protocol version.
@@ -297,7 +297,10 @@ class PositionNotFound(Message, frozen=True):
 
 
 class Rebased(Message, frozen=True):
-    """The reply to `Rebase`: the log durably contains `position` or starts after it. The numbers are echoed."""
+    """The reply to `Rebase`: the log durably contains `position` or starts after it.
+
+    It echoes `number` and `epoch`.
+    """
 
     number: int
     epoch: int

@@ -18,7 +18,7 @@ from raylite.policies.bookmark import Bookmark
 from raylite.policies.quorum import Member, Members
 
 RENEW_SECONDS: Final = 1.2
-"""A read renews the lease if less than this is left. One read per second then never waits, even across regions."""
+"""The remaining lease time below which a read renews it. One read per second never waits, even across regions."""
 IDLE_WINDOW_BYTES: Final = 16 << 10
 """The size to which an idle leader shrinks its window. Peers that lag further catch up from a follower."""
 GUEST_BOUNDS: Final = FlowBounds(window_bytes=4 << 20, inflight_bytes=4 << 20)
@@ -26,7 +26,7 @@ GUEST_BOUNDS: Final = FlowBounds(window_bytes=4 << 20, inflight_bytes=4 << 20)
 
 
 class OnDemandPeer(PeerProgress):
-    """A peer that is silent only while a reply is due. Time without messages does not count."""
+    """The progress of an on-demand leader's peer. It counts as silent only while it owes a reply."""
 
     def __init__(self, peer_id: str, member: Member | None, position: Bookmark, now: float) -> None:
         super().__init__(peer_id, member, position, now)
@@ -42,12 +42,12 @@ class OnDemandPeer(PeerProgress):
         return max(0.0, now - self._due_since)
 
     def expect(self, since: float) -> None:
-        """Count the time from `since` as silence, unless the peer has replied after that."""
+        """Record that a reply has been due from the time `since`, unless the peer has replied after that time."""
         if self.heard_at <= since:
             self._due_since = min(self._due_since, since)
 
     def presume_alive(self) -> None:
-        """Forget the silence of a peer that responds to the host, unless a message to it is still unanswered."""
+        """Reset the silence timer of a peer that answers the host's heartbeats, unless it still owes a reply."""
         if not self._inflight and not self.has_no_log:
             self._due_since = math.inf
 
@@ -75,7 +75,7 @@ class _OnDemandVoters(Voters):
 
 
 class OnDemandLeader(Leader):
-    """A leader that needs `tick` only while `has_work`."""
+    """A leader without periodic heartbeats. It renews its lease on demand, and needs no `tick` while idle."""
 
     def __init__(
         self, database: str, adopted: AdoptedLog, now: float, bounds: FlowBounds = GUEST_BOUNDS
@@ -90,7 +90,7 @@ class OnDemandLeader(Leader):
         return OnDemandPeer(replica, None, committed, now)
 
     def has_work(self, now: float) -> bool:
-        """Return whether a timer is needed. A silent peer alone needs none, because the host watches it."""
+        """Return whether `tick` must keep running. A silent peer does not require it, as the host watches that peer."""
         return self.is_changing_members or any(
             (peer.has_no_log and peer.connected) or (peer.is_responsive(now) and self._needs_messages(peer))
             for peer in self.peers.values()
@@ -114,7 +114,7 @@ class OnDemandLeader(Leader):
         return effects
 
     def expect_absent(self, now: float) -> None:
-        """Expect the followers without a connection to connect, because there is something to send to them."""
+        """Start the silence timer of each disconnected follower, because there is now something to send to it."""
         for peer in self.peers.values():
             if peer.state is PeerState.DISCONNECTED and isinstance(peer, OnDemandPeer):
                 peer.expect(now)
@@ -128,7 +128,7 @@ class OnDemandLeader(Leader):
         ]
 
     def follower(self, name: str) -> list[OnDemandPeer]:
-        """Return the peers of this follower. It has two incarnations while it rejoins."""
+        """Return one peer for each incarnation of the named follower. There are two while it rejoins."""
         return [
             peer
             for peer in self.peers.values()

@@ -129,12 +129,12 @@ class PrimaryCore:
         return [*leader.renew(now)] if leader else []
 
     def resume(self, now: float) -> list[Effect]:
-        """Contact all followers, because one of them may need repair."""
+        """Send a heartbeat or probe to the followers that are due one, because a follower may need repair."""
         leader = self._on_demand_leader()
         return [*leader.contact_followers(now)] if leader else []
 
     def spread_commit(self, now: float) -> list[Effect]:
-        """Send the commit position now, and expect absent followers to connect. Call this before compaction."""
+        """Send peers the commit position, and start timing out disconnected followers. Call this before compaction."""
         leader = self._on_demand_leader()
         if leader is None:
             return []

@@ -120,12 +120,15 @@ class PeerProgress:
         return self.state is PeerState.CATCHING_UP and self._fetch_failed and not self.disk_full
 
     def disconnect(self) -> None:
-        """Forget the messages in flight, and `acked_before_window`: a restarted peer drops an incomplete entry."""
+        """Mark the peer as disconnected, and forget its messages in flight.
+
+        `acked_before_window` is also cleared, because a restarted peer drops an incomplete entry.
+        """
         self.acked_before_window = None
         self._reset(PeerState.DISCONNECTED)
 
     def probe(self, end: int, position: Bookmark, number: int, now: float) -> None:
-        """Start a probe with message `number`: does the peer hold the log up to ordinal `end`, at `position`?"""
+        """Record that message `number` asks whether the peer holds the log up to ordinal `end`, at `position`."""
         self._reset(PeerState.PROBING)
         self.next, self.next_position = end, position
         self.min_reply_number, self._sent_at = number, now

@@ -53,7 +53,7 @@ class Voters:
         return self._followers[member].acked
 
     def leased_until(self) -> float:
-        """Return the time until which a quorum is certain to reject a new primary, whatever its settings."""
+        """Return the lease's expiry time. Until then a quorum rejects any new primary, whatever its settings."""
         return agreed(self._quorum_sets(), self._lease_start) + MIN_LEASE_SECONDS - limits.LEASE_DRIFT_SECONDS
 
     def with_acked(self, ordinal: int) -> list[Member]:
@@ -117,8 +117,8 @@ class CommitIndex:
         ordinal: All chunks below this ordinal are committed.
         position: The end of the newest committed entry. It never decreases. Until the first commit of this epoch, it is
             the position learned during takeover.
-        agreed: A quorum has stored all chunks below this ordinal, which may be inside an entry.
-        advanced_at: When `agreed` last advanced.
+        quorum_ordinal: A quorum has stored all chunks below this ordinal, which may be inside an entry.
+        advanced_at: When `quorum_ordinal` last advanced.
     """
 
     def __init__(self, window: Window, voters: Voters, position: Bookmark, now: float) -> None:

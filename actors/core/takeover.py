@@ -46,7 +46,7 @@ class AdoptedLog(msgspec.Struct, frozen=True):
 
 
 class _WaitStage(enum.Enum):
-    """The stages of a takeover that misses members after a restart. Each stage starts a new attempt."""
+    """The stages of a takeover's wait for absent members after followers restart. Each starts a new attempt."""
 
     FOR_MEMBERS = enum.auto()
     FOR_REQUIRED_ENTRY = enum.auto()
@@ -108,7 +108,7 @@ class Takeover:
 
     @property
     def is_blocked(self) -> bool:
-        """Whether only the absent members can have the `required` entry."""
+        """Whether the takeover must keep waiting, because no promised log reaches the `required` position."""
         if self._wait is _WaitStage.FOR_MEMBERS or not self.awaited_members or self.required is None:
             return False
         return all(_rank(one.tail) < _rank(self.required) for one in self.promises.values())
@@ -118,7 +118,7 @@ class Takeover:
         self._highest_seen = max(self._highest_seen, epoch)
 
     def require(self, committed: Bookmark | None) -> None:
-        """Do not proceed without the absent members unless the log reaches this entry. None lifts the condition."""
+        """Set the position that a log must reach to be adopted without the absent members. None sets no condition."""
         self.required, self.expects_evidence = committed, False
 
     def decide(self, now: float) -> AdoptedLog | None:
@@ -139,7 +139,7 @@ class Takeover:
         ]
 
     def learn(self, members: Members) -> None:
-        """Ask these reported members for promises too. The membership in the newest log still decides the quorum."""
+        """Switch to a reported membership and ask it for promises. The newest log's membership decides the quorum."""
         if self.adopted is None and members != self.members:
             self.members = members
             self._next_request_at = 0.0

@@ -176,7 +176,10 @@ def reserve_space(files: Files, directory: Path) -> None:
 
 
 def read(files: Files, directory: Path) -> Checkpoint | None:
-    """Return the checkpoint, or None if it is missing or corrupt. Logs known only to it then count as never joined."""
+    """Return the checkpoint, or None if it is missing or corrupt.
+
+    In that case, the follower behaves as if it had never joined the databases that only the checkpoint listed.
+    """
     if NAME not in files.names(directory):
         return None
     descriptor = files.open(directory / NAME)
@@ -195,7 +198,7 @@ def encode(checkpoint: Checkpoint | EncodedCheckpoint) -> bytes:
 
 
 def _checksum(version: int, payload: bytes) -> int:
-    """Return a checksum that also covers the version, so that a corrupt version is not taken for a newer format.
+    """Return the checksum of the payload and version, so that a corrupt version is not taken for a newer format.
 
     The initial value is 0 for version 1, whose files have the plain CRC-32 of the payload.
     """

@@ -1,6 +1,6 @@
 """A follower's journal: the promises and log chunks of all its databases, in one sequence of segment files.
 
-One thread writes and fsyncs, and any thread may read. Every later `open` recovers what `sync` has covered, or detects
+One thread writes and fsyncs, and any thread may read. The next `open` recovers every fsynced record, or detects
 its loss. In that case it discards the logs of the affected databases and keeps the others.
 
 After a failed write or fsync the journal is permanently broken and its process must exit, because only the next start
@@ -43,7 +43,7 @@ from raylite.policies.errors import Corrupt, StorageFailed, StorageFull
 from raylite.policies.limits import DIRECTORY_LOCK_SECONDS, SEGMENT_BYTES
 
 RESERVE_DIVISOR = 64
-"""The last 1/64 of a segment is reserved for small batches and compaction, in case no next segment can be created."""
+"""Reserves the last 1/64 of a segment for small batches and compaction, in case the disk fills up."""
 SMALL_BATCH_BYTES = 1024
 """The size of the largest batch of records that may use the reserved end of a segment."""
 
@@ -362,7 +362,7 @@ def _corrupt_record(location: RecordLocation, reason: str) -> Corrupt:
 def _create_first_segment(
     files: Files, directory: Path, new_segment: NewSegment, segment_bytes: int
 ) -> OpenSegment:
-    """Durably create the segment to write to after recovery. If space is short it is smaller, so that reads work."""
+    """Durably create the first segment after recovery. On a full disk it is smaller, so that reads still work."""
     least = FIRST_RECORD_OFFSET + len(new_segment.body)
     sizes = [segment_bytes >> shift for shift in range(0, 12, 2) if segment_bytes >> shift > least]
     descriptor = segments.create(files, directory, new_segment.header, new_segment.body, [*sizes, least])

@@ -119,7 +119,7 @@ class LogStore:
 
     @property
     def has_space(self) -> bool:
-        """Whether the journal has space to grow. See `Journal.has_space`."""
+        """Whether the journal can grow. False if the latest attempt to allocate a segment found the disk full."""
         return self.journal.has_space
 
     @property
@@ -333,7 +333,7 @@ class LogStore:
             subset.pop(database, None)
 
     def _crash(self, error: Error) -> None:
-        """End the follower. Under `raylite.local()` this returns, and nothing may be acknowledged afterwards."""
+        """Crash the follower. Under `raylite.local()` the call returns, but nothing may be acknowledged afterwards."""
         self._failure = error
         self._on_failure(error)
 

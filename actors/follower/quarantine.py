@@ -45,7 +45,10 @@ def preserve(files: Files, directory: Path) -> None:
 
 
 def _evict(files: Files, folder: Path) -> int:
-    """Remove the files over the limits and count them. The newest stay: cold storage may lack their entries."""
+    """Delete the oldest files above the quarantine's limits, and return their number.
+
+    The newest files are kept, because cold storage may lack their entries.
+    """
     total_bytes = evicted = 0
     ours = [name for name in files.names(folder) if _NAME.fullmatch(name)]
     for count, name in enumerate(reversed(ours), 1):
@@ -61,7 +64,7 @@ def _evict(files: Files, folder: Path) -> int:
 
 
 def _fingerprint(files: Files, path: Path) -> int:
-    """Tell apart files that had the same name at different times. Return 0 if the disk cannot read the file."""
+    """Return a checksum of the file's start, or 0 if it is unreadable. It distinguishes files that reuse a name."""
     descriptor = files.open(path)
     try:
         with suppress(OSError):

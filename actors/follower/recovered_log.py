@@ -53,7 +53,7 @@ class RecoveredLog:
 
     @classmethod
     def from_checkpoint(cls, entry: CheckpointEntry) -> RecoveredLog:
-        """Return the state in a checkpoint entry. Until `finish_replay`, replayed records may be older than it.
+        """Create a log from a checkpoint entry. Records replayed before `finish_replay` may be older than the entry.
 
         At first those records may therefore belong to a branch of the log that does not lead to the base, and that a
         later record truncates.

@@ -150,7 +150,7 @@ class OpenSegment:
 
 
 def create(files: Files, directory: Path, header: SegmentHeader, body: bytes, sizes: Sequence[int]) -> int:
-    """Durably create a segment with `body` and return its descriptor. It atomically replaces one of that number.
+    """Durably create a segment with `body`, atomically replacing any of the same number. Return its descriptor.
 
     `sizes` lists the sizes to preallocate, which are tried in order until one fits on the disk. If none does, this
     raises `StorageFull` and changes nothing.

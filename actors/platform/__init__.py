@@ -1,1 +1,1 @@
-"""What every process takes from its machine: clocks, threads, randomness, system calls and the log."""
+"""Operating system services for every process: clocks, threads, randomness, system calls and the log."""

@@ -32,14 +32,14 @@ POLL_SECONDS: Final = 0.02
 WATCH_THREAD: Final = "raylite"
 """The name of the thread with which a child watches its parent."""
 _PARENT_CHECK_SECONDS: Final = 0.25
-"""How long a child can outlive its parent, unless another thread holds the GIL."""
+"""The interval at which a child checks that its parent is alive. A thread that holds the GIL can delay the check."""
 _ALARM_SECONDS: Final = 2.0
 """Time after a deadline at which the kernel ends a child, in case the parent is paused or gone."""
 _REAP_SECONDS: Final = 1.0
 """Maximum wait for a killed child. A process that is blocked on a disk cannot exit until the disk responds."""
 _RECEIVE_BYTES: Final = 64 << 10
 _LARGE_RECEIVE_BYTES: Final = 1 << 20
-"""The most that one receive takes of a message that is known to be large."""
+"""The maximum size of one read from the pipe, once the message is known to be large."""
 _HEADER: Final = struct.Struct("<Q")
 
 _BOOTSTRAP: Final = """\
@@ -76,7 +76,7 @@ class Pipe(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Codec(Generic[M]):
-    """How one end of a `Channel` encodes the messages that it sends, and decodes those of type `M` that it receives.
+    """The encoder, decoder and size limit for one end of a `Channel`, which receives messages of type `M`.
 
     Attributes:
         max_bytes: The size of the largest message that this end accepts.
@@ -181,14 +181,14 @@ class ChildProcess:
         return self._process.pid
 
     def send(self, data: bytes | bytearray | memoryview) -> int:
-        """See `Pipe`."""
+        """Send some of the data to the child. Return the number of bytes sent, which is 0 after a timeout."""
         try:
             return self._socket.send(data)
         except BlockingIOError:
             return 0
 
     def receive(self, size: int) -> bytes:
-        """See `Pipe`."""
+        """Return up to `size` bytes from the child, or none after a timeout. Raise `EOFError` if it has exited."""
         try:
             if data := self._socket.recv(size):
                 return data
@@ -235,11 +235,11 @@ class Parent:
         threading.Thread(target=_exit_with_parent, args=(pid,), name=WATCH_THREAD, daemon=True).start()
 
     def send(self, data: bytes | bytearray | memoryview) -> int:
-        """See `Pipe`."""
+        """Send some of the data to the parent, and return the number of bytes sent."""
         return self._socket.send(data)
 
     def receive(self, size: int) -> bytes:
-        """See `Pipe`."""
+        """Wait for up to `size` bytes from the parent. Raise `EOFError` if it has closed the socket."""
         if data := self._socket.recv(size):
             return data
         raise EOFError
@@ -255,7 +255,7 @@ def set_alarm(seconds: float) -> None:
 
 
 def clear_alarm() -> None:
-    """Undo `set_alarm`."""
+    """Cancel the timer with which `set_alarm` would have the kernel end this child."""
     signal.setitimer(signal.ITIMER_REAL, 0)
 
 

@@ -76,7 +76,7 @@ class DaemonExecutor(Executor):
             del call  # an idle thread must not keep the arguments and the result alive
 
     def _next_call(self) -> tuple[Future[Any], Callable[[], Any]] | None:
-        """Wait for a call. Return None if this thread is to exit."""
+        """Wait for the next queued call and return it. Return None if this thread should exit."""
         while True:
             try:
                 return self._calls.get(timeout=self._idle_seconds)

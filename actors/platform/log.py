@@ -83,7 +83,7 @@ def write_event(event: Event) -> None:
 
 
 def write_failure(actor: str, error: BaseException) -> None:
-    """Log the fault that ends a guest. A fault that is not one of raylite's errors is logged with its traceback."""
+    """Log the exception that ends a hosted primary or replica, with a traceback unless it is a raylite error."""
     event = Event(
         "end", f"{type(error).__name__}: {error}", actor.partition(":")[0], database=database_of(actor)
     )

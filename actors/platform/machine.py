@@ -1,4 +1,4 @@
-"""What a process takes from the machine that it runs on: clocks, threads, file locks and randomness.
+"""A process's access to its machine: clocks, threads, file locks and randomness.
 
 Actors and clients get these only from `here`, so the same code runs in the simulator (`tests/simulation/system`). The
 simulator installs its own machine, whose time jumps, whose threads take turns, and whose randomness comes from a seed.
@@ -123,7 +123,7 @@ class Machine:
             lock.acquire()
 
     def listen_locally(self, host: str, port: int) -> socket.socket | None:
-        """Return a socket on which processes of this machine can reach this TCP address with half the work of TCP.
+        """Return a Unix socket that stands in for this TCP address on this machine, at half the cost of TCP.
 
         Return None if the operating system has no such sockets, or if the name is taken.
         """
@@ -173,7 +173,7 @@ class Machine:
         return _kernel.thread_usage(pid, name)
 
     def resident_bytes(self, pid: int) -> int:
-        """Return the physical memory that a process of this user occupies, or 0 if it has exited."""
+        """Return the bytes of physical memory that a process of this user occupies, or 0 if it has exited."""
         import psutil  # noqa: PLC0415 - child processes import this module, and must start quickly
 
         try:
@@ -191,7 +191,7 @@ class Machine:
 
 
 def _local_socket_name(host: str, port: int) -> str:
-    """Return a socket name that is as unique on a machine as the port."""
+    """Return the name of the Unix socket for a TCP address. Like that address, it is unique on its machine."""
     return f"raylite {host} {port}"
 
 
@@ -200,12 +200,12 @@ here = Machine()
 
 
 def boottime() -> float:
-    """See `Machine.boottime`."""
+    """Return seconds on the monotonic clock that leases use. It keeps counting while the machine is suspended."""
     return here.boottime()
 
 
 def wall_us() -> int:
-    """See `Machine.wall_us`."""
+    """Return the wall clock in microseconds since 1970. It can be wrong, and can jump."""
     return here.wall_us()
 
 

@@ -37,7 +37,7 @@ def make_loop_observable() -> None:
 
 
 async def observe(pid: int) -> Progress:
-    """Watch the event loop of a process until it runs, or for `PROGRESS_SECONDS`."""
+    """Return whether a process's event loop is stalled, after watching it for up to `PROGRESS_SECONDS`."""
     first, cpu_seconds = machine.here.thread_usage(pid, _THREAD_NAME)
     if first is None:
         return Progress(False, cpu_seconds)

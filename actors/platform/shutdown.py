@@ -7,7 +7,7 @@ from collections.abc import Callable, Coroutine
 
 
 class Shutdown:
-    """Runs the steps that close a service once. A caller that is cancelled does not interrupt them."""
+    """Runs a service's shutdown once for all callers. Cancelling a caller does not interrupt the shutdown."""
 
     def __init__(self) -> None:
         self._task: asyncio.Task[None] | None = None

@@ -16,7 +16,7 @@ class Stop:
         self._is_cancelled = False
 
     def cancel(self) -> None:
-        """Make every later `check` raise."""
+        """Cancel the work, so that every later `check` raises `Interrupted`."""
         self._is_cancelled = True
 
     @property

@@ -53,7 +53,7 @@ def end_client_span(span: Span, reply: asyncio.Future[Any]) -> None:
 
 
 def record_server_spans(query: Query, actor: str, arrived: float, finished: float, sql_ms: float) -> None:
-    """Record the spans of a query that an actor responds to now: its own, SQLite's, and a primary's wait for a quorum.
+    """Record a finished query's server spans: one for the actor, one for SQLite, and a primary's wait for a quorum.
 
     Args:
         query: The query, which carries the client's span.

@@ -1,4 +1,4 @@
-"""The digest and the errors of the temporary files of an import or export. The client and the server both have some."""
+"""Digests and error translation for the temporary files of imports and exports, on both client and server."""
 
 from __future__ import annotations
 

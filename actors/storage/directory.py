@@ -118,7 +118,7 @@ class DatabaseDirectory:
 
     @classmethod
     def claim(cls, path: Path, seconds: float) -> Self:
-        """Create the directory if needed and lock it, blocking for up to `seconds`. Then raise `Unreachable`."""
+        """Create the directory if needed and lock it. Raise `Unreachable` if it is still locked after `seconds`."""
         while True:
             try:
                 path.mkdir(parents=True, exist_ok=True)
@@ -234,7 +234,7 @@ class DatabaseDirectory:
         (self.path / _RECORD).unlink(missing_ok=True)
 
     def is_invalidated(self) -> bool:
-        """Return whether the last owner left a file and called `invalidate`, as it does when the file is corrupt."""
+        """Return whether a generation exists but has no record, as after its owner found the database file corrupt."""
         return not (self.path / _RECORD).exists() and bool(self.folders())
 
     def folders(self) -> list[Path]:
@@ -330,7 +330,7 @@ def stop_readers(folder: Path) -> None:
 
 
 def remove_generation(folder: Path) -> None:
-    """Delete a generation, after stopping its readers. With some files gone, they would take old data as current."""
+    """Delete a generation's folder. Its readers are stopped first, or they could mistake old data for current."""
     with contextlib.suppress(Corrupt):  # a reader that does not finish already has its files open
         stop_readers(folder)
     shutil.rmtree(folder)

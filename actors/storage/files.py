@@ -103,19 +103,19 @@ class RealFiles:
     """The implementation of `Files` that calls the operating system."""
 
     def open(self, path: Path, *, create: bool = False) -> int:
-        """See `Files.open`."""
+        """Open a file for reading and writing, and return its descriptor. With `create`, create it if missing."""
         return os.open(path, os.O_RDWR | (os.O_CREAT if create else 0), 0o600)
 
     def close(self, descriptor: int) -> None:
-        """See `Files.close`."""
+        """Close a descriptor, which also releases its lock."""
         os.close(descriptor)
 
     def size(self, descriptor: int) -> int:
-        """See `Files.size`."""
+        """Return the file's size in bytes."""
         return os.fstat(descriptor).st_size
 
     def pread(self, descriptor: int, size: int, offset: int) -> bytes:
-        """See `Files.pread`."""
+        """Read `size` bytes at `offset`, retrying short reads until the end of the file."""
         data = os.pread(descriptor, size, offset)
         if len(data) == size:
             return data
@@ -125,25 +125,25 @@ class RealFiles:
         return b"".join(parts)
 
     def pwrite(self, descriptor: int, data: bytes, offset: int) -> None:
-        """See `Files.pwrite`."""
+        """Write all of `data` at `offset`, retrying short writes."""
         written = os.pwrite(descriptor, data, offset)
         while written < len(data):
             written += os.pwrite(descriptor, memoryview(data)[written:], offset + written)
 
     def allocate(self, descriptor: int, size: int) -> None:
-        """See `Files.allocate`."""
+        """Extend the file with zeros to at least `size` bytes, and reserve its disk blocks."""
         machine.here.allocate(descriptor, 0, size)
 
     def truncate(self, descriptor: int, size: int) -> None:
-        """See `Files.truncate`."""
+        """Set the file's size to `size` bytes."""
         os.ftruncate(descriptor, size)
 
     def fdatasync(self, descriptor: int) -> None:
-        """See `Files.fdatasync`."""
+        """Make the file's contents and size durable."""
         machine.here.sync_data(descriptor)
 
     def sync_directory(self, path: Path) -> None:
-        """See `Files.sync_directory`."""
+        """Fsync a directory, which makes changes to its file names durable."""
         descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
         try:
             machine.here.sync(descriptor)
@@ -151,7 +151,7 @@ class RealFiles:
             os.close(descriptor)
 
     def make_directory(self, path: Path) -> None:
-        """See `Files.make_directory`."""
+        """Durably create a directory and its parents, unless they exist."""
         if path.is_dir():
             return
         self.make_directory(path.parent)
@@ -159,23 +159,23 @@ class RealFiles:
         self.sync_directory(path.parent)
 
     def names(self, path: Path) -> list[str]:
-        """See `Files.names`."""
+        """Return the sorted names in a directory."""
         return sorted(os.listdir(path))
 
     def rename(self, old: Path, new: Path) -> None:
-        """See `Files.rename`."""
+        """Atomically rename `old` to `new`, replacing any file of that name."""
         os.rename(old, new)
 
     def link(self, old: Path, new: Path) -> None:
-        """See `Files.link`."""
+        """Create `new` as a hard link to `old`."""
         os.link(old, new)
 
     def unlink(self, path: Path) -> None:
-        """See `Files.unlink`."""
+        """Remove a file's name from its directory."""
         os.unlink(path)
 
     def lock(self, path: Path, seconds: float) -> int:
-        """See `Files.lock`. This uses `flock`, so the lock also excludes other descriptors of the same process."""
+        """Lock a file within `seconds` and return its descriptor. `flock` also excludes this process's other opens."""
         deadline = machine.boottime() + seconds
         with ExitStack() as undo:
             descriptor = self.open(path, create=True)
@@ -220,19 +220,19 @@ class RealWalMedium:
     """The implementation of `WalMedium` that writes to real files and memory."""
 
     def write(self, fd: int, data: bytes | bytearray, offset: int) -> None:
-        """See `WalMedium.write`."""
+        """Write all of `data` at `offset`. Raise `StorageFull` if space runs out."""
         write_all(fd, data, offset, "a replica's WAL")
 
     def put(self, cells: memoryview, index: int, value: int) -> None:
-        """See `WalMedium.put`."""
+        """Atomically store one aligned cell of mapped memory."""
         cells[index] = value
 
     def copy(self, target: memoryview, offset: int, data: bytes) -> None:
-        """See `WalMedium.copy`."""
+        """Copy bytes into mapped memory."""
         target[offset : offset + len(data)] = data
 
     def barrier(self) -> None:
-        """See `WalMedium.barrier`."""
+        """Issue a memory barrier, so that no later store becomes visible before an earlier one."""
         machine.here.memory_barrier()
 
 

@@ -172,7 +172,7 @@ class Generation:
             self._replace(msgspec.structs.replace(self.record, goal=goal))
 
     def set_applied(self, applied: Bookmark, keys: IdempotencyKeys | None = None) -> None:
-        """Record that the file contains every entry up to `applied`, and beyond it only parts up to the goal.
+        """Record that the file contains every entry up to `applied`. Later entries up to the goal may be partial.
 
         `keys` are the idempotency keys as of that entry, if they are known.
         """

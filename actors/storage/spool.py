@@ -1,4 +1,4 @@
-"""Temporary files for imports and exports. The next owner of their folder deletes those that a process leaves."""
+"""Temporary files for imports and exports. The next process to own their folder deletes any leftovers."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class Spool:
     """A folder of temporary files. Only this process uses its parent, so any files found at startup are leftovers."""
 
     def __init__(self, folder: Path, *, clear: bool = True) -> None:
-        """Empty the folder, unless `clear` is false. `Directory.acquire` empties the spool of its directory itself."""
+        """Empty the folder, unless `clear` is false. `DatabaseDirectory.acquire` empties its own spool."""
         self.folder = folder
         if clear:
             shutil.rmtree(folder, ignore_errors=True)

@@ -41,7 +41,7 @@ class BlockingConnection:
         distance: RegionDelay | None,
         seconds: float,
     ) -> None:
-        """Connect within `seconds`. Raises as `server.connect`."""
+        """Connect within `seconds`. Raise `Unauthorized` for a wrong key, and `Unreachable` for other failures."""
         self._actor, self._pid, self._last_request = endpoint.actor, os.getpid(), 0
         self._delay = distance(identity.region, endpoint.region) if distance else 0.0
         self._frames = FrameParser(limits.HELLO_BYTES)
@@ -70,7 +70,7 @@ class BlockingConnection:
         self._frames.limit = limits.FRAME_BYTES
 
     def request(self, query: Query, seconds: float) -> Answer | Failure:
-        """Send a query and return its response. Raise `NoReply` after `seconds`, and as `append_payload`."""
+        """Send a query and return its response. Raise `NoReply` after `seconds`, or `ParameterError` for bad values."""
         if os.getpid() != self._pid:
             raise Unreachable(
                 self._actor, "the connection cannot be used, because it was opened before this process forked"

@@ -21,11 +21,11 @@ from raylite.policies import limits
 WINDOW_BYTES: Final = limits.PEER_INFLIGHT_BYTES
 """The bytes that a channel may send ahead of its reader. Fewer would slow replication between regions."""
 _CREDIT_BYTES: Final = WINDOW_BYTES // 8
-"""Credit is returned in steps of this size, so that small messages need no frames for it."""
+"""The minimum flow control credit in one CREDIT frame, so that small messages do not each need such a frame."""
 
 
 class Multiplexer(Protocol):
-    """What a channel needs from its trunk."""
+    """The interface of a trunk (a socket shared by many channels), as one of its channels uses it."""
 
     @property
     def is_full(self) -> bool:
@@ -37,11 +37,11 @@ class Multiplexer(Protocol):
         ...
 
     def schedule(self, channel: TrunkChannel) -> None:
-        """Give a turn to a channel that has a backlog."""
+        """Queue a channel that has unsent data, so that a later flush sends its next frame."""
         ...
 
     def add_buffered(self, size: int) -> None:
-        """Add to the bytes that the channels buffer."""
+        """Add `size`, which may be negative, to the total of bytes buffered by all channels."""
         ...
 
     def remove(self, channel: TrunkChannel, reason: str) -> None:
@@ -50,7 +50,7 @@ class Multiplexer(Protocol):
 
 
 class TrunkChannel(asyncio.Transport):
-    """The transport that a trunk gives to one connection.
+    """The asyncio transport of one connection that shares a trunk's socket with others.
 
     Attributes:
         connection: The protocol. The trunk sets it before any data arrives.
@@ -113,11 +113,11 @@ class TrunkChannel(asyncio.Transport):
         """Do nothing, because every connection has the limit WRITE_BUFFER_BYTES."""
 
     def pause_reading(self) -> None:
-        """Stop returning credit. The connection buffers the rest of the window."""
+        """Stop granting flow control credit to the peer. The connection buffers the data that is still allowed."""
         self._is_reading = False
 
     def resume_reading(self) -> None:
-        """Return credit again."""
+        """Resume granting flow control credit to the peer."""
         if not self._is_ended:
             self._is_reading = True
             self._add_buffered(-self._unread_bytes)
@@ -163,7 +163,7 @@ class TrunkChannel(asyncio.Transport):
             self._trunk.schedule(self)
 
     def send_data_frame(self) -> int:
-        """Send the next part of the backlog and return its size. The channel asks for another turn if it needs one."""
+        """Send the next part of the backlog and return its size. The channel reschedules itself if data is left."""
         if self._backlog is None or not self._credit:
             return 0
         first = self._backlog[0]

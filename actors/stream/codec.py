@@ -29,7 +29,7 @@ EMPTY: Final = 3
 PING: Final = 4
 PONG: Final = 5
 GOAWAY: Final = 6
-"""The last frame of an actor that stops. No request above the frame's number has run, or ever will."""
+"""The last frame of a stopping actor. Requests numbered above the frame's number have not run and never will."""
 HELLO: Final = 16
 WELCOME: Final = 17
 PROOF: Final = 18
@@ -132,7 +132,7 @@ def append_payload(buffer: bytearray, kind: int, number: int, payload: Payload) 
 
 
 def encode_payload(payload: Payload) -> bytes:
-    """Encode a payload without a frame header. Raises as `append_payload`."""
+    """Encode a payload without a frame header. Raises the same errors as `append_payload`."""
     buffer = bytearray()
     append_payload(buffer, REQUEST, 0, payload)
     return bytes(memoryview(buffer)[HEADER.size :])

@@ -57,7 +57,7 @@ OnReply = Callable[[Payload | Error | None], None]
 OnCrash = Callable[[BaseException], None]
 Buffer = bytes | bytearray | memoryview
 _TICK_SECONDS = 0.001
-"""The resolution of uvloop's timers. A delayed write that is due within this time is sent with those that are due."""
+"""The resolution of uvloop's timers. A delayed write may be sent this much early, together with earlier ones."""
 
 
 class Flushable(Protocol):
@@ -301,7 +301,7 @@ class Connection(asyncio.Protocol):
         return reply
 
     async def request(self, message: Payload, seconds: float = limits.CALL_SECONDS) -> Payload | None:
-        """Like `call`, but return a `Failure`, with its bookmark, instead of raising it."""
+        """Send a request and return its reply. Unlike `call`, return a `Failure` and its bookmark without raising."""
         return await self._wait_with_timeout(self.start_request(message), seconds)
 
     async def ping(self, seconds: float = limits.CALL_SECONDS) -> float:
@@ -472,7 +472,7 @@ class Connection(asyncio.Protocol):
         return [task for task in self._tasks if task is not asyncio.current_task()]
 
     def _send_error(self) -> Error | None:
-        """Return the error that prevents sending a request now, or None. Bytes are counted only under a backlog."""
+        """Return the error that prevents sending a request now, or None. The byte limit applies only to a backlog."""
         if self._close_reason is not None:
             return Unreachable(self.peer.actor, self._close_reason)
         if len(self._replies) + len(self._pongs) >= limits.CONNECTION_REQUESTS:

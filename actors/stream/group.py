@@ -28,7 +28,7 @@ class ConnectionGroup:
             connection.fence(self._actor, STOPPED)
 
     def fence(self, actor: str) -> None:
-        """Fence all present and future connections. See `Connection.fence`."""
+        """Make all present and future connections reject requests. See `Connection.fence`."""
         self.is_fenced, self._actor = True, actor
         for connection in self._connections:
             connection.fence(actor, STOPPED)
@@ -44,7 +44,7 @@ class ConnectionGroup:
 
 @dataclass(frozen=True, slots=True)
 class LocalActor:
-    """One actor's side of its connections. A host's process has one for the host and one for each guest."""
+    """One actor's side of its connections. A host has one for itself and one per hosted primary or replica."""
 
     identity: Identity
     handler: Handler

@@ -75,7 +75,7 @@ class Endpoint(msgspec.Struct, frozen=True):
 
     Attributes:
         host: The IP address or DNS name.
-        host_actor: The name of the host that listens there, if the actor is its guest. Otherwise "".
+        host_actor: The name of the host that listens there, if the actor runs in a host. Otherwise "".
     """
 
     host: str

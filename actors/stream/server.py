@@ -92,7 +92,7 @@ class _ConnectionFactory:
     def open_trunk(
         self, find: FindActor | None, transport: asyncio.Transport, frames: FrameParser, peer: Peer
     ) -> Trunk:
-        """Create a trunk, as `open` creates a connection."""
+        """Create a trunk. Once it has an owner, the caller must `read` any bytes that followed the handshake."""
         trunk = Trunk(transport, frames, peer, cork=self.cork, delay=self._delay(peer), find=find)
         set_silence_timeout(transport.get_extra_info("socket"))
         transport.set_protocol(trunk)
@@ -103,7 +103,7 @@ class _ConnectionFactory:
 
 
 class Server:
-    """Listens for one actor and its guests, and gives each authenticated connection to the actor that it names.
+    """Accepts connections for one actor and any primaries and replicas that it hosts, and routes each to its actor.
 
     `failed_handshakes` counts the sockets that closed before they were authenticated.
     """
@@ -185,7 +185,7 @@ class Server:
 
     @property
     def problems(self) -> tuple[str, ...]:
-        """Why the server does not listen, for its actor's status."""
+        """A status message that says why the server has no port to listen on. Empty while it listens."""
         error = self._port_error
         return () if error is None else (f"{error.summary}. {error.advice}",)
 
@@ -260,7 +260,7 @@ class Server:
             connection.read()
 
     def find(self, actor: str) -> LocalActor | None:
-        """Return the server's own actor or one of its guests, unless it is fenced."""
+        """Return the named actor, which is the server's own or a hosted one. Return None if it is absent or fenced."""
         own = self._local_actor
         if own.connections.is_fenced:
             return None
@@ -272,7 +272,7 @@ class Server:
         return None if local_actor is None or local_actor.connections.is_fenced else local_actor
 
     def identity_of(self, actor: str) -> Identity | None:
-        """Return the identity of the actor that `find` returns."""
+        """Return the handshake identity of the named actor, or None if it is absent or fenced."""
         local_actor = self.find(actor)
         return None if local_actor is None else local_actor.identity
 

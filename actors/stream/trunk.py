@@ -28,19 +28,19 @@ FindActor = Callable[[str], LocalActor | None]
 """Returns the actor of this process that has the name, if it accepts connections."""
 
 TRUNK_CHANNELS: Final = 16_384
-"""Limit on the open channels of one trunk. A host needs one for each guest, and a few more for single requests."""
+"""Limit on the open channels of one trunk. Each hosted primary or replica needs one, as do some single requests."""
 TRUNK_BYTES: Final = 2 * limits.FRAME_BYTES
 """Limit on the bytes that a trunk's channels buffer in total. Above it, the largest buffer's channel is reset."""
 NO_SUCH_ACTOR: Final = "the actor does not run in the process that was dialled"
-"""The reason of the `Unreachable` error for a guest that is not in its last known host."""
+"""The reason of the `Unreachable` error for a hosted primary or replica that is not in its last known host."""
 _TURN_BYTES: Final = limits.WRITE_BUFFER_BYTES
-"""The backlog that one flush sends, so that a large message does not occupy the event loop."""
+"""The maximum bytes of channel backlog that one flush sends, so that a large message does not occupy the event loop."""
 _FIRST_PING_SECONDS: Final = 0.1
-"""The pause between pings doubles from here, because a round trip during startup is often too long."""
+"""The first pause between pings, which then doubles. It is short because startup often inflates a round trip."""
 
 
 class Trunk(asyncio.Protocol):
-    """One side of a trunk. The dialler opens the channels, and the listener has `find` to accept them."""
+    """One end of a socket that carries many connections. The dialler opens channels, and the listener accepts them."""
 
     def __init__(
         self, transport: asyncio.Transport, frames: FrameParser, peer: Peer, *, cork: Cork, delay: float = 0.0,
@@ -79,7 +79,7 @@ class Trunk(asyncio.Protocol):
     async def open(self, actor: str, caller: LocalActor, kind: type[C]) -> C:
         """Return a connection of the class `kind` to an actor in the peer's process, or raise `Unreachable`.
 
-        A connection to a guest takes one round trip. A connection to the peer itself takes none.
+        Connecting to a hosted primary or replica takes one round trip. Connecting to the peer itself takes none.
         """
         if self._close_reason is not None:
             raise Unreachable(actor, self._close_reason)
@@ -105,7 +105,7 @@ class Trunk(asyncio.Protocol):
         return connection
 
     def start_pinging(self, on_round_trip: Callable[[float], None] | None = None) -> None:
-        """Ping the peer from now on, and abort if it goes silent. `on_round_trip` gets each time in milliseconds."""
+        """Ping the peer from now on, and abort if it goes silent. `on_round_trip` gets each round trip in ms."""
         self._on_round_trip = on_round_trip
         if self._close_reason is None:
             self._ping(_FIRST_PING_SECONDS / 2)
@@ -148,12 +148,12 @@ class Trunk(asyncio.Protocol):
             self._flush_soon()
 
     def schedule(self, channel: TrunkChannel) -> None:
-        """Give a turn to a channel that has a backlog."""
+        """Queue a channel that has unsent data, so that a later flush sends its next frame."""
         self._scheduled[channel.number] = channel
         self._flush_soon()
 
     def add_buffered(self, size: int) -> None:
-        """Add to the bytes that the channels buffer, and enforce TRUNK_BYTES."""
+        """Add `size` to the total of buffered bytes. Above `TRUNK_BYTES`, reset the channel with the largest buffer."""
         self._buffered_bytes += size
         if size > 0 and self._buffered_bytes > TRUNK_BYTES:
             largest = max(self._channels.values(), key=attrgetter("buffered_bytes"))

@@ -1,7 +1,7 @@
 """The frames of a trunk. They have the layout of `codec`, and their number identifies a channel.
 
     OPEN    dialler   the target actor, and the caller's name and region; numbers only increase
-    ACCEPT  listener  the target exists; the dialler waits for this only if the target is a guest
+    ACCEPT  listener  the target exists; the dialler waits for this only if the target is a hosted primary or replica
     REFUSE  listener  a reason; the target has received nothing, and never will
     DATA    both      at most MAX_DATA_BYTES of the channel's byte stream
     CREDIT  both      u32: the peer may send this many more bytes

@@ -15,7 +15,7 @@ from raylite.actors.stream.trunk import Trunk
 from raylite.policies.errors import Error, Unreachable
 
 FAILED_DIAL_SECONDS: Final = 0.25
-"""Callers get the error of a failed dial for this long, so that many links to a dead process cause few lookups."""
+"""How long the error of a failed dial is cached, so that many links to a dead process cause few lookups."""
 _CALLER_STOPPED: Final = "the calling process is shutting down"
 
 
@@ -53,7 +53,7 @@ class TrunkPool:
         self._is_stopped = False
 
     async def to_process(self, name: str) -> Trunk:
-        """Return the trunk to a follower or a host, which is located only if there is none. Raise as `connect`."""
+        """Return the trunk to the named follower or host, locating and dialling it if needed. Raise as `connect`."""
         trunk = self._by_name.get(name)
         return trunk if trunk is not None and trunk.is_open else await self._share_dial(name)
 

@@ -8,7 +8,7 @@ from typing import Protocol
 
 
 class Kernel(Protocol):
-    """What `linux` and `macos` each define. The methods of `Machine` that call these functions describe them.
+    """The system calls that the `linux` and `macos` modules implement. `Machine` documents them in full.
 
     Attributes:
         BOOT_CLOCK: The id of a monotonic clock that keeps counting while the machine is suspended.
@@ -19,50 +19,50 @@ class Kernel(Protocol):
     KEEPS_MEMORY_ORDER: bool
 
     def prepare_process(self) -> None:
-        """Replace those defaults of the operating system that raylite cannot run with."""
+        """Change the process defaults that are too restrictive for raylite, such as the limit on open files."""
 
     def boot_id(self) -> str:
-        """See `Machine.boot_id`."""
+        """Return an id that changes when the machine restarts."""
 
     def sync_data(self, descriptor: int) -> None:
-        """See `Machine.sync_data`."""
+        """Make a file's contents and size durable."""
 
     def sync(self, descriptor: int) -> None:
-        """See `Machine.sync`."""
+        """Make a file with all its metadata, or the names in a directory, durable."""
 
     def allocate(self, descriptor: int, offset: int, size: int) -> None:
-        """See `Machine.allocate`."""
+        """Extend a file to at least `offset + size` bytes, and reserve disk blocks for the new part."""
 
     def wait_until_ready(self, descriptor: int, seconds: float, *, writing: bool) -> bool:
-        """See `Machine.wait_until_ready`."""
+        """Wait until a descriptor can be read or written. Return False after `seconds`."""
 
     def listen_locally(self, name: str) -> socket.socket | None:
-        """See `Machine.listen_locally`."""
+        """Return a Unix socket bound to `name`, or None if that is unsupported or the name is taken."""
 
     def connect_locally(self, name: str) -> socket.socket | None:
-        """See `Machine.connect_locally`."""
+        """Connect to this user's Unix socket `name`. Return None if the caller must use TCP."""
 
     def set_tcp_timeout(self, connected: socket.socket, seconds: int) -> None:
-        """See `Machine.set_tcp_timeout`."""
+        """Make a TCP connection fail once the peer has acknowledged nothing for about `seconds`."""
 
     def limit_memory(self, extra_bytes: int) -> bool:
-        """See `Machine.limit_memory`."""
+        """Limit the growth of this process's address space to `extra_bytes`. Return False if unsupported."""
 
     def inherit_oom_score(self) -> None:
-        """See `Machine.inherit_oom_score`."""
+        """Make the OOM killer treat this process like its parent, where possible."""
 
     def release_memory(self) -> None:
-        """See `Machine.release_memory`."""
+        """Return the heap's free pages to the operating system."""
 
     def name_thread(self, name: str) -> None:
-        """See `Machine.name_thread`."""
+        """Name the calling thread, so that `thread_usage` can find it."""
 
     def thread_usage(self, pid: int, name: str) -> tuple[int | None, float]:
-        """See `Machine.thread_usage`."""
+        """Return a counter that changes when the named thread runs (None if runnable or unknown), and CPU seconds."""
 
 
 def load() -> Kernel:
-    """Return the calls of this operating system.
+    """Import and return the `Kernel` implementation for this operating system.
 
     The choice depends on a feature and not on `sys.platform`, so that tests can run the macOS code on Linux.
     """

@@ -1,4 +1,4 @@
-"""The `Kernel` of Linux."""
+"""The Linux implementation of the system calls in `Kernel`."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _THREAD_NAME_BYTES = 15
 
 
 def prepare_process() -> None:
-    """Keep the defaults."""
+    """Do nothing, because the process defaults of Linux suit raylite."""
 
 
 def boot_id() -> str:
@@ -45,7 +45,7 @@ def allocate(descriptor: int, offset: int, size: int) -> None:
 
 
 def wait_until_ready(descriptor: int, seconds: float, *, writing: bool) -> bool:
-    """Wait with `poll`, which accepts any descriptor."""
+    """Return whether the descriptor becomes ready within `seconds`. This uses `poll`, which accepts any descriptor."""
     poller = select.poll()
     poller.register(descriptor, select.POLLOUT if writing else select.POLLIN)
     return bool(poller.poll(seconds * 1000))
@@ -95,7 +95,7 @@ def limit_memory(extra_bytes: int) -> bool:
 
 
 def inherit_oom_score() -> None:
-    """Copy the parent's `oom_score_adj`. Linux lets any process undo a raise that an unprivileged process made."""
+    """Copy the parent's `oom_score_adj`. Linux lets any process undo an increase made without privileges."""
     with contextlib.suppress(OSError):
         score = Path(f"/proc/{os.getppid()}/oom_score_adj").read_text()
         Path("/proc/self/oom_score_adj").write_text(score)
@@ -110,13 +110,13 @@ def release_memory() -> None:
 
 
 def name_thread(name: str) -> None:
-    """Add the thread's id to the name, because the threads that it starts later inherit the name."""
+    """Name the calling thread. Its id is appended, because the threads that it starts inherit the name."""
     with contextlib.suppress(OSError):
         Path("/proc/thread-self/comm").write_text(_thread_name(name, str(threading.get_native_id())))
 
 
 def thread_usage(pid: int, name: str) -> tuple[int | None, float]:
-    """Read the thread's state and its counts from `/proc`."""
+    """Return the named thread's context switch count (None if runnable or unknown) and CPU seconds, from `/proc`."""
     with contextlib.suppress(OSError):
         for task in Path(f"/proc/{pid}/task").iterdir():
             with contextlib.suppress(OSError):  # another thread has just ended

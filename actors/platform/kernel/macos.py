@@ -1,4 +1,7 @@
-"""The `Kernel` of macOS. Constants that Python does not define come from <sys/fcntl.h> and <netinet/tcp.h>."""
+"""The macOS implementation of the system calls in `Kernel`.
+
+Constants that Python does not define come from <sys/fcntl.h> and <netinet/tcp.h>.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,7 @@ from contextlib import suppress
 from typing import Final
 
 BOOT_CLOCK: int = time.CLOCK_MONOTONIC_RAW
-"""Unlike `time.monotonic`, and unlike the clock of this name on Linux, it counts the time asleep."""
+"""A monotonic clock that keeps counting during sleep, unlike `time.monotonic` and Linux's clock of this name."""
 KEEPS_MEMORY_ORDER = False
 
 _F_PREALLOCATE: Final = 42
@@ -25,7 +28,7 @@ _F_PEOFPOSMODE: Final = 3
 _FSTORE = struct.Struct("=Iiqqq")
 """`fstore_t`: flags, position mode, offset, length, and the bytes that were allocated."""
 _UNSUPPORTED: Final = frozenset((errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL))
-"""File systems differ in the error with which they reject an `fcntl` command that they lack."""
+"""The error numbers with which different file systems reject an unsupported `fcntl` command."""
 
 _TCP_KEEPALIVE: Final = 0x10
 _TCP_RXT_CONNDROPTIME: Final = 0x80
@@ -39,7 +42,7 @@ _ZERO_BYTES: Final = 1 << 20
 
 
 def prepare_process() -> None:
-    """Raise the limit on open files. With the default of 256, a host has no descriptors left for guests."""
+    """Raise the limit on open files. The default of 256 leaves a host none for its primaries and replicas."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = _OPEN_MAX if hard == resource.RLIM_INFINITY else min(_OPEN_MAX, hard)
     if soft != resource.RLIM_INFINITY and soft < wanted:
@@ -83,7 +86,7 @@ def sync(descriptor: int) -> None:
 
 
 def sync_data(descriptor: int) -> None:
-    """Flush a file. There is no cheaper call that is durable."""
+    """Make a file durable with a full `sync`, because macOS has no cheaper durable call."""
     sync(descriptor)
 
 
@@ -106,7 +109,10 @@ def allocate(descriptor: int, offset: int, size: int) -> None:
 
 
 def wait_until_ready(descriptor: int, seconds: float, *, writing: bool) -> bool:
-    """Wait with `select` where possible, because `poll` rejects terminals and misses the end of a named pipe."""
+    """Return whether the descriptor becomes ready within `seconds`.
+
+    This uses `select` where possible, because `poll` rejects terminals and misses the end of a named pipe.
+    """
     kind = selectors.SelectSelector if descriptor < _FD_SETSIZE else selectors.DefaultSelector
     with kind() as selector:
         selector.register(descriptor, selectors.EVENT_WRITE if writing else selectors.EVENT_READ)
@@ -119,7 +125,7 @@ def listen_locally(name: str) -> socket.socket | None:
 
 
 def connect_locally(name: str) -> socket.socket | None:
-    """Return None. See `listen_locally`."""
+    """Return None, so that the caller connects over TCP. macOS has no abstract Unix sockets."""
     return None
 
 
@@ -137,12 +143,12 @@ def set_tcp_timeout(connected: socket.socket, seconds: int) -> None:
 
 
 def limit_memory(extra_bytes: int) -> bool:
-    """Return False. A process cannot rely on `RLIMIT_AS` here."""
+    """Set no memory limit and return False, because `RLIMIT_AS` is unreliable on macOS."""
     return False
 
 
 def inherit_oom_score() -> None:
-    """Do nothing. macOS has no such score."""
+    """Do nothing. macOS has no OOM killer score."""
 
 
 def release_memory() -> None:
@@ -154,7 +160,7 @@ def name_thread(name: str) -> None:
 
 
 def thread_usage(pid: int, name: str) -> tuple[int | None, float]:
-    """Return a constant for a stopped process. Any other process may be running."""
+    """Return (0, 0) for a stopped process. For any other, return (None, 0), which means that it may be running."""
     import psutil  # noqa: PLC0415 - child processes import this module, and must start quickly
 
     try:
