@@ -40,13 +40,13 @@ STALLING = f"{COUNTING} SELECT i FROM c WHERE i < 25"
 
 
 @pytest.fixture(scope="module")
-def responder() -> Iterator[PythonSystem]:
+def served() -> Iterator[PythonSystem]:
     with python_system(cold=True) as made:
         yield made
 
 
 @pytest.fixture(autouse=True)
-def table(database: Database, responder: PythonSystem, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+def table(database: Database, served: PythonSystem, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """A table of several batches. No test may leave a cursor or a file behind."""
     monkeypatch.setattr(limits, "CURSOR_BATCH_BYTES", 128 * BATCH_ROWS)
     database.exec(
@@ -54,7 +54,7 @@ def table(database: Database, responder: PythonSystem, monkeypatch: pytest.Monke
     )
     yield
     for actor in (PRIMARY, REPLICA):
-        eventually(partial(is_released, responder, actor))
+        eventually(partial(is_released, served, actor))
 
 
 @pytest.fixture
@@ -64,17 +64,17 @@ def connection(database: Database) -> Iterator[dbapi.Connection]:
         made.rollback()
 
 
-def service(responder: PythonSystem, actor: str = PRIMARY) -> Any:
-    return responder.system.surroundings.services[actor]
+def service(served: PythonSystem, actor: str = PRIMARY) -> Any:
+    return served.system.surroundings.services[actor]
 
 
-def cursors(responder: PythonSystem, actor: str = PRIMARY) -> Cursors:
-    found: Cursors = service(responder, actor)._cursors
+def cursors(served: PythonSystem, actor: str = PRIMARY) -> Cursors:
+    found: Cursors = service(served, actor)._cursors
     return found
 
 
-def is_released(responder: PythonSystem, actor: str = PRIMARY) -> bool:
-    held = cursors(responder, actor)
+def is_released(served: PythonSystem, actor: str = PRIMARY) -> bool:
+    held = cursors(served, actor)
     return not (held.any_open() or held.running or [*held.folder.glob("cursor-*")])
 
 
@@ -85,8 +85,8 @@ def eventually(condition: Callable[[], object]) -> None:
         time.sleep(0.002)
 
 
-def sent(responder: PythonSystem, kind: type) -> int:
-    return sum(name == kind.__name__ for driver in responder.drivers for _, name in driver.requests)
+def sent(served: PythonSystem, kind: type) -> int:
+    return sum(name == kind.__name__ for driver in served.drivers for _, name in driver.requests)
 
 
 @pytest.mark.parametrize("source", ["database", "session", "transaction", "past", "past at a replica"])
@@ -107,22 +107,22 @@ def test_stream_reads_one_snapshot_in_batches(database: Database, source: str) -
         next(stream)
 
 
-def test_async_stream(responder: PythonSystem, database: Database) -> None:
+def test_async_stream(served: PythonSystem, database: Database) -> None:
     async def read() -> list[object]:
         statement = database.prepare(ALL).inner
         await (await statement.stream()).close()
         async with await statement.stream() as stream:
             return [row async for row in stream.rows()]
 
-    assert responder.run(read) == EXPECTED
+    assert served.run(read) == EXPECTED
 
 
-def test_result_of_one_batch_needs_no_cursor(responder: PythonSystem, database: Database) -> None:
-    requests = responder.drivers[-1].requests
+def test_result_of_one_batch_needs_no_cursor(served: PythonSystem, database: Database) -> None:
+    requests = served.drivers[-1].requests
     assert [*database.prepare(f"{ALL} LIMIT {BATCH_ROWS}").stream()] == [EXPECTED[:BATCH_ROWS]]
     assert [*database.prepare(f"{ALL} LIMIT 0").stream()] == []
     assert not requests
-    assert not cursors(responder).any_open()
+    assert not cursors(served).any_open()
 
 
 def test_batches_are_limited_by_bytes(database: Database) -> None:
@@ -164,12 +164,12 @@ def test_forwarded_read_is_fetched_from_the_primary(database: Database) -> None:
 
 
 def test_rows_arrive_while_the_statement_runs_and_close_stops_it(
-    responder: PythonSystem, database: Database
+    served: PythonSystem, database: Database
 ) -> None:
     with database.prepare(STALLING).stream() as stream:
         assert next(stream) + next(stream) == EXPECTED[:20]
-        assert [query.statements[0].sql for query, _ in service(responder).under_way()].count(STALLING) >= 1
-    eventually(partial(is_released, responder))
+        assert [query.statements[0].sql for query, _ in service(served).under_way()].count(STALLING) >= 1
+    eventually(partial(is_released, served))
 
 
 def test_slow_batch_times_out(connection: dbapi.Connection) -> None:
@@ -179,21 +179,19 @@ def test_slow_batch_times_out(connection: dbapi.Connection) -> None:
         cursor.fetchall()
 
 
-def test_unread_cursor_holds_no_snapshot_and_no_connection(
-    responder: PythonSystem, database: Database
-) -> None:
+def test_unread_cursor_holds_no_snapshot_and_no_connection(served: PythonSystem, database: Database) -> None:
     streams = [database.prepare(ALL).stream() for _ in range(2 * limits.READ_CONNECTIONS)]
-    eventually(lambda: not service(responder)._dispatcher.reads.pins_wal)
+    eventually(lambda: not service(served)._dispatcher.reads.pins_wal)
     database.exec("DELETE FROM t")
 
     async def checkpoint() -> int:
-        primary = service(responder)
+        primary = service(served)
         size: int = await primary._dispatcher.writer.maintain(
             partial(primary._file.checkpoint, primary.position)
         )
         return size
 
-    assert responder.run(checkpoint) == 0
+    assert served.run(checkpoint) == 0
     assert all([*stream.rows()] == EXPECTED for stream in streams)
 
 
@@ -207,57 +205,57 @@ def test_late_error_is_raised_by_every_later_fetch(database: Database, constrain
             list(stream)
 
 
-def test_open_cursor_prevents_hibernation_and_moves(responder: PythonSystem, database: Database) -> None:
-    primary: Primary = service(responder)
+def test_open_cursor_prevents_hibernation_and_moves(served: PythonSystem, database: Database) -> None:
+    primary: Primary = service(served)
     with database.prepare(ALL).stream() as stream:
-        eventually(lambda: not cursors(responder).running and sent(responder, FetchCursor))
+        eventually(lambda: not cursors(served).running and sent(served, FetchCursor))
         assert primary.idleness.seconds == 0
-        assert not responder.run(partial(primary.drain, 5.0))
+        assert not served.run(partial(primary.drain, 5.0))
         assert [*stream.rows()] == EXPECTED
     eventually(lambda: primary.idleness.seconds > 0)
 
 
-def test_forgotten_cursor_is_closed(responder: PythonSystem, connection: dbapi.Connection) -> None:
+def test_forgotten_cursor_is_closed(served: PythonSystem, connection: dbapi.Connection) -> None:
     connection.execute(ALL).fetchone()
     gc.collect(0)
-    eventually(partial(is_released, responder))
+    eventually(partial(is_released, served))
     kept = connection.execute(ALL)
     connection.execute("SELECT 1").close()
     kept.execute("SELECT 1")
 
 
 def test_cursor_of_a_dead_client_expires(
-    responder: PythonSystem, database: Database, monkeypatch: pytest.MonkeyPatch
+    served: PythonSystem, database: Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "CURSOR_LEASE_SECONDS", 0.01)
     statement = database.prepare(STALLING).inner.batched()
-    cursor = responder.run(partial(statement.ask, None)).answer.cursor
-    eventually(partial(is_released, responder))
+    cursor = served.run(partial(statement.ask, None)).answer.cursor
+    eventually(partial(is_released, served))
 
     async def fetch() -> object:
-        return await responder.drivers[-1].request(PRIMARY, FetchCursor(cursor, 0), 30)
+        return await served.drivers[-1].request(PRIMARY, FetchCursor(cursor, 0), 30)
 
     with pytest.raises(CursorLost, match="expired"):
-        responder.run(fetch)
+        served.run(fetch)
 
 
 def test_client_renews_a_cursor_until_the_program_stops_reading(
-    responder: PythonSystem, database: Database, monkeypatch: pytest.MonkeyPatch
+    served: PythonSystem, database: Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raylite.router.query.cursor._RENEWALS_PER_LEASE", 10_000)
-    renewals = sent(responder, RenewCursor)
+    renewals = sent(served, RenewCursor)
     stream = database.prepare(ALL).stream()
-    eventually(lambda: sent(responder, RenewCursor) > renewals + 1)
+    eventually(lambda: sent(served, RenewCursor) > renewals + 1)
     monkeypatch.setattr(limits, "CURSOR_IDLE_SECONDS", 0.0)
-    eventually(partial(is_released, responder))
+    eventually(partial(is_released, served))
     with pytest.raises(CursorLost, match="read no row"):
         list(stream)
 
 
 def test_lost_response_loses_no_rows(
-    responder: PythonSystem, database: Database, monkeypatch: pytest.MonkeyPatch
+    served: PythonSystem, database: Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    driver, request, lost = responder.drivers[-1], responder.drivers[-1].request, set[int]()
+    driver, request, lost = served.drivers[-1], served.drivers[-1].request, set[int]()
 
     async def lose_each_once(actor: str, message: Any, seconds: float) -> Payload | None:
         is_new = isinstance(message, FetchCursor) and message.batch not in lost
@@ -315,11 +313,11 @@ def test_program_writes_and_commits_while_it_iterates(connection: dbapi.Connecti
 
 
 def test_fetching_keeps_a_transaction_from_going_idle(
-    responder: PythonSystem, connection: dbapi.Connection
+    served: PythonSystem, connection: dbapi.Connection
 ) -> None:
     connection.execute("BEGIN")
     cursor = connection.execute(ALL)
-    transaction = service(responder)._dispatcher.writer.open_transaction
+    transaction = service(served)._dispatcher.writer.open_transaction
     before = transaction.idle_until
     assert [*cursor.fetchmany(15), cursor.fetchone(), *cursor.fetchmany(40)] == EXPECTED[:56]
     assert transaction.idle_until > before
@@ -327,16 +325,16 @@ def test_fetching_keeps_a_transaction_from_going_idle(
     assert cursor.fetchone() is None
 
 
-def test_closing_a_connection_closes_its_cursors(responder: PythonSystem, database: Database) -> None:
+def test_closing_a_connection_closes_its_cursors(served: PythonSystem, database: Database) -> None:
     connection = dbapi.connect(database, consistency="always-primary")
     cursor = connection.execute(STALLING)
     connection.close()
-    eventually(partial(is_released, responder))
+    eventually(partial(is_released, served))
     with pytest.raises(dbapi.ProgrammingError):
         cursor.fetchone()
 
 
-def test_pandas_and_sqlalchemy_fetch_only_what_they_need(responder: PythonSystem, engine: Engine) -> None:
+def test_pandas_and_sqlalchemy_fetch_only_what_they_need(served: PythonSystem, engine: Engine) -> None:
     with engine.connect() as connection:
         with connection.execute(text(STALLING).execution_options(yield_per=5)) as result:
             assert next(result.partitions(5)) == EXPECTED[:5]
@@ -364,16 +362,16 @@ def test_async_sqlalchemy_never_waits_on_its_loop(database: Database) -> None:
     asyncio.run(read())
 
 
-def test_later_batches_are_counted(responder: PythonSystem, database: Database) -> None:
+def test_later_batches_are_counted(served: PythonSystem, database: Database) -> None:
     sql = "SELECT i AS counted FROM t"
     [*database.prepare(sql).stream()]
-    tally = service(responder).responder.tallies[sql]
+    tally = service(served).responder.tallies[sql]
     assert (tally.runs, tally.returned) == (1, ROWS)
     assert tally.rows_read >= ROWS
 
 
 def test_restart_raises_instead_of_ending_the_result(
-    responder: PythonSystem, database: Database, monkeypatch: pytest.MonkeyPatch
+    served: PythonSystem, database: Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "CURSOR_RETRY_SECONDS", 0.0)
     with closing(dbapi.connect(database, consistency="first-primary")) as connection:
@@ -381,12 +379,12 @@ def test_restart_raises_instead_of_ending_the_result(
 
         def read_from_replica() -> dbapi.Cursor | None:
             cursor = connection.execute(STALLING)
-            return cursor if cursors(responder, REPLICA).any_open() else None
+            return cursor if cursors(served, REPLICA).any_open() else None
 
         while (cursor := read_from_replica()) is None:
             pass
-        stopped = cursors(responder, REPLICA)
-        responder.run(partial(responder.system.end, REPLICA))
+        stopped = cursors(served, REPLICA)
+        served.run(partial(served.system.end, REPLICA))
         assert not [*stopped.folder.glob("cursor-*")]
         for _ in range(2):
             with pytest.raises(dbapi.OperationalError, match="only a part of the result") as raised:
@@ -394,8 +392,8 @@ def test_restart_raises_instead_of_ending_the_result(
             assert isinstance(raised.value.__cause__, CursorLost)
 
     async def restart() -> None:
-        await responder.system.start_replica("weur").up()
-        while service(responder, REPLICA)._cursors is None:
+        await served.system.start_replica("weur").up()
+        while service(served, REPLICA)._cursors is None:
             await asyncio.sleep(0.002)
 
-    responder.run(restart)
+    served.run(restart)

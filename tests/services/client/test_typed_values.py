@@ -3,7 +3,6 @@
 import asyncio
 import json
 from datetime import UTC, datetime, timedelta, timezone
-from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
 import msgspec
@@ -14,6 +13,7 @@ from tests.services.local_cli import cli, refusal
 
 import raylite
 from raylite import http
+from raylite.actors.cluster.backend import RayConnection
 from raylite.policies.errors import DatabaseNotFound, InvalidName, ParameterError
 from raylite.router.client import api, regions
 from raylite.router.client.process import process
@@ -105,7 +105,7 @@ def test_http_servers_refuse_a_mistyped_region(shop, monkeypatch):
 
 def test_unknown_region_of_a_real_cluster_gives_a_warning(shop, monkeypatch):
     settings = msgspec.structs.replace(api.settings(), virtual=())
-    monkeypatch.setattr(regions, "asked", AsyncMock(return_value=[SimpleNamespace(region="rack-1")]))
+    monkeypatch.setattr(RayConnection, "node_regions", AsyncMock(return_value=["rack-1"]))
     asyncio.run(regions.check_region(settings, "rack-1"))
     with pytest.warns(RuntimeWarning, match="'rakc-1'.*rack-1"):
         asyncio.run(regions.check_region(settings, "rakc-1"))
@@ -116,6 +116,6 @@ def test_connect_reports_a_mistyped_region(shop, monkeypatch):
         raylite.connect("shop", region="wuer")
     settings = msgspec.structs.replace(api.settings(), virtual=())
     monkeypatch.setattr(process, "settings", settings)
-    monkeypatch.setattr(regions, "asked", AsyncMock(return_value=[SimpleNamespace(region="weur")]))
+    monkeypatch.setattr(RayConnection, "node_regions", AsyncMock(return_value=["weur"]))
     with pytest.warns(RuntimeWarning, match="wuer"):
         raylite.connect("shop", region="wuer")

@@ -1,10 +1,13 @@
 """The upload that comes before a cluster stops."""
 
+from types import SimpleNamespace
+
 import pytest
 from tests.cluster.cold_reading import cold_rows
 
 import raylite
-from raylite.actors.cluster import final_upload, nodes
+from raylite.actors.cluster import final_upload
+from raylite.actors.cluster.backend import RayConnection
 from raylite.actors.cluster.final_upload import Outcome, Report
 from raylite.actors.cluster.system import ClusterFile
 from raylite.actors.startup.data_directory import DataDirectory
@@ -85,8 +88,8 @@ def test_failure_is_named_and_holds_no_other_upload_back(tmp_path, monkeypatch, 
 
 def test_shutdown_completes_and_warns_when_the_upload_times_out(monkeypatch):
     monkeypatch.setattr(final_upload, "TOTAL_SECONDS", 0.0)
-    monkeypatch.setattr(process, "node", ClusterFile("nowhere", "", ()))
-    monkeypatch.setattr(process, "cluster", nodes.cluster_name())
+    embedded = SimpleNamespace(_node=ClusterFile("nowhere", "", ()), is_connected=True)
+    monkeypatch.setattr(process.backend, "flush", lambda: RayConnection.flush(embedded))
     with pytest.warns(RuntimeWarning, match=r"did not respond.*still in the followers' journals"):
         raylite.shutdown()
     assert process.settings is None
