@@ -37,31 +37,31 @@ class FencedStore:
 
     @property
     def address(self) -> str:
-        """See `Store.address`."""
+        """The store's path or URL, for messages."""
         return self._address
 
     def put(self, name: str, data: bytes) -> None:
-        """See `Store.put`."""
+        """Create an object unless its name is taken. See `Store.put`."""
         self._connected().put(name, data)
 
     def sync(self, name: str) -> None:
-        """See `Store.sync`."""
+        """Make a listed object durable. See `Store.sync`."""
         self._connected().sync(name)
 
     def read(self, name: str, first: int = 0, size: int | None = None) -> bytes | None:
-        """See `Store.read`."""
+        """Return an object's bytes, or a range of them, or None if it is missing. See `Store.read`."""
         return self._connected().read(name, first, size)
 
     def list(self, prefix: str, after: str = "") -> list[ObjectInfo]:
-        """See `Store.list`."""
+        """List the objects under `prefix` whose names sort after `after`, in order of name."""
         return self._connected().list(prefix, after)
 
     def delete(self, name: str) -> None:
-        """See `Store.delete`."""
+        """Delete an object, if it exists."""
         self._connected().delete(name)
 
     def now(self) -> float:
-        """See `Store.now`."""
+        """Return the time on the store's clock, in seconds since 1970."""
         return self._connected().now()
 
     def _connected(self) -> Store:
@@ -103,15 +103,15 @@ class ArchiveWorker:
         self._jobs = 0
 
     def now(self) -> float:
-        """See `UploadEnvironment.now`."""
+        """Return the time in seconds on a monotonic clock."""
         return machine.boottime()
 
     def jitter(self) -> float:
-        """See `UploadEnvironment.jitter`."""
+        """Return a random number from 0 to 1."""
         return machine.here.random()
 
     def new_upload_id(self) -> str:
-        """See `UploadEnvironment.new_upload_id`."""
+        """Return 16 random hexadecimal digits that identify the upload of a snapshot."""
         return machine.token_hex(8)
 
     async def run_in_thread(self, job: Callable[[], T]) -> T:

@@ -92,7 +92,7 @@ class Archive:
     """
 
     def __init__(self, store: Store, database_id: str) -> None:
-        """Raise `ParameterError` if the database id is not valid in an object name."""
+        """Open a database's archive. Raise `ParameterError` if the database id is not valid in an object name."""
         self.store, self.database_id = store, database_id
         self.reader = SegmentReader(store)
         names.folder(database_id)

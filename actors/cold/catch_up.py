@@ -31,7 +31,7 @@ def open_archive(address: str, system_id: str, database_id: str) -> Archive:
 
 
 def catch_up_to(archive: Archive, generation: Generation, goal: Bookmark) -> Generation:
-    """Like `catch_up`, but stop at exactly `goal`.
+    """Bring a database file to exactly `goal` from cold storage, and return its generation.
 
     Raise `Unreachable` if the archive does not have that entry.
     """

@@ -14,16 +14,18 @@ from raylite.actors.platform.machine import boottime
 from raylite.policies.errors import Error
 
 MARKER_SECONDS: Final = 5.0
-"""A check of the marker is trusted for this long, so databases that start together share one."""
+"""How long a check of the store's owner marker is cached, so that databases that start together share one."""
 _MAX_STORES: Final = 16
-"""A process normally uses one store."""
+"""The maximum number of stores in the cache. A process normally uses only one."""
 
 _lock: Final = threading.Lock()
 _checked_stores: Final[dict[tuple[str, str], tuple[Store, float]]] = {}
 
 
 def connect(address: str, system_id: str, max_age_seconds: float = MARKER_SECONDS) -> Store:
-    """Return the shared store, whose marker named this system within `max_age_seconds`. Blocks.
+    """Return the process's shared store, after checking that it belongs to this system. Blocks.
+
+    A successful check that is younger than `max_age_seconds` is reused.
 
     Raises what `marker.upgrade` raises. A failure is never cached.
     """

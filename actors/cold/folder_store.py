@@ -79,15 +79,18 @@ class FolderStore(TimedStore):
         self._run(self._remove_stale_temporaries)
 
     def put(self, name: str, data: bytes) -> None:
-        """See `Store.put`."""
+        """Create an object unless its name is taken. See `Store.put`."""
         self._run(lambda: self._put(name, data))
 
     def sync(self, name: str) -> None:
-        """See `Store.sync`. The bytes and the parent folders were synced before the object got its name."""
+        """Make a listed object durable by fsyncing its folder.
+
+        Its bytes and the parent folders were fsynced before the object got its name.
+        """
         self._run(lambda: self._syncs.folder((self._path / name).parent))
 
     def read(self, name: str, first: int = 0, size: int | None = None) -> bytes | None:
-        """See `Store.read`."""
+        """Return an object's bytes, or a range of them, or None if it is missing. See `Store.read`."""
 
         def read_file() -> bytes | None:
             try:
@@ -103,7 +106,7 @@ class FolderStore(TimedStore):
         return b"" if size == 0 else self._run(read_file)
 
     def list(self, prefix: str, after: str = "") -> list[ObjectInfo]:
-        """See `Store.list`."""
+        """List the objects under `prefix` whose names sort after `after`, in order of name."""
         objects, found = self._objects(prefix.strip("/"), after), list[ObjectInfo]()
         while True:
             found += (page := self._run(lambda: [*islice(objects, _PAGE_OBJECTS)]))
@@ -111,7 +114,7 @@ class FolderStore(TimedStore):
                 return sorted(found)
 
     def delete(self, name: str) -> None:
-        """See `Store.delete`."""
+        """Delete an object, if it exists."""
         self._run(lambda: self._file(name).unlink(missing_ok=True))
 
     def _file(self, name: str) -> Path:

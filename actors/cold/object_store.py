@@ -71,11 +71,14 @@ class TimedStore(Store):
 
     @property
     def address(self) -> str:
-        """See `Store.address`."""
+        """The store's path or URL, for messages."""
         return self._address
 
     def now(self) -> float:
-        """See `Store.now`. This writes a probe object, reads its modification time, and deletes it."""
+        """Return the time on the store's clock, by writing a probe object and reading its modification time.
+
+        The probe is then deleted.
+        """
         name = f"{_CLOCK_FOLDER}/{token_hex(8)}"
         self.put(name, b"raylite")
         probes = self.list(_CLOCK_FOLDER)
@@ -112,7 +115,7 @@ class ObjectStore(TimedStore):
         self._backend = backend
 
     def put(self, name: str, data: bytes) -> None:
-        """See `Store.put`: a conditional request, which the provider answers once the object is durable."""
+        """Create an object unless it exists, with a conditional request that returns once the object is durable."""
 
         def create_with_retries() -> None:
             for attempt in range(COLD_CONFLICT_ATTEMPTS):
@@ -129,7 +132,7 @@ class ObjectStore(TimedStore):
         self._run(create_with_retries)
 
     def sync(self, name: str) -> None:
-        """See `Store.sync`. A provider lists only durable objects, so this sends no request."""
+        """Do nothing, because a provider lists only durable objects. See `Store.sync`."""
 
     def _create(self, name: str, data: bytes) -> bool:
         """Send one conditional put. Return whether the object exists afterwards."""
@@ -148,7 +151,7 @@ class ObjectStore(TimedStore):
         return True
 
     def read(self, name: str, first: int = 0, size: int | None = None) -> bytes | None:
-        """See `Store.read`."""
+        """Return an object's bytes, or a range of them, or None if it is missing. See `Store.read`."""
 
         def read_range() -> bytes | None:
             try:
@@ -170,7 +173,10 @@ class ObjectStore(TimedStore):
         return b"" if size == 0 else self._run(read_range)
 
     def list(self, prefix: str, after: str = "") -> list[ObjectInfo]:
-        """See `Store.list`. The whole listing is held in memory, about 300 bytes an object."""
+        """List the objects under `prefix` whose names sort after `after`, in order of name.
+
+        The whole listing is held in memory, about 300 bytes an object.
+        """
 
         found: list[ObjectInfo] = []
         pages = iter(
@@ -183,7 +189,7 @@ class ObjectStore(TimedStore):
         return sorted(found)
 
     def delete(self, name: str) -> None:
-        """See `Store.delete`."""
+        """Delete an object, if it exists."""
 
         def delete_if_present() -> None:
             try:

@@ -27,7 +27,7 @@ from raylite.policies.status import Verified
 _SUFFIX: Final = ".database"
 _PARTIAL_SUFFIX: Final = ".making"
 _IN_USE_SECONDS: Final = 60.0
-"""A caller opens a cached file within this time after requesting it."""
+"""How long a requested file is safe from eviction for a full disk. A caller opens the file within this time."""
 
 
 class PastStateCache:

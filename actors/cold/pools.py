@@ -21,31 +21,31 @@ _QUERIES: Final = DaemonExecutor(16, "cold-query")
 _MAINTENANCE: Final = DaemonExecutor(4, "cold-maintenance")
 _RESTORE_CHECKS: Final = DaemonExecutor(2, "cold-drill")
 _TURN_SECONDS: Final = 3600.0
-"""A restore check that takes longer than this continues, but no longer delays those of other databases."""
+"""The longest time for which one restore check delays those of other databases. A slower check continues."""
 
 
 def uploads() -> Lane:
-    """Return a lane for one database's uploads."""
+    """Return a `Lane`, a limited share of a thread pool, for one database's uploads."""
     return Lane(_UPLOADS)
 
 
 def restores() -> Lane:
-    """Return a lane for the downloads of one starting primary or replica."""
+    """Return a `Lane`, a limited share of a thread pool, for the downloads of one starting primary or replica."""
     return Lane(_RESTORES)
 
 
 def reads() -> Lane:
-    """Return a lane for one database's time travel and forks."""
+    """Return a `Lane`, a limited share of a thread pool, for one database's time travel and forks."""
     return Lane(_READS, 2)
 
 
 def queries() -> Lane:
-    """Return a lane for one database's historical queries and verifications, which can take long."""
+    """Return a `Lane`, a limited share of a thread pool, for one database's slow historical queries and checks."""
     return Lane(_QUERIES, 8)
 
 
 def maintenance() -> Lane:
-    """Return a lane for one database's snapshots and retention."""
+    """Return a `Lane`, a limited share of a thread pool, for one database's snapshots and retention."""
     return Lane(_MAINTENANCE)
 
 

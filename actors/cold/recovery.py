@@ -39,24 +39,24 @@ class RescueStore:
 
     @property
     def address(self) -> str:
-        """See `Store.address`."""
+        """The store's path or URL, for messages."""
         return self._store.address
 
     def put(self, name: str, data: bytes) -> None:
-        """See `Store.put`."""
+        """Create an object unless its name is taken. See `Store.put`."""
         self._store.put(self._staged_name(name), data)
 
     def sync(self, name: str) -> None:
-        """See `Store.sync`."""
+        """Make a listed object durable. See `Store.sync`."""
         self._store.sync(name)
 
     def read(self, name: str, first: int = 0, size: int | None = None) -> bytes | None:
-        """See `Store.read`."""
+        """Return an object's bytes, or a range of them, or None if it is missing. See `Store.read`."""
         found = self._store.read(name, first, size)
         return self._store.read(self._staged_name(name), first, size) if found is None else found
 
     def list(self, prefix: str, after: str = "") -> list[ObjectInfo]:
-        """See `Store.list`."""
+        """List the objects under `prefix` whose names sort after `after`, in order of name."""
         found = {one.name: one for one in self._store.list(prefix, after)}
         if f"{prefix}/" == self._log:
             for one in self._store.list(self._staging.rstrip("/"), self._staged_name(after)):
@@ -65,12 +65,12 @@ class RescueStore:
         return [found[name] for name in sorted(found)]
 
     def delete(self, name: str) -> None:
-        """See `Store.delete`."""
+        """Delete an object, if it exists."""
         self._store.delete(name)
         self._store.delete(self._staged_name(name))
 
     def now(self) -> float:
-        """See `Store.now`."""
+        """Return the time on the store's clock, in seconds since 1970."""
         return self._store.now()
 
     def discard(self) -> None:

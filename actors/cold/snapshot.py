@@ -54,11 +54,11 @@ class EmptyDatabasePages(msgspec.Struct, frozen=True):
 
     @property
     def state(self) -> SnapshotState:
-        """See `PageSource.state`."""
+        """The database's id, log position and other state."""
         return SnapshotState(self.database_id, origin(self.database_id), 0, 1)
 
     def read(self, first: int, count: int) -> bytes:
-        """See `PageSource.read`."""
+        """Return `count` consecutive pages, starting at page `first`. Pages are numbered from 1."""
         return EMPTY_DATABASE[(first - 1) * PAGE_SIZE : (first - 1 + count) * PAGE_SIZE]
 
 
@@ -165,7 +165,7 @@ class FilePages:
     """
 
     def __init__(self, path: Path, state: SnapshotState) -> None:
-        """Raise OSError if the file is missing, and `Corrupt` if its size does not match `state`."""
+        """Open the file. Raise OSError if it is missing, and `Corrupt` if its size does not match `state`."""
         self._state = state
         self._descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         size = os.fstat(self._descriptor).st_size
@@ -179,11 +179,11 @@ class FilePages:
 
     @property
     def state(self) -> SnapshotState:
-        """See `PageSource.state`."""
+        """The database's id, log position and other state."""
         return self._state
 
     def read(self, first: int, count: int) -> bytes:
-        """See `PageSource.read`."""
+        """Return `count` consecutive pages, starting at page `first`. Pages are numbered from 1."""
         return os.pread(self._descriptor, count * PAGE_SIZE, (first - 1) * PAGE_SIZE)
 
     def close(self) -> None:

@@ -103,7 +103,7 @@ class UploadSchedule:
         return max(self._retry_at, self._waiting_since + COLD_SEGMENT_SECONDS)
 
     def begin(self, now: float) -> InspectArchive | UploadSegment | None:
-        """Start the attempt that is due, if any.
+        """Start the attempt that is due and return its action, or return None if none is due.
 
         Report its result with `inspected`, `uploaded` or `failed`.
         """

@@ -24,7 +24,7 @@ from raylite.policies.limits import COLD_LOG_GAP_ATTEMPTS
 T = TypeVar("T")
 _FAILURE_PREFIX = "uploads to cold storage are failing: "
 _FRESH_SECONDS = 1.0
-"""An upload this soon after an inspection of the archive does not list the archive again."""
+"""How long an inspection of the archive stays valid. An upload within this time does not list the archive."""
 
 
 class CommittedLogSource(Protocol):
@@ -78,7 +78,7 @@ class ArchiveWatcher(Protocol):
         ...
 
     def segment_added(self) -> None:
-        """Note that a segment was added without such an inspection."""
+        """Record that a log segment was uploaded without a full inspection of the archive."""
         ...
 
 
@@ -137,7 +137,10 @@ class Uploader:
         return msgspec.structs.replace(state, problem=problem)
 
     async def may_change(self, archive_state: ArchiveState | None) -> bool:
-        """Return whether the archive ends in this log's history. Ask before adding to it or deleting from it."""
+        """Return whether the archive's newest entry is in this primary's log, and record it in `foreign` if not.
+
+        Call this before adding to the archive or deleting from it.
+        """
         ends = [archive_state.newest.bookmark] if archive_state else []
         if archive_state is None or archive_state.gap:
             segments = await self._environment.run_in_thread(self._archive.segments)
@@ -147,7 +150,7 @@ class Uploader:
         return self.foreign is None
 
     def resume(self) -> None:
-        """Continue at once, after a snapshot of this log has become the archive's newest state."""
+        """Resume uploads at once, after a snapshot of this database has become the archive's newest state."""
         self.foreign = None
         self.schedule.restart()
         self._wake.set()
@@ -185,7 +188,7 @@ class Uploader:
             await _wait_for_event(self._attempt_ended, left)
 
     async def step(self) -> None:
-        """Make at most one attempt, if one is due."""
+        """Inspect the archive or upload one segment, if an attempt is due."""
         action = self.schedule.begin(self._environment.now())
         if action is None:
             return

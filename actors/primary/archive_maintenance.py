@@ -31,11 +31,16 @@ from raylite.policies.errors import Corrupt, Error, StorageFull
 _RETENTION_FILE: Final = "swept"
 """The file in the primary's directory that holds the Unix time of the last retention pass."""
 _OVERDUE_PASSES: Final = 24
-"""A primary runs retention at its start only if this many passes were missed. History expires a day at a time."""
+"""The number of missed retention passes after which a primary runs one at its start.
+
+Fewer missed passes can wait, because history expires a day at a time.
+"""
 
 
 class ArchiveMaintenance:
-    """The background work on one database's archive. Without uploads, it waits only for the next retention pass.
+    """Runs the background checks, snapshots and retention of one database's archive.
+
+    While nothing is uploaded, it only waits for the next retention pass.
 
     Attributes:
         problem: What is wrong with the archive, or "".
@@ -63,7 +68,10 @@ class ArchiveMaintenance:
         self._schedule_overdue_retention()
 
     def inspected(self, held: ArchiveState | None) -> None:
-        """Schedule work from the uploader's inspection of the archive, which saves a check at each start."""
+        """Schedule maintenance from the state that the uploader found in the archive.
+
+        Reusing the uploader's inspection saves a separate check each time the primary starts.
+        """
         if held is not None and (held.problems or held.needs_snapshot()):
             self._schedule_check(max(boottime(), self._checked_at + limits.COLD_SNAPSHOT_CHECK_SECONDS))
         if (
@@ -84,7 +92,7 @@ class ArchiveMaintenance:
         self._unreadable = None
 
     async def run(self, on_retention: Callable[[], None]) -> None:
-        """Do the work as it becomes due, until cancelled."""
+        """Run archive checks, snapshots and retention passes as they become due, until cancelled."""
         backoff, failures = Backoff(limits.COLD_RETRY_SECONDS, limits.COLD_LONGEST_RETRY_SECONDS), 0
         while True:
             await self._until_due()
@@ -140,7 +148,10 @@ class ArchiveMaintenance:
                     await self._changed.wait()
 
     async def _maintain(self, *, runs_retention: bool) -> bool:
-        """Check the archive and do what is due. Return False if it ends in another history."""
+        """Inspect the archive, then take a snapshot and delete expired history if those are due.
+
+        Return False, and change nothing, if the archive's newest entry is not in this primary's log.
+        """
         archive = self._access.archive(marker_age_seconds=0.0)  # never delete from another system's store
         held = await self._worker.run_in_thread(archive.inspect)
         if not await self._uploader.may_change(held):
@@ -158,7 +169,10 @@ class ArchiveMaintenance:
         return True
 
     def _snapshot_if_due(self, archive: Archive, held: ArchiveState | None) -> str:
-        """Make a snapshot from the archive itself, so that the writer is not involved. Return any problem."""
+        """Take a snapshot if one is due. Return a description of any problem in the archive, or "".
+
+        The snapshot is built from the archive itself, so that the writer is not involved.
+        """
         if held is None:
             had = self._uploader.schedule.archived is not None
             self._missing_history = "the database's snapshots are missing from cold storage" if had else ""

@@ -46,7 +46,7 @@ from raylite.policies.status import TimeSpan, Verified
 from raylite.policies.system import Settings
 
 _COMPACTION_BACKOFF: Final = 4
-"""The growth of the interval between repeats of a compaction request.
+"""The factor by which the interval between repeats of a compaction request grows.
 
 The repeats end after 21 minutes, and start again with each retention pass.
 """
@@ -112,7 +112,7 @@ class Archiving:
         return self._uploader.schedule.refusal
 
     def state(self) -> UploadState:
-        """Return the state of uploads. Its problem may also come from snapshots or retention."""
+        """Return the status of uploads. If they have no problem, report any problem of snapshots or retention."""
         state = self._uploader.state()
         return state if state.problem else msgspec.structs.replace(state, problem=self._maintenance.problem)
 
@@ -140,7 +140,7 @@ class Archiving:
                 timer.cancel()
 
     def _count_committed(self) -> None:
-        """Tell the uploader how much was committed since the last count."""
+        """Tell the uploader how many bytes of log were committed since the last call."""
         if self._count_timer is not None:
             self._count_timer.cancel()
             self._count_timer = None
@@ -155,7 +155,10 @@ class Archiving:
         self._compact_later()
 
     def _compact_later(self) -> None:
-        """Compact after a delay, so that an actor that starts from the archive still finds the later entries."""
+        """Schedule the compaction of the followers' logs up to the newest archived entry.
+
+        The delay lets an actor that is just starting from the archive still find the later entries.
+        """
         held = self._uploader.schedule.archived
         if held is not None and not self._is_compaction_due:
             self._is_compaction_due = True
@@ -182,7 +185,10 @@ class Archiving:
     # Repairs
 
     async def foreign_entry(self) -> Bookmark | None:
-        """Return the archive's newest entry if it belongs to another history, as after cloning a disk."""
+        """Return the archive's newest entry if it is not in this primary's log, or else None.
+
+        That can happen after a disk was cloned.
+        """
         await self._uploader.may_change(await self._repairs.run_in_thread(self._access.archive().inspect))
         return self._uploader.foreign
 
@@ -199,7 +205,7 @@ class Archiving:
         self._uploader.resume()
 
     async def _bridge_gaps(self, take_snapshot: Callable[[], Awaitable[BookmarkedSnapshot]]) -> None:
-        """Restart the archive whenever it has lost entries that the followers have already compacted."""
+        """Upload a live snapshot whenever the archive lacks entries that the followers have already compacted."""
         backoff, failures = (
             Backoff(limits.COLD_SNAPSHOT_CHECK_SECONDS, limits.COLD_RETENTION_CHECK_SECONDS),
             0,

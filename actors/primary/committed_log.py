@@ -9,7 +9,7 @@ from raylite.policies.errors import Corrupt, Unreachable
 
 
 class CommittedLog:
-    """Reads the committed log from the followers, which may also hold uncommitted or conflicting entries."""
+    """Reads a database's log from its followers, and leaves out uncommitted and conflicting entries."""
 
     def __init__(self, replicator: Replicator) -> None:
         self._replicator = replicator

@@ -14,7 +14,10 @@ from raylite.policies.quorum import Member
 
 
 class Compaction:
-    """The compaction requests of one primary. A follower compacts only up to the commit index that it knows."""
+    """Sends and retries a primary's requests that its followers compact their logs.
+
+    A follower compacts only up to the commit index that it knows.
+    """
 
     def __init__(self, core: PrimaryCore, link: Callable[[Member], Link]) -> None:
         self._core, self._link = core, link
@@ -38,7 +41,7 @@ class Compaction:
             self._due.add(peer_id)
 
     def tick(self) -> None:
-        """Send the repeated compaction requests that can take effect now."""
+        """Resend the compaction request to each follower that awaits a retry and has now caught up."""
         if self._due and self._uploaded is not None:
             for peer in self._peers():
                 if peer.id in self._due and _knows_commit(peer, self._uploaded):
@@ -64,7 +67,7 @@ class Compaction:
 
 
 def _knows_commit(peer: PeerProgress, uploaded: Bookmark) -> bool:
-    """Return whether the follower was sent this entry and its commit."""
+    """Return whether the follower was sent both the entry `uploaded` and a commit index that covers it."""
     if peer.state is not PeerState.STREAMING or peer.sent_commit is None:
         return False
     return min(peer.sent_commit.sequence, peer.next_position.sequence) >= uploaded.sequence

@@ -45,7 +45,9 @@ from raylite.policies.query import NEEDS_WRITER, Answer, Failure, Mode, Query
 
 
 class Dispatcher:
-    """The query path of an open primary. All methods belong to the event loop, except `position` and `counters`.
+    """Admits an open primary's queries, runs them on the read pool or the writer, and sends the responses.
+
+    All methods must be called on the event loop, except `position` and `counters`.
 
     Args:
         reader_extensions: The extensions of the read connections.
@@ -162,7 +164,7 @@ class Dispatcher:
 
     @contextlib.contextmanager
     def admitted(self, bookmark: str) -> Generator[None]:
-        """Count other work, such as a historical read, as a query in flight. Raises as `submit` does."""
+        """Count the enclosed block, such as a historical read, as a query in flight. Raises as `submit` does."""
         self._admit(bookmark)
         try:
             yield
@@ -294,7 +296,7 @@ class Dispatcher:
             future.set_exception(error)
 
     def _finish(self, request: Request, result: JobResult) -> None:
-        """Hold the response in the output gate until everything that the request may have seen is committed."""
+        """Hold a request's response until every log entry that the request may have seen is committed."""
         if isinstance(result.execution.error, Corrupt):
             self.report_corruption(result.execution.error)
         if request.is_final:
@@ -335,17 +337,17 @@ class Dispatcher:
         return self._leader.commit_index.uncommitted > 0
 
     def refusal(self) -> Error | None:
-        """Return the error that a write gets now, because the followers' disks are full or uploads lag."""
+        """Return the error for writes while the followers' disks are full or uploads lag, or None."""
         return self._gate.write_rejection(boottime()) or (
             self._archiving.refusal if self._archiving else None
         )
 
     def wal_refusal(self) -> Error | None:
-        """Return why writes must wait for a checkpoint, if they must."""
+        """Return the error for writes while the WAL is too large and awaits a checkpoint, or None."""
         return self.checkpointer.refusal()
 
     def position(self, deadline: float) -> Bookmark:
-        """Return a log entry that covers everything that the read connections have seen."""
+        """Return a log position at or after the newest commit that any read connection has seen."""
         return self._file.read_position(deadline)
 
     def counters(self) -> Counters:
@@ -358,7 +360,10 @@ class Dispatcher:
         return self.writer.is_executing or commits.ended < commits.begun
 
     def needs_wal_restart(self) -> bool:
-        """Return whether slow reads should pause so that the WAL restarts. No pause helps in an open transaction."""
+        """Return whether slow reads should pause so that the WAL can restart.
+
+        This is False while a transaction is open, because a pause would not help then.
+        """
         return self._file.wal_bytes >= limits.WAL_PAUSE_BYTES and self.writer.open_transaction is None
 
     def report_corruption(self, error: Exception) -> None:
@@ -366,7 +371,10 @@ class Dispatcher:
         self._report_corruption(error)
 
     def stuck(self, error: Error) -> None:
-        """End the primary, because a statement cannot be stopped. If it commits, its entry never leaves the process."""
+        """End the primary, because a statement cannot be interrupted.
+
+        If the statement still commits, its log entry is never replicated.
+        """
         if not self._is_stuck:
             self._is_stuck = True
             self._handoff.close()

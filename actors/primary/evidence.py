@@ -21,7 +21,10 @@ from raylite.policies.system import Settings, copy_directory
 
 
 async def supply_evidence(takeover: Takeover, service: Service, name: str) -> None:
-    """Give the takeover the newest committed entry, if it asks for one. An ordinary takeover reads nothing."""
+    """Tell the takeover of the newest entry that is known to be committed, if it needs that evidence.
+
+    An ordinary takeover needs none, and then no file and no cold storage is read.
+    """
     takeover.expects_evidence = True
     while takeover.adopted is None:
         if takeover.awaited_members and takeover.expects_evidence:
@@ -48,7 +51,10 @@ async def newest_committed(service: Service, database_id: str) -> Bookmark | Non
 
 
 def _in_local_files(directory: Path) -> list[Bookmark]:
-    """Return the entries in the files' records. A reboot invalidates a file, but its record still proves a commit."""
+    """Return the log position that each database file under `directory` has recorded.
+
+    A reboot invalidates a file, but its record still proves that the entry was committed.
+    """
     entries: list[Bookmark] = []
     with suppress(OSError):
         for path in directory.glob("*/record"):

@@ -27,7 +27,7 @@ class LogReader:
         self._silent: set[Member] = set()
 
     async def read(self, after: Bookmark, *, committed: bool = False) -> m.Chunks | m.PositionNotFound:
-        """Return the chunks after a position from some follower, or `Missing` if no follower that responds has it.
+        """Return the chunks after a position from some follower, or `PositionNotFound` if none that responds has it.
 
         The result is empty only if no follower has more. A follower that hangs gets only a share of the timeout, and is
         asked last from then on.
@@ -73,7 +73,7 @@ class LogReader:
             await asyncio.sleep(limits.RETRY_SECONDS)
 
     async def _committed(self, after: Bookmark, reply: m.Chunks, agreed: Bookmark) -> m.Chunks:
-        """Return the committed prefix of the reply's chunks. For `agreed`, see `Leader.has_committed`."""
+        """Return the reply with only its committed chunks. For `agreed`, see `Leader.has_committed`."""
         chunks = await asyncio.to_thread(describe_all, after, reply.chunks)
         leader = self._core.leader
         assert leader is not None, "only a leader reads the log"

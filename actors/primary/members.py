@@ -33,7 +33,7 @@ _SPARE_ADVICE: Final = (
 
 
 class _ReviewTimer:
-    """Paces a task that reviews the membership. An on-demand primary reviews it only after `due` was set."""
+    """Paces a task that reviews the membership. On an on-demand primary, it also waits for the event `due`."""
 
     def __init__(self, replicator: Replicator) -> None:
         self._on_demand, self.due = replicator.core.on_demand, asyncio.Event()
@@ -118,7 +118,7 @@ class FollowerReplacer:
         return next(iter(self._follower_names() - before), "")
 
     def _failure(self, follower: str) -> Unreachable:
-        """Return the error for a replacement that `problem` prevents."""
+        """Return the `Unreachable` error that says why this follower cannot be replaced."""
         what = f"cannot replace {follower}"
         if self.problem == _no_spare(follower):
             return Unreachable(what, _NO_SPARE, f"{_SPARE_ADVICE}.")
@@ -261,7 +261,10 @@ class FollowerRejoiner:
                     await self._replace(leader, lost)
 
     def _member_to_rejoin(self, leader: Leader) -> Member | None:
-        """Return the member that has refused appends longest, unless it may only be starting."""
+        """Return the member that has been without a log for the longest time.
+
+        Return None until `REJOIN_SECONDS` have passed, because the follower may only be starting.
+        """
         now = boottime()
         refusing = [one for one in leader.members.current if leader.peers[follower_peer_id(one)].has_no_log]
         self._refusing_since = {one: self._refusing_since.get(one, now) for one in refusing}

@@ -19,7 +19,7 @@ from raylite.policies.query import Answer, Failure, Query
 
 
 class Opening:
-    """Routes requests to a primary's dispatcher once the primary is open. This implements `JobRunner`.
+    """Holds requests while a primary opens its database, then routes them to its dispatcher. Implements `JobRunner`.
 
     A primary is open once its first entry is committed and its file is up to date.
 
@@ -64,7 +64,10 @@ class Opening:
                 await self._decided.wait()
 
     async def drain(self, seconds: float, force: bool) -> bool:
-        """Drain as `Dispatcher.drain` does. A primary that is not open has nothing to wait for, and opens drained."""
+        """Reject new queries and return whether the running ones ended in time. See `Dispatcher.drain`.
+
+        A primary that is not open yet returns True at once, and starts in the drained state.
+        """
         if self._dispatcher is not None:
             return await self._dispatcher.drain(seconds, force)
         self._drained_until = boottime() + limits.QUIESCED_RESTART_SECONDS
@@ -81,7 +84,10 @@ class Opening:
         return await self._require_dispatcher(database_id).run(job)
 
     def admitted(self, database: str, bookmark: str) -> AbstractContextManager[None]:
-        """Count a block as a query in flight. Raises as `_require_dispatcher` and `Dispatcher.admitted` do."""
+        """Return a context manager that counts its block as a query in flight.
+
+        Raises as `_require_dispatcher` and `Dispatcher.admitted` do.
+        """
         return self._require_dispatcher(database).admitted(bookmark)
 
     @contextlib.asynccontextmanager
@@ -96,7 +102,10 @@ class Opening:
         self._require_dispatcher(self._database_id).report_corruption(error)
 
     def _require_dispatcher(self, database: str) -> Dispatcher:
-        """Return the dispatcher for the database with this id. Raises `NotPrimary`, or why the primary cannot open."""
+        """Return the dispatcher of the database with this id.
+
+        Raises the error of the last failed attempt to open the database, or else `NotPrimary` if it is not open.
+        """
         if self.problem is not None:
             raise self.problem
         if self._dispatcher is None or database != self._database_id:

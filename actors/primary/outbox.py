@@ -22,7 +22,7 @@ Missing = Callable[[str, int], None]
 
 
 class Outbox:
-    """Sends messages to one peer in order. It is almost always empty.
+    """Sends append messages to one follower or replica, in order. Its queue is almost always empty.
 
     Chunks that are not in memory are read off the event loop. `window` is the leader's, and holds only `NewChunk`s.
     """

@@ -183,7 +183,7 @@ class Primary(Service):
     def _submit_on_demand(
         self, dispatcher: Dispatcher, query: Query, caller: Connection | None
     ) -> DeferredReply[Answer | Failure]:
-        """Submit a guest's query. The lease for a read is renewed while the read runs."""
+        """Submit a query on a hosted primary. For a read, renew the lease while the read runs."""
         assert self.replicator is not None, "the dispatcher is created after the replicator"
         if query.only_reads or query.expect_read:
             self.replicator.renew()
@@ -258,7 +258,10 @@ class Primary(Service):
         return await self._opening.submit(query, boottime() - began, caller)
 
     async def _locate(self, position: Bookmark) -> m.Chunks | m.PositionNotFound | None:
-        """Respond to a starting replica: None if the log has this entry, else what the followers hold instead."""
+        """Check a starting replica's position. Return None if the log contains it.
+
+        Otherwise return the followers' response to a read from that position.
+        """
         if self.replicator is None or not await self.replicator.has_lease():
             raise NotPrimary(self.config.database, self._epoch())
         return (
@@ -281,7 +284,10 @@ class Primary(Service):
         return await self._replacer.replace(follower, other)
 
     async def current_members(self) -> tuple[str, ...]:
-        """Return the followers, or () if that is not certain. Unlike `status`, this renews a guest's lease."""
+        """Return the names of the followers, or () if the membership is not certain.
+
+        Unlike `status`, this renews the lease of a hosted primary.
+        """
         leader = self._leader()
         if (
             self.replicator is None
@@ -306,7 +312,10 @@ class Primary(Service):
         await self.archiving.flush(leader.committed)
 
     async def resolve_followers(self, others: Sequence[str]) -> list[str]:
-        """Accept the loss of committed entries that this primary's log lacks. See `Resolution`."""
+        """Accept the loss of committed entries that this primary's log lacks, and reset conflicting followers.
+
+        Return messages that say what was done. See `Resolution`.
+        """
         if self.replicator is None:
             raise NotPrimary(self.config.database, 0)
         resolution = Resolution(self, self.replicator)
@@ -316,7 +325,10 @@ class Primary(Service):
         return [*done, *await resolution.release_followers(others)]
 
     async def resolve_cold_storage(self, take: bool) -> list[str]:
-        """Report an archive that ends in another history, or take it over. See `Resolution`."""
+        """Report a conflicting history in cold storage or, with `take`, supersede it with this primary's.
+
+        Return messages for the operator. See `Resolution`.
+        """
         if not self.settings.cold:
             return []
         if self.replicator is None or self.archiving is None:
@@ -333,7 +345,7 @@ class Primary(Service):
         return await self.past.of(database_id).moment(time_us)
 
     async def span(self, database_id: str) -> TimeSpan:
-        """Return the range of history that can be read."""
+        """Return the oldest and the newest state that time travel can read."""
         return await self.past.of(database_id).span()
 
     async def prepare(self, database_id: str, bookmark: str) -> None:
@@ -479,7 +491,10 @@ class Primary(Service):
         )
 
     def _handle_corruption(self, generation: Generation, error: Exception) -> None:
-        """Restart with an empty file, unless that was just done. Then the corruption is in the log itself."""
+        """Discard the corrupt database file and restart the primary.
+
+        If the file was just rebuilt, the corruption is in the log itself. Then only report it, unless a commit is lost.
+        """
         if self._replaces_corrupt_file and boottime() - self._opened_at < limits.DAMAGED_AGAIN_SECONDS:
             cause = error.summary if isinstance(error, Error) else str(error)
             self._problem = (
@@ -494,7 +509,7 @@ class Primary(Service):
     async def on_open(self) -> None:
         """Start the hibernation timer, once queries can run. Subclasses can add their own work."""
         seconds = self.settings.hibernate_seconds
-        if seconds and not self.is_guest:  # the registry learns of idle guests from their host
+        if seconds and not self.is_guest:  # the registry learns of an idle hosted primary from its host
             registrar = self.surroundings.peers.registrar(2 * limits.QUIESCE_SECONDS)
             self.spawn(request_hibernation(self.idleness, registrar, self.config.database_id, seconds))
 
@@ -559,7 +574,7 @@ class Primary(Service):
             await writer.maintain(partial(file.log_members, members))
 
     def committed(self) -> None:
-        """Tell the parts that wait for commits: the writer, the checkpointer, uploads and live queries."""
+        """Notify the writer, the checkpointer, uploads and live queries that the commit index has advanced."""
         if self.replicator is not None:
             self._handoff.regulate(self.replicator.core.leader)
         if self._dispatcher is not None:
@@ -581,7 +596,7 @@ class Primary(Service):
 
     @property
     def memory_bytes(self) -> int:
-        """An estimate of the memory of the window, the history and the idempotency keys."""
+        """The estimated memory use of the replication window, the log's history and the idempotency keys."""
         leader, history = self._leader(), self.replicator.core.history if self.replicator else None
         keys = self._generation.keys.memory_bytes if self._generation else 0
         return keys + (leader.window.size if leader else 0) + (history.memory_bytes if history else 0)

@@ -35,7 +35,7 @@ from raylite.policies.quorum import Member, Members
 _RECONNECT_POLL_SECONDS = 0.005
 
 _OnRelease = Callable[[Bookmark, Error | None], None]
-"""The token of a response in the output gate. It is called with the response's bookmark, and an error or None."""
+"""The callback that sends a held response. It receives the response's bookmark, and an error or None."""
 
 
 class ReplicatorOwner(Protocol):
@@ -58,7 +58,7 @@ class ReplicatorOwner(Protocol):
 
 
 class Replicator:
-    """The replication traffic of one epoch. All methods belong to the event loop.
+    """Sends a primary's log to its followers and replicas for one epoch. Call all methods on the event loop.
 
     Attributes:
         is_idle: The primary is on demand and has no work, so no timer is running.
@@ -113,7 +113,7 @@ class Replicator:
         self._compaction.start(uploaded)
 
     async def reconnect(self) -> None:
-        """Give the followers whose connections ended during an idle period a moment to connect and catch up."""
+        """Wait briefly for followers that were disconnected during an idle period to reconnect and catch up."""
         self._carry_out(self.core.spread_commit(boottime()))
         leader, deadline = self.core.leader, boottime() + limits.RETRY_SECONDS
         while self.core.on_demand and leader is not None and (now := boottime()) < deadline:
@@ -130,7 +130,10 @@ class Replicator:
         self._carry_out(self.core.renew(boottime()))
 
     def rejected(self) -> None:
-        """Contact the followers after a rejected query, so that a retry is judged by current facts."""
+        """Contact the followers after an on-demand primary has rejected a query.
+
+        A retry of the query is then judged by the followers' current state.
+        """
         if self.core.on_demand:
             self.resume()
 
@@ -154,7 +157,7 @@ class Replicator:
             self._wake()
 
     def owes(self, follower: str) -> bool:
-        """Return whether this follower is silent towards this primary, or may lack an entry or a compaction request."""
+        """Return whether this follower is unresponsive, or may still lack a log entry or a compaction request."""
         leader = self.core.leader
         if leader is None:
             return False
@@ -249,7 +252,7 @@ class Replicator:
     # Effects
 
     def _carry_out(self, effects: Sequence[core.Effect]) -> None:
-        """Carry out effects in order. A message to one peer is flushed before the next is built."""
+        """Execute the core's effects in order. A message to one peer is flushed before the next is built."""
         for effect in effects:
             match effect:
                 case Respond():

@@ -73,7 +73,7 @@ class Resolution:
     async def take_cold_storage(
         self, archiving: Archiving, take_snapshot: Callable[[], Awaitable[BookmarkedSnapshot]]
     ) -> list[str]:
-        """Make this history the one that the archive continues.
+        """Supersede a conflicting history in cold storage with this primary's. Return messages for the operator.
 
         Raises:
             NotPrimary: The other history has reached this primary's epoch. The primary restarts in a higher epoch,
@@ -95,7 +95,7 @@ class Resolution:
         ]
 
     async def check_cold_storage(self, archiving: Archiving) -> list[str]:
-        """Return a message if the archive ends in another history."""
+        """Return a message for the operator if cold storage holds a conflicting history, or else an empty list."""
         foreign = await archiving.foreign_entry()
         if foreign is None:
             return []
@@ -121,7 +121,10 @@ class Resolution:
             )
 
     async def _save(self, follower: str, holding: m.LogStatus) -> Path:
-        """Build the database at the follower's last entry, which may have been acknowledged too."""
+        """Save a follower's conflicting log as a SQLite file, and return the file's path.
+
+        The file includes the follower's last entry, because that may have been acknowledged too.
+        """
 
         async def read(after: Bookmark) -> m.Chunks | m.PositionNotFound:
             request = m.ReadChunks(holding.database, holding.incarnation, after, limits.READ_BYTES)

@@ -24,7 +24,7 @@ from raylite.policies.system import PrimaryConfig
 def create_core(
     config: PrimaryConfig, directory: DatabaseDirectory, lease_seconds: float, *, hosted: bool
 ) -> PrimaryCore:
-    """Return a primary's state machine. A guest's takeover starts above the epoch of its local database file."""
+    """Create a primary's state machine. A hosted primary starts above the epoch of its local database file."""
     core = PrimaryCore(
         config.database_id,
         config.database,

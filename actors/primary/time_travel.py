@@ -56,7 +56,7 @@ class TimeTravel:
         self._primary_directory, self._spawn = primary_directory, spawn
 
     def of(self, database_id: str) -> TimeTravel:
-        """Return this object, or raise `DatabaseNotFound` if it belongs to a database with another id."""
+        """Check the database id and return `self`. Raise `DatabaseNotFound` if the id is another database's."""
         if database_id != self._database_id:
             raise DatabaseNotFound(self._database, self._database_id)
         return self
@@ -73,7 +73,7 @@ class TimeTravel:
         return await self._require_archive().moment(time_us)
 
     async def span(self) -> TimeSpan:
-        """Return the range of history that can be read."""
+        """Return the oldest and the newest state that time travel can read."""
         await self._opening.wait()
         return await self._require_archive().span()
 

@@ -38,7 +38,10 @@ INLINE_BYTES: Final = 64 << 10
 """The most page data that a replica in a host applies on the event loop. That costs less than a switch to a thread."""
 
 CheckHistory = Callable[[Bookmark], Awaitable[Bookmark | None]]
-"""Returns another entry to start from if the primary's log lacks this one, which a clone may have uploaded."""
+"""A callback that checks whether the primary's log has an entry from cold storage.
+
+It returns None if so, and otherwise another entry to start from. A clone may have uploaded the missing entry.
+"""
 
 
 class ReplicaDatabase:
@@ -98,7 +101,9 @@ class ReplicaDatabase:
         return self._file is not None and self._file.blocked_wal_bytes > limits.REPLICA_WAL_BYTES
 
     async def open(self, root: Path, check: CheckHistory) -> Bookmark:
-        """Lock the directory and open the database, waiting for free space.
+        """Lock the directory, open the database, and return the newest log entry that the file certainly holds.
+
+        If the disk is full, wait for free space.
 
         Return the entry that it certainly holds.
         """
@@ -206,20 +211,23 @@ class ReplicaDatabase:
         return self._reads
 
     def position(self, _deadline: float) -> Bookmark:
-        """See `read_pool.ReadSource`. The position rises before an entry is visible, so it covers a finished read."""
+        """Return a log position at or after the newest entry that a finished read can have seen.
+
+        The position rises before an entry becomes visible. See `read_pool.ReadSource`.
+        """
         assert self._file is not None, "the file is opened before the read pool"
         return self._file.max_visible
 
     def counters(self) -> Counters:
-        """See `read_pool.ReadSource`. A replica forwards the queries that use these values."""
+        """Return zeros, because a replica forwards the queries that use row counters. See `read_pool.ReadSource`."""
         return 0, 0, 0
 
     def is_committing(self) -> bool:
-        """See `read_pool.ReadSource`."""
+        """Return False, because a replica has no commits of its own. See `read_pool.ReadSource`."""
         return False
 
     def needs_wal_restart(self) -> bool:
-        """See `read_pool.ReadSource`. A replica's checkpoint waits for readers by itself."""
+        """Return False, because a replica's checkpoint waits for readers by itself. See `read_pool.ReadSource`."""
         return False
 
     def apply(self, changes: Sequence[Change]) -> asyncio.Future[None] | None:
@@ -375,7 +383,7 @@ class VisiblePosition:
 
     @property
     def recent_lag_ms(self) -> float | None:
-        """As `lag_ms`, but 0 once no entry has arrived for one interval of the metrics."""
+        """The replication lag of the newest entry, or 0 if no entry has arrived within `METRICS_SECONDS`."""
         is_idle = self.lag_ms is not None and boottime() - self._measured_at > limits.METRICS_SECONDS
         return 0.0 if is_idle else self.lag_ms
 

@@ -112,7 +112,7 @@ class ReplicaFile:
 
     @classmethod
     def open(cls, directory: DatabaseDirectory, database_id: str) -> ReplicaFile:
-        """Open the directory's file in a new generation, at `record.certain`. It is empty without a valid record."""
+        """Open the directory's file in a new generation, at `record.applied`. It is empty without a valid record."""
         return cls(Generation.begin(directory, database_id))
 
     @property

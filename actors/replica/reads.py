@@ -13,7 +13,10 @@ from raylite.policies.errors import Error
 
 
 class PendingReads:
-    """The `read_pool.ReadSink` of a replica. `restart` ends the replica."""
+    """Lets a replica await reads in its read pool. Implements `read_pool.ReadSink`.
+
+    The `restart` callback ends the replica if a read is stuck.
+    """
 
     def __init__(self, restart: Callable[[Error], None]) -> None:
         self._restart: Callable[[Error], None] | None = restart
@@ -47,7 +50,7 @@ class PendingReads:
             result.set_exception(error)
 
     def stuck(self, error: Error) -> None:
-        """End the replica, once."""
+        """End the replica, because a read cannot be interrupted. Later calls do nothing."""
         restart, self._restart = self._restart, None
         if restart is not None:
             restart(error)

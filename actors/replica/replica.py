@@ -91,7 +91,10 @@ class Replica(Service):
         self.spawn(self._start())
 
     async def up(self) -> None:
-        """Wait, for a limited time, until a guest's file has opened or failed. A host paces its guests by this."""
+        """Wait, for a limited time, until a hosted replica's file has opened or failed to open.
+
+        A host uses this to pace the starts of its replicas. A dedicated replica returns at once.
+        """
         if self.is_guest:
             with suppress(TimeoutError):
                 async with asyncio.timeout(limits.START_SECONDS):
@@ -114,7 +117,10 @@ class Replica(Service):
         self._open_finished.set()
 
     async def _check_history(self, position: Bookmark) -> Bookmark | None:
-        """See `CheckHistory`. Without a response, trust cold storage, so that a partitioned region can still read."""
+        """Ask the primary whether its log has `position`. Return None if so, or else the base of that log.
+
+        Without a response, trust cold storage and return None, so that a partitioned region can still read.
+        """
         request = m.ReadChunks(self.config.database_id, "", position, 0)
         with suppress(TimeoutError):
             async with asyncio.timeout(limits.COLD_CHECK_SECONDS):
@@ -155,7 +161,7 @@ class Replica(Service):
         return self.watchers.submit(query, watch)
 
     def _progress(self) -> tuple[Bookmark, History]:
-        """See `watchers.Progress`."""
+        """Return the visible position and the log's history for live queries. Raises if not yet caught up."""
         if self._subscription is None or not self._local.can_serve:
             raise Unreachable(self.name, "the replica has not caught up with the primary yet")
         return self._visible.position, self._subscription.log.history
@@ -293,11 +299,11 @@ class Replica(Service):
 
     @property
     def memory_bytes(self) -> int:
-        """An estimate of the memory of the history. A replica keeps no window and no idempotency keys."""
+        """The estimated memory use of the log's history. A replica keeps no replication window or idempotency keys."""
         return self._subscription.log.history.memory_bytes if self._subscription else 0
 
     def fence(self) -> None:
-        """See `Service.fence`. The replica serves no more reads and applies no more entries."""
+        """Stop serving reads and applying log entries at once. See `Service.fence`."""
         self._local.closing = True
         self._local.stop_reads()
         if self._cursors is not None:
@@ -333,7 +339,7 @@ class Replica(Service):
             self.responder.count_reads(counts)
 
     def under_way(self) -> Collection[tuple[Query, float]]:
-        """See `Service.under_way`."""
+        """Return the queries in progress and the running cursors, each with its start time."""
         return (*self.idleness.queries.values(), *(self._cursors.running if self._cursors else ()))
 
     async def status(self) -> ActorStatus:

@@ -19,14 +19,14 @@ from raylite.policies.errors import Corrupt, Error, StorageFull, Unreachable
 from raylite.policies.system import primary_name
 
 GUEST_REDIAL = Backoff(0.1, 5.0)
-"""The backoff of a hosted replica's dials.
+"""The backoff between a hosted replica's attempts to connect to its primary.
 
-Each may query the registry, and hundreds of guests lose primaries at once.
+Each attempt may query the registry, and hundreds of hosted replicas can lose their primaries at once.
 """
 
 
 class LogSubscription:
-    """A replica's subscription to its primary's log. It dials from its creation, and redials until it is closed."""
+    """Streams a primary's log to a replica. It connects when it is created, and reconnects until it is closed."""
 
     def __init__(
         self,
@@ -48,7 +48,7 @@ class LogSubscription:
             handler=self._handle_message,
             backoff=GUEST_REDIAL if service.is_guest else None,
         )
-        if not service.is_guest:  # clients never read a guest's file, and the registry supervises hosts
+        if not service.is_guest:  # clients never read a hosted replica's file, and the registry supervises hosts
             service.spawn(self._send_heartbeats())
 
     def close(self) -> None:
@@ -156,7 +156,10 @@ class LogSubscription:
         return reply
 
     async def _wait_for_space(self, error: StorageFull) -> None:
-        """Discard the entries that are not visible, and pause. The primary then asks where to resume its stream."""
+        """Handle a full disk: discard the entries that are not yet visible, pause, then accept changes again.
+
+        The primary then asks where to resume its stream.
+        """
         if self._local.disk_full is not None:
             return
         self._local.disk_full = error

@@ -31,7 +31,7 @@ class Checkpointer:
         self._is_running = False
 
     def refusal(self) -> StorageFull | Overloaded | None:
-        """Return why writes must wait for a checkpoint, if they must."""
+        """Return the error for writes while the WAL is too large and awaits a checkpoint, or None."""
         size = self._file.wal_bytes
         if size < limits.WAL_PAUSE_BYTES:
             return None

@@ -163,7 +163,7 @@ class PrimaryFile:
         return [one or next(new_results) for one in stored]
 
     def run_step(self, query: Query, refusal: Error | None = None) -> Execution:
-        """Run a query of a transaction that a job drives itself. The query's idempotency key is ignored."""
+        """Run one query inside a transaction that the calling job controls. Its idempotency key is ignored."""
         return self.memory.execute(self.engine, query, query.seconds, refusal)
 
     @contextlib.contextmanager
@@ -181,7 +181,7 @@ class PrimaryFile:
             self._deliver([self._entry_writer.empty(self._encode_outcomes([outcome]))])
 
     def result_of(self, execution: Execution, before: Bookmark) -> JobResult:
-        """Return the result of work that began when `before` was the newest log entry."""
+        """Wrap an execution in a `JobResult`. `before` was the newest log entry when the execution began."""
         position = self._entry_writer.tail
         return JobResult(execution, position, position != before)
 
@@ -191,7 +191,7 @@ class PrimaryFile:
         return self._entry_writer.tail
 
     def apply(self, write: Callable[[Engine], Execution]) -> JobResult:
-        """Run a feature's write on the engine, within the memory budget."""
+        """Call `write` with the SQLite engine, within the memory budget, and return its result."""
         before = self._entry_writer.tail
         with self.memory.metered(self.engine):
             return self.result_of(write(self.engine), before)
@@ -210,7 +210,9 @@ class PrimaryFile:
         return self._snapshots.add(Snapshot(self.database, first_page, lambda: self._wal.size)), result
 
     def read_position(self, deadline: float) -> Bookmark:
-        """Return a log entry that covers everything that the read connections have seen. Not for the writer's thread.
+        """Return a log position at or after the newest commit that any read connection has seen.
+
+        Do not call this on the writer's thread.
 
         A reader can see a commit before it has become a log entry, so this waits for any commit in progress.
         """
@@ -233,7 +235,7 @@ class PrimaryFile:
 
     @property
     def wal_limit_bytes(self) -> int:
-        """The size at which writes pause. It is larger while an open snapshot keeps the WAL from restarting."""
+        """The WAL size at which writes pause. It is larger while an open snapshot keeps the WAL from restarting."""
         return limits.WAL_SNAPSHOT_BYTES if self._snapshots.any_open else limits.WAL_PAUSE_BYTES
 
     @property

@@ -35,7 +35,10 @@ class ChunkHandoff:
             self._may_put.wait(limits.CONFIRM_SECONDS)
 
     def regulate(self, leader: Leader | None) -> None:
-        """Block or unblock `put`. A script or a large transaction can create chunks faster than they commit."""
+        """Make `put` block while too many chunks await a quorum, and unblock it otherwise.
+
+        A script or a large transaction can create chunks faster than they commit.
+        """
         if (
             leader
             and not self._is_closed
@@ -46,7 +49,10 @@ class ChunkHandoff:
             self._may_put.set()
 
     def flush(self) -> None:
-        """Deliver the waiting chunks, on the event loop. While `put` is blocked, deliver even an empty list."""
+        """Pass the queued chunks to the `deliver` callback, on the event loop.
+
+        While `put` is blocked, the callback is called even if no chunk is queued.
+        """
         chunks: list[NewChunk] = []
         while self._pending:
             chunks += self._pending.popleft()

@@ -28,7 +28,10 @@ _STATEMENT_BYTES: Final = 64
 
 
 def is_final_outcome(execution: Execution) -> bool:
-    """Return whether this outcome is final, also on another primary, and must be stored. A read's need not be."""
+    """Return whether a query's outcome must be stored, so that a retry on any primary gets the same outcome.
+
+    The outcome of a successful read need not be stored.
+    """
     if execution.error is None:
         return execution.wrote
     return isinstance(execution.error, TransactionLost) or not isinstance(execution.error, _PRIMARY_ERRORS)

@@ -20,7 +20,7 @@ from raylite.policies.errors import Error
 from raylite.policies.query import Failure, Mode, Query
 
 Wake = Callable[[Error | None], None]
-"""Returns the jobs that have stepped aside to the front of the writer's queue, or fails them with the error."""
+"""A callback for jobs that wait for a resource. It requeues them at the front, or fails them with the given error."""
 
 
 class TransactionState(enum.IntEnum):
@@ -34,7 +34,7 @@ class TransactionState(enum.IntEnum):
 
 
 class InteractiveTransaction:
-    """An interactive transaction.
+    """The primary's record of a transaction whose queries a client sends one at a time.
 
     Attributes:
         caller: The connection on which the transaction began. The transaction ends when that connection closes.
@@ -82,7 +82,7 @@ class WriteJob(Request):
         raise NotImplementedError
 
     def may_run_inline(self, file: PrimaryFile) -> bool:
-        """Return whether `run` is certain to be short, so that it needs no thread. Not called in a host."""
+        """Return whether `run` is certain to be short enough for the event loop. Not called for a hosted primary."""
         return False
 
     def create_group(
@@ -95,11 +95,11 @@ class WriteJob(Request):
         raise NotImplementedError
 
     def describe_wait(self) -> str:
-        """Return the reason for the error of a job that timed out after it had stepped aside."""
+        """Return the error text for a job that timed out while its group waited for a resource."""
         raise NotImplementedError
 
     def add_details(self, failure: Failure, execution: Execution) -> Failure:
-        """Return the response for a job that has run and failed."""
+        """Return the failure response of a job that has run. Subclasses can add details to it."""
         return failure
 
 
@@ -127,7 +127,10 @@ class JobGroup(abc.ABC):
         """Run and commit the jobs. If this raises an `Error`, their outcomes are unknown."""
 
     def give_back(self) -> Sequence[WriteJob]:
-        """Remove and return, last first, unstarted jobs that should wait in the queue. Polled during `run`."""
+        """Remove and return the unstarted jobs that should go back to the writer's queue, in reverse order.
+
+        The writer polls this while `run` is in progress.
+        """
         return ()
 
     def interrupt(self) -> None:  # noqa: B027 - optional
@@ -150,7 +153,7 @@ class FileJob(WriteJob):
 
 
 class JobRunner(Protocol):
-    """The port through which a feature runs a `FileJob` on a primary.
+    """The interface through which a feature, such as import, runs a `FileJob` on a primary.
 
     `run` and `admitted_once_open` raise `NotPrimary` unless the primary is open and has the database with that id.
     """

@@ -63,7 +63,10 @@ class QueryJob(WriteJob):
 
 
 class QueryGroup(JobGroup):
-    """A group commit. If a query fails or is slow, it next runs alone, and the others regroup around it."""
+    """Commits several queries in one transaction.
+
+    A query that fails or is slow is requeued to run alone, and the others form new groups.
+    """
 
     def __init__(self, jobs: Sequence[WriteJob], file: PrimaryFile) -> None:
         super().__init__(jobs)

@@ -22,7 +22,7 @@ _ROLLED_BACK = "the client requested a rollback"
 
 
 class Transactions:
-    """The transactions that wait for the writer or hold it. All methods belong to the event loop.
+    """Tracks a primary's interactive transactions, running or queued. Call all methods on the event loop.
 
     Each query of a transaction has a step number and runs at most once.
     """

@@ -73,10 +73,10 @@ class WriterOwner(Protocol):
         ...
 
     def refusal(self) -> Error | None:
-        """Return the error that a write gets now, for example because the followers' disks are full."""
+        """Return the error that rejects writes now, for example because the followers' disks are full, or None."""
 
     def wal_refusal(self) -> Error | None:
-        """Return why writes must wait for a checkpoint, if they must."""
+        """Return the error for writes while the WAL is too large and awaits a checkpoint, or None."""
 
     def report_corruption(self, error: Exception) -> None:
         """End the primary, because the file no longer matches the log."""
@@ -167,7 +167,10 @@ class Writer:
             self.schedule_soon()
 
     def maintain(self, function: Callable[[], T]) -> asyncio.Future[T]:
-        """Run the primary's own work on the connection, before queued jobs. Such work is never refused for load."""
+        """Queue maintenance, such as a checkpoint, ahead of clients' jobs, and return a future of its result.
+
+        Maintenance is never rejected because of load.
+        """
         future: asyncio.Future[T] = self._loop.create_future()
         if self.state is WriterState.CLOSED:
             future.set_exception(self._closed_error())
@@ -177,7 +180,7 @@ class Writer:
         return future
 
     def abort(self, transaction: InteractiveTransaction) -> None:
-        """Stop the query of a transaction that has a `reason` to end. The writer then rolls the transaction back."""
+        """Stop the current query of a transaction whose `reason` is set. The writer then rolls the transaction back."""
         job = transaction.job
         self.withdraw(job, TransactionLost(self._name, transaction.reason))
         if job.state is RequestState.RUNNING and job.query.mode is not Mode.COMMIT:
@@ -191,7 +194,7 @@ class Writer:
         self.schedule_soon()
 
     def schedule_soon(self) -> None:
-        """Look at the queue once the loop has handled its current events."""
+        """Try to start the next queued job, once the event loop has handled its current events."""
         if self._queue:
             self._loop.call_soon(self._schedule)
 
