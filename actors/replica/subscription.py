@@ -48,7 +48,7 @@ class LogSubscription:
             handler=self._handle_message,
             backoff=GUEST_REDIAL if service.is_guest else None,
         )
-        if not service.is_guest:  # clients never read a hosted replica's file, and the registry supervises hosts
+        if not service.is_guest:  # no client reads a hosted replica's file; the registry supervises hosts
             service.spawn(self._send_heartbeats())
 
     def close(self) -> None:
