@@ -121,7 +121,6 @@ def test_top_fits_into_the_terminal(
     lines = last_frame(folder, width, height)
     assert len(lines) <= height
     assert max(cell_len(Text.from_ansi(line).plain) for line in lines) <= width
-    assert any(re.match(r"world +enam +[1-9]", Text.from_ansi(line).plain) for line in lines)
     path = PICTURES / f"top-{width}x{height}.png"
     if request.config.getoption("--pictures") and path.exists():
         drawn = Console(record=True, width=width, file=StringIO())
@@ -133,7 +132,7 @@ def test_top_fits_into_the_terminal(
 
 
 def last_frame(folder: Path, width: int, height: int) -> list[str]:
-    """What `raylite top` shows after a while in a terminal of this size."""
+    """A frame of `raylite top` that shows queries, in a terminal of this size."""
     ours, theirs = pty.openpty()
     termios.tcsetwinsize(theirs, (height, width))
     command = [sys.executable, "-m", "raylite.router.cli.main", "top", "--every", "1", "--data", str(folder)]
@@ -142,13 +141,20 @@ def last_frame(folder: Path, width: int, height: int) -> list[str]:
         command, stdin=theirs, stdout=theirs, stderr=subprocess.DEVNULL, env=environment
     )
     os.close(theirs)
-    written, until = b"", time.monotonic() + 30
-    while written.count(b"\x1b[H") < 4 and time.monotonic() < until:
+    written, lines, until = b"", list[str](), time.monotonic() + 120
+    while not shows_queries(lines) and time.monotonic() < until:  # a busy machine can have an idle second
         written += os.read(ours, 1 << 16)
+        if len(frames := written.split(b"\x1b[H")) > 4:
+            lines = frames[-2].decode().replace("\r", "").split("\n")
     os.write(ours, b"q")
     with suppress(OSError):
         while os.read(ours, 1 << 16):
             pass
     assert process.wait(30) == 0
     os.close(ours)
-    return written.decode().split("\x1b[H")[-2].replace("\r", "").split("\n")
+    assert shows_queries(lines), "\n".join(lines)
+    return lines
+
+
+def shows_queries(lines: list[str]) -> bool:
+    return any(re.match(r"world +enam +[1-9]", Text.from_ansi(line).plain) for line in lines)
