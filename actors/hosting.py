@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from raylite.actors.features.calls.pool import FunctionPool
-from raylite.actors.features.live.budget import WatchBudget
+from raylite.actors.features.live.budget import LiveQueryBudget
 from raylite.actors.scheduler.resources import Resources
 from raylite.actors.service.service import Service
 from raylite.policies import limits
@@ -14,7 +14,7 @@ from raylite.policies.config import Config
 
 
 @dataclass(frozen=True, slots=True)
-class Hosting:
+class ProcessContext:
     """The state that exists once in each process with databases: the scheduler's resources, and that of the features.
 
     A host hands the same object to all its primaries and replicas. A dedicated actor creates its own.
@@ -29,15 +29,15 @@ class Hosting:
     host: Service | None
     resources: Resources
     functions: FunctionPool
-    watch_budget: WatchBudget = field(default_factory=WatchBudget)
+    watch_budget: LiveQueryBudget = field(default_factory=LiveQueryBudget)
 
     @classmethod
-    def dedicated(cls, name: str, config: Config, crash: Callable[[BaseException], None]) -> Hosting:
+    def dedicated(cls, name: str, config: Config, crash: Callable[[BaseException], None]) -> ProcessContext:
         """Return the state of a dedicated actor. See `Resources.dedicated` for the arguments."""
         return cls(None, Resources.dedicated(name, config, crash), FunctionPool(config, 1))
 
     @classmethod
-    def shared(cls, host: Service) -> Hosting:
+    def shared(cls, host: Service) -> ProcessContext:
         """Return the state that the guests of a host share."""
         config = host.settings.config
         resources = Resources.shared(host.name, config, host.surroundings.crash)

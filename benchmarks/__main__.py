@@ -31,7 +31,7 @@ from benchmarks.record import Recorder
 from raylite.actors.cluster import ray_calls
 from raylite.router.client import api
 from raylite.router.client.admin import open_handle
-from raylite.router.client.runtime import Runtime, own_region
+from raylite.router.client.runtime import Runtime, client_region
 from raylite.router.execution.background import background
 
 ROUNDS = 5
@@ -188,9 +188,9 @@ async def measure(
     entry = await ray_calls.call("registry", "lookup", "bench")
     settings = await asyncio.to_thread(api.settings)
     plain, streaming = Runtime(settings, streams=False), Runtime(settings)
-    called = open_handle(plain, entry, own_region(settings))
+    called = open_handle(plain, entry, client_region(settings))
     bare: Any = ray.remote(Bare).options(num_cpus=0).remote()
-    connection = await streaming.caller(own_region(settings)).connection("primary:bench")
+    connection = await streaming.caller(client_region(settings)).connection("primary:bench")
     await bare.call.remote()
     limits = {
         "stream": await median_ms(connection.ping),
@@ -205,7 +205,7 @@ async def measure(
             table.add_row(what, way, f"{taken:.3f}", f"{limits[way]:.3f}", f"{taken / limits[way]:.1f}")
     console.print(table)
     distant = Runtime(msgspec.structs.replace(settings, data_dir=str(folder / "another-node")))
-    by_call = Raylite(open_handle(distant, entry, own_region(settings)), "raylite, remote reads")
+    by_call = Raylite(open_handle(distant, entry, client_region(settings)), "raylite, remote reads")
     found = await in_turns([Raylite(stream), by_call, *peers])
     show_turns(console, found)
     bulk = await _rows(console, stream, folder)

@@ -6,7 +6,7 @@ import math
 
 import msgspec
 
-_DOUBLINGS = 32
+_MAX_DOUBLINGS = 32
 
 
 class Backoff(msgspec.Struct, frozen=True):
@@ -35,5 +35,5 @@ class Backoff(msgspec.Struct, frozen=True):
                 f"attempt ({attempt}) must be at least 0, and jitter ({jitter}) must be from 0 to 1"
             )
         # Without a bound on the exponent a peer that is gone for weeks would overflow the float.
-        full = min(self.max_seconds, math.ldexp(self.first_seconds, min(attempt, _DOUBLINGS)))
+        full = min(self.max_seconds, math.ldexp(self.first_seconds, min(attempt, _MAX_DOUBLINGS)))
         return full * (1 + jitter) / 2

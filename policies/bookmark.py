@@ -18,11 +18,11 @@ from raylite.policies.errors import BookmarkError
 
 DIGEST_BYTES = 12
 HISTORY_BYTES = 4
-_PACKED = struct.Struct(f">IQ{HISTORY_BYTES}s{DIGEST_BYTES}s")
-PACKED_BYTES = _PACKED.size
+_PACKED_LAYOUT = struct.Struct(f">IQ{HISTORY_BYTES}s{DIGEST_BYTES}s")
+PACKED_BYTES = _PACKED_LAYOUT.size
 _CACHE_SIZE = 256
 """Size of the caches for parsing and formatting bookmarks. Consecutive queries often carry the same bookmark."""
-_TEXT = re.compile(r"([0-9a-f]{8})-([0-9a-f]{8})-([0-9a-f]{8})-([0-9a-f]{8})([0-9a-f]{24})")
+_BOOKMARK_PATTERN = re.compile(r"([0-9a-f]{8})-([0-9a-f]{8})-([0-9a-f]{8})-([0-9a-f]{8})([0-9a-f]{24})")
 
 
 class Bookmark(msgspec.Struct, frozen=True, order=True, array_like=True):
@@ -46,7 +46,7 @@ class Bookmark(msgspec.Struct, frozen=True, order=True, array_like=True):
     @lru_cache(_CACHE_SIZE)
     def parse(cls, text: str) -> Bookmark:
         """Parse the text form of a bookmark. Raises `BookmarkError` if it is malformed."""
-        match = _TEXT.fullmatch(text)
+        match = _BOOKMARK_PATTERN.fullmatch(text)
         if match is None:
             raise BookmarkError(
                 text[:80], "is malformed", "Pass the bookmark exactly as raylite returned it."
@@ -57,18 +57,18 @@ class Bookmark(msgspec.Struct, frozen=True, order=True, array_like=True):
     @classmethod
     def unpack(cls, packed: bytes | memoryview) -> Bookmark:
         """Decode a bookmark from the `PACKED_BYTES` bytes that `pack` returns."""
-        return cls(*_PACKED.unpack(packed))
+        return cls(*_PACKED_LAYOUT.unpack(packed))
 
     def pack(self) -> bytes:
         """Encode the bookmark in `PACKED_BYTES` bytes."""
-        return _PACKED.pack(self.epoch, self.sequence, self.history, self.digest)
+        return _PACKED_LAYOUT.pack(self.epoch, self.sequence, self.history, self.digest)
 
     def __str__(self) -> str:
-        return _text(self)
+        return _format_bookmark(self)
 
 
 @lru_cache(_CACHE_SIZE)
-def _text(bookmark: Bookmark) -> str:
+def _format_bookmark(bookmark: Bookmark) -> str:
     high, low = divmod(bookmark.sequence, 1 << 32)
     return f"{bookmark.epoch:08x}-{high:08x}-{low:08x}-{bookmark.history.hex()}{bookmark.digest.hex()}"
 

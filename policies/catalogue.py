@@ -32,7 +32,7 @@ class DatabaseState(enum.StrEnum):
         return self in (DatabaseState.ACTIVE, DatabaseState.RECOVERING)
 
 
-TRANSITIONS: Final = {
+STATE_TRANSITIONS: Final = {
     DatabaseState.CREATING: (DatabaseState.ACTIVE,),
     DatabaseState.HIBERNATED: (DatabaseState.ACTIVE, DatabaseState.CREATING),
     DatabaseState.ACTIVE: (DatabaseState.HIBERNATED, DatabaseState.RECOVERING),
@@ -111,13 +111,13 @@ class DatabaseEntry(msgspec.Struct, frozen=True):
         route = self.route
         return {one.actor: one.host for one in (route.primary, *route.replicas)}
 
-    def in_state(self, state: DatabaseState) -> DatabaseEntry:
+    def with_state(self, state: DatabaseState) -> DatabaseEntry:
         """Return a copy of the entry in another state, without hosts. Raises `ValueError` for an invalid transition."""
-        if state is not self.state and state not in TRANSITIONS[self.state]:
+        if state is not self.state and state not in STATE_TRANSITIONS[self.state]:
             raise ValueError(f"database {self.name!r} cannot go from {self.state} to {state}")
         return msgspec.structs.replace(self, state=state, asleep=not state.is_awake, hosts={}, on_demand=())
 
-    def in_hosts(self, hosts: Mapping[str, str]) -> DatabaseEntry:
+    def with_hosts(self, hosts: Mapping[str, str]) -> DatabaseEntry:
         """Return a copy of the entry with these hosts, by actor name.
 
         If the primary has a host, the replicas without one start on demand.

@@ -10,7 +10,7 @@ import msgspec
 
 from raylite.policies.limits import HEALTH_SAMPLES
 
-_STEPS = (1, 2, 5)
+_ROUNDING_STEPS = (1, 2, 5)
 
 
 class Health(msgspec.Struct, frozen=True):
@@ -43,7 +43,7 @@ class CommitHistory:
             del self._samples[1::2]
         self._samples.append((now, bookmark))
 
-    def is_beyond(self, bookmark: str) -> bool:
+    def has_commit_after(self, bookmark: str) -> bool:
         """Return whether the primary was seen to have a later entry."""
         return bool(self._samples) and self._samples[-1][1] > bookmark
 
@@ -53,12 +53,12 @@ class CommitHistory:
         The time is rounded up to 1, 2, 5, 10, 20, ... seconds, so that clients do not get a route update every second.
         """
         beyond = next((seen for seen, committed in self._samples if committed > bookmark), now)
-        return 1000 * rounded_up(now - beyond) if now - beyond >= 1 else 0.0
+        return 1000 * round_up_to_step(now - beyond) if now - beyond >= 1 else 0.0
 
 
-def rounded_up(seconds: float) -> float:
+def round_up_to_step(seconds: float) -> float:
     """Round up to the next number of the series 1, 2, 5, 10, 20, 50, ..."""
     unit = 1
-    while seconds > _STEPS[-1] * unit:
+    while seconds > _ROUNDING_STEPS[-1] * unit:
         unit *= 10
-    return float(next(step * unit for step in _STEPS if seconds <= step * unit))
+    return float(next(step * unit for step in _ROUNDING_STEPS if seconds <= step * unit))

@@ -92,7 +92,7 @@ class GuestMissing(msgspec.Struct, frozen=True):
     """A host's response to a call for a primary or replica that it does not run."""
 
 
-def epoch_of(version: int) -> int:
+def registry_epoch_of(version: int) -> int:
     """Return the epoch of the registry that issued an `Assignments.version`."""
     return version >> VERSION_COUNTER_BITS
 
@@ -109,6 +109,6 @@ def guest_name(config: GuestConfig) -> str:
     return replica_name(config.database, config.region)
 
 
-def is_copy(actor: str) -> bool:
+def is_primary_or_replica(actor: str) -> bool:
     """Return whether the actor is a primary or replica, the two roles that can run inside a host."""
     return actor.startswith(("primary:", "replica:"))

@@ -36,7 +36,7 @@ EXIT_GRACE_SECONDS = 0.1
 """Time to send errors to the callers of a stuck statement before the process exits."""
 DATABASE_BYTES = 256 << 30
 """Maximum size of a database."""
-BUSY_SECONDS = 1.0
+SQLITE_BUSY_SECONDS = 1.0
 """Time that a statement waits for a file lock that another connection holds."""
 NAME_CHARACTERS = name_rules.NAME_CHARACTERS
 """Maximum length of a database name."""
@@ -54,7 +54,7 @@ PEER_INFLIGHT_BYTES = 8 << 20
 """Maximum size of the chunks that a leader has sent to one peer and that the peer has not acknowledged."""
 REPLICA_AHEAD_CHUNKS = 64
 """Number of uncommitted chunks above which a replica receives chunks before their commit, instead of with it."""
-WINDOW_BYTES = 32 << 20
+LOG_WINDOW_BYTES = 32 << 20
 """Size of the recent chunks that a leader keeps in memory for peers that lag."""
 UNCOMMITTED_ENTRIES = 4096
 """Number of log chunks that wait for a quorum, above which the writer's thread pauses."""
@@ -80,7 +80,7 @@ RESTART_WAIT_SECONDS = 10.0
 """After followers restart, the time that a database waits for its missing followers before it opens."""
 RESTART_GRACE_SECONDS = 1.0
 """Minimum time that a takeover after a restart waits for missing followers, so that distant ones can respond."""
-EVIDENCE_SECONDS = 3.0
+COMMIT_SEARCH_SECONDS = 3.0
 """Time that a takeover without all followers has to look for committed entries in cold storage and local files."""
 MIN_SKIPPED_EPOCHS = 256
 """Minimum number of epochs that a takeover skips if it stops waiting for absent followers, which may have seen them."""
@@ -135,13 +135,13 @@ IN_PROCESS_QUERY_SECONDS = 0.01
 """Run time after which a client interrupts an in-process read, and sends the query to the replica."""
 QUICK_READ_MS = 1.0
 """Run time below which a statement counts as fast. It may then run inline, in-process or over a blocking socket."""
-BLOCKING_SECONDS = 1.0
+BLOCKING_READ_SECONDS = 1.0
 """Time that a thread waits for a read on a blocking socket. The read then moves to the path that can retry."""
 BLOCKING_CONNECTIONS = 32
 """Maximum number of idle blocking sockets that a client keeps to one actor."""
 READ_ATTEMPT_SECONDS = 5.0
 """Time without a response after which the client also sends a read to another replica or the primary."""
-ROUTING_SECONDS = 1.0
+ROUTE_WAIT_SECONDS = 1.0
 """Time that the routing actor has to return a database's route. A client that needs it then asks the registry."""
 PRIMARY_MISSING_SECONDS = 2 * LEASE_SECONDS
 """Time without a response after which a primary is reported to the registry as missing."""
@@ -188,7 +188,7 @@ CALL_BYTES = 64 << 20
 """Maximum pickled size of a function for `call`, together with its arguments."""
 CALL_OUTPUT_BYTES = 64 << 10
 """Maximum size of the printed output of one call. Further output is discarded."""
-CALL_SHARE_SECONDS = 1.0
+CALL_GROUP_WAIT_SECONDS = 1.0
 """Time for which finished calls wait for a slow call in their group commit. The slow call then restarts alone."""
 CALL_PROCESSES = 4
 """Maximum number of processes in which a host runs functions. A dedicated primary has one."""
@@ -280,13 +280,13 @@ HTTP_HELD_BYTES = 1 << 30
 """Maximum size of the responses that clients have not read yet. Above it, the gateway refuses requests."""
 HTTP_STRANGERS = 32
 """Maximum number of distinct unknown tokens that wait for validation. Further requests get status 429."""
-HTTP_CALLERS = 10_000
+HTTP_RATE_LIMITED_CLIENTS = 10_000
 """Maximum number of clients whose request rates a gateway with a rate limit tracks."""
 HTTP_ROUTERS = 10_000
 """Maximum number of databases whose routers a gateway caches. A router remembers which statements only read."""
 HTTP_SHUTDOWN_SECONDS = 30
 """Time that the requests in flight have to finish when a gateway stops."""
-DRAIN_SECONDS = 35.0
+GATEWAY_DRAIN_SECONDS = 35.0
 """Time that a caller waits for a gateway to drain. It exceeds the time that the gateway's requests have."""
 HTTP_GRAPHQL_BYTES = 64 << 10
 """Maximum size of the body of a GraphQL request."""
@@ -350,7 +350,7 @@ MEMBERSHIP_CHECK_SECONDS = 600.0
 """Time without a primary's write to a log after which a follower asks the registry whether it is still a member."""
 MEMBERSHIP_CHECK_DATABASES = 16
 """Maximum number of databases about which a follower asks in one request whether it is still a member."""
-REPLACING_SECONDS = 600.0
+FOLLOWER_REPLACEMENT_SECONDS = 600.0
 """Time that a request to replace a follower waits for the new follower to catch up."""
 MEMBER_LOOKUP_SECONDS = 2.0
 """Time without votes from a quorum after which a starting primary looks up the database's current members."""
@@ -360,7 +360,7 @@ JOURNAL_DISCARD_SECONDS = 1.0
 """Minimum interval at which a follower looks for journal files that it can delete."""
 JOURNAL_SPACE_CHECK_SECONDS = 1.0
 """Interval at which a follower with a full disk checks for free space."""
-FULL_RETRY_SECONDS = 1.0
+DISK_FULL_RETRY_SECONDS = 1.0
 """Time after which a primary or replica retries a write that failed because its disk was full."""
 WAL_CHECKPOINT_BYTES = 4 << 20
 """Size of the write-ahead log above which a checkpoint is due."""
@@ -428,7 +428,7 @@ DRILL_SECONDS = 86_400.0
 """Approximate interval between automatic test restores of an awake database."""
 COMPACTION_DELAY_SECONDS = 60.0
 """Time for which followers keep entries after their upload, and at most twice that. Starting replicas need them."""
-COLD_RUN_SECONDS = 6 * 3600.0
+COLD_SNAPSHOT_TIMEOUT_SECONDS = 6 * 3600.0
 """Time after which an unfinished snapshot or fork is abandoned."""
 COLD_GRACE_SECONDS = 24 * 3600.0
 """Time for which an unreferenced object stays in cold storage, because its manifest may be about to be written."""
@@ -475,7 +475,7 @@ LOG_BYTES = 16 << 20
 # Connections
 FRAME_BYTES = (1 << 20) + CHUNK_BYTES + APPEND_BYTES + RESULT_BYTES
 """Maximum size of one frame on a connection between processes."""
-HELLO_BYTES = 4096
+HANDSHAKE_FRAME_BYTES = 4096
 """Maximum size of a frame before both sides of a connection are authenticated."""
 HELLO_SECONDS = 5.0
 """Time that a new connection has to complete its handshake."""
@@ -493,7 +493,7 @@ LOOKUP_RETRY_SECONDS = 0.1
 """Interval at which a lookup of an actor is repeated. Earlier attempts stay in flight."""
 SPARE_PROCESS_SECONDS = 1.0
 """Minimum interval at which the actors of a node ask Ray for a spare worker process."""
-OPENING_SECONDS = 1.0
+PRIMARY_OPEN_WAIT_SECONDS = 1.0
 """Time that a query waits for a primary that is about to open."""
 TCP_TIMEOUT_SECONDS = 30
 """Time without a TCP acknowledgement from the other machine after which a connection is closed."""
@@ -519,7 +519,7 @@ HIBERNATE_SECONDS = 600.0
 """Default idle time after which a database hibernates. `raylite up --hibernate` changes it."""
 AUDIT_INTERVAL_SECONDS = 60.0
 """Pause between two passes of the registry's audit, which checks that followers hold the hibernating databases."""
-CHECKED_DATABASES = 10_000
+DATABASES_PER_AUDIT_REQUEST = 10_000
 """Maximum number of databases that one audit request asks a follower about."""
 MIN_AWAKE_SECONDS = 5.0
 """Minimum time for which a database stays awake after a wake."""
@@ -547,33 +547,33 @@ RESTART_HISTORY_SECONDS = 86_400.0
 """Age after which `raylite status` no longer shows a restart."""
 
 # Supervision
-REPORTED_DATABASES = 1000
+DATABASES_PER_SILENCE_REPORT = 1000
 """Maximum number of databases in one report of silent primaries that a follower sends."""
 FINAL_DROP_SECONDS = 30.0
 """Delay after a deletion before followers drop the database a second time. None of its actors can still be starting."""
-REPLACED_AT_ONCE = 16
+CONCURRENT_PRIMARY_REPLACEMENTS = 16
 """Maximum number of the silent primaries in one report that the registry checks or replaces at a time."""
 NODE_SCAN_SECONDS = 20.0
 """Time that a node has to report what is on its disk. Otherwise it counts as absent."""
 REGISTRY_WAIT_SECONDS = 1.0
 """Time that a call waits for the registry before the caller checks whether the registry is alive."""
-REGISTRY_SECONDS = 2.0
+LIVENESS_CHECK_SECONDS = 2.0
 """Time that an actor has to respond to a short check. A registry that misses it and has no lease may be hung."""
 SPARE_FOLLOWER_SECONDS = 60.0
 """Time with fewer than five followers on live nodes after which more are started for new databases."""
-RECONCILED_AT_ONCE = 16
+CONCURRENT_RECONCILIATIONS = 16
 """Maximum number of databases that the registry reconciles in the background, or recovers, at a time."""
 PERIODIC_CHECK_SECONDS = 3.0
 """Interval at which the registry checks for new nodes, and that the routing actor has the routing table."""
-HEALTH_SECONDS = 2.0
+HEALTH_POLL_SECONDS = 2.0
 """Approximate interval at which the routing actor polls each primary and replica."""
 HEALTH_PAUSE_SECONDS = 0.02
 """Pause that the routing actor adds for each polled actor, so that many databases cause no more load than few."""
-HEALTH_POLLED_AT_ONCE = 16
+CONCURRENT_HEALTH_POLLS = 16
 """Number of databases that the routing actor polls at a time, so that silent ones do not delay the others."""
 HEALTH_SAMPLES = 32
 """Maximum number of a primary's bookmarks that the routing actor keeps to estimate the lag of replicas."""
-HEALTH_SILENCES = 3
+MISSED_HEALTH_POLLS = 3
 """Number of consecutive polls without a response after which a replica is reported to the registry."""
 
 # Draining
@@ -601,11 +601,11 @@ Each must be awake, so this is below a host's capacity.
 
 assert LEASE_DRIFT_SECONDS < LEASE_SECONDS / 2
 assert HEARTBEAT_SECONDS * 4 < LEASE_SECONDS
-assert CHUNK_BYTES <= APPEND_BYTES <= PEER_INFLIGHT_BYTES <= WINDOW_BYTES
+assert CHUNK_BYTES <= APPEND_BYTES <= PEER_INFLIGHT_BYTES <= LOG_WINDOW_BYTES
 assert READ_BYTES >= CHUNK_BYTES
 assert BOOKMARK_WAIT_SECONDS < CONFIRM_SECONDS
 assert WAL_CHECKPOINT_BYTES < WAL_PAUSE_BYTES < WAL_SNAPSHOT_BYTES
 assert UNCOMMITTED_ENTRIES < CONNECTION_REQUESTS
 assert WRITE_BUFFER_BYTES <= PEER_INFLIGHT_BYTES <= OUTGOING_BYTES
 assert COLD_BLOCK_BYTES + CHUNK_BYTES < COLD_SEGMENT_BYTES < COLD_WAITING_BYTES
-assert COLD_RUN_SECONDS * 2 < COLD_GRACE_SECONDS <= COLD_RETENTION_SECONDS
+assert COLD_SNAPSHOT_TIMEOUT_SECONDS * 2 < COLD_GRACE_SECONDS <= COLD_RETENTION_SECONDS

@@ -12,44 +12,50 @@ class MetricInfo(NamedTuple):
     meaning: str
 
 
-HOSTED: Final = "_hosted"
+HOST_DATABASE_LABEL: Final = "_hosted"
 """The `database` label of a host's metrics. No user's database can have this name."""
 
-_COPIES: Final = "primary, replica, host"
-_PRIMARIES: Final = "primary, host"
-_LATENCY: Final = "latency of successful queries, from arrival to response, including the quorum wait"
+_QUERY_SERVING_ROLES: Final = "primary, replica, host"
+_WRITING_ROLES: Final = "primary, host"
+_LATENCY_DESCRIPTION: Final = (
+    "latency of successful queries, from arrival to response, including the quorum wait"
+)
 
 METRICS: Final = {
     "raylite_queries_total": MetricInfo(
-        _COPIES, "Queries that succeeded, plus those in `raylite_errors_total`."
+        _QUERY_SERVING_ROLES, "Queries that succeeded, plus those in `raylite_errors_total`."
     ),
     "raylite_errors_total": MetricInfo(
-        _COPIES, "Queries that failed because of the request, such as a SQL error."
+        _QUERY_SERVING_ROLES, "Queries that failed because of the request, such as a SQL error."
     ),
     "raylite_refused_total": MetricInfo(
-        _COPIES,
+        _QUERY_SERVING_ROLES,
         "Query attempts that failed for any other reason, such as overload or a lost quorum.",
     ),
-    "raylite_rows_read_total": MetricInfo(_COPIES, "Estimated rows read. The count can differ from D1's."),
+    "raylite_rows_read_total": MetricInfo(
+        _QUERY_SERVING_ROLES, "Estimated rows read. The count can differ from D1's."
+    ),
     "raylite_rows_written_total": MetricInfo(
-        _COPIES, "Estimated rows written. The count can differ from D1's."
+        _QUERY_SERVING_ROLES, "Estimated rows written. The count can differ from D1's."
     ),
-    "raylite_query_seconds_bucket": MetricInfo(_COPIES, f"Histogram of the {_LATENCY}."),
-    "raylite_query_seconds_sum": MetricInfo(_COPIES, f"Total {_LATENCY}."),
-    "raylite_query_seconds_count": MetricInfo(_COPIES, "Successful queries."),
-    "raylite_queries_under_way": MetricInfo(_COPIES, "Queries in flight."),
-    "raylite_wal_bytes": MetricInfo(_COPIES, "Size of the SQLite write-ahead log."),
-    "raylite_writes_total": MetricInfo(_PRIMARIES, "Committed writes."),
+    "raylite_query_seconds_bucket": MetricInfo(
+        _QUERY_SERVING_ROLES, f"Histogram of the {_LATENCY_DESCRIPTION}."
+    ),
+    "raylite_query_seconds_sum": MetricInfo(_QUERY_SERVING_ROLES, f"Total {_LATENCY_DESCRIPTION}."),
+    "raylite_query_seconds_count": MetricInfo(_QUERY_SERVING_ROLES, "Successful queries."),
+    "raylite_queries_under_way": MetricInfo(_QUERY_SERVING_ROLES, "Queries in flight."),
+    "raylite_wal_bytes": MetricInfo(_QUERY_SERVING_ROLES, "Size of the SQLite write-ahead log."),
+    "raylite_writes_total": MetricInfo(_WRITING_ROLES, "Committed writes."),
     "raylite_quorum_seconds_total": MetricInfo(
-        _PRIMARIES, "Total time that writes waited for a quorum after SQLite ran them."
+        _WRITING_ROLES, "Total time that writes waited for a quorum after SQLite ran them."
     ),
-    "raylite_database_bytes": MetricInfo(_PRIMARIES, "Size of the database."),
+    "raylite_database_bytes": MetricInfo(_WRITING_ROLES, "Size of the database."),
     "raylite_epoch": MetricInfo("primary", "The current epoch. It increases with each failover."),
     "raylite_followers_missing": MetricInfo(
-        _PRIMARIES, "Additional followers needed for a quorum. 0 while the database has one."
+        _WRITING_ROLES, "Additional followers needed for a quorum. 0 while the database has one."
     ),
     "raylite_cold_verified_age_seconds": MetricInfo(
-        _PRIMARIES, "Time since a test restore from cold storage was compared with the database."
+        _WRITING_ROLES, "Time since a test restore from cold storage was compared with the database."
     ),
     "raylite_confirm_lag_seconds": MetricInfo(
         "replica, host",

@@ -14,7 +14,7 @@ from raylite.policies.errors.name_rules import broken_rule
 REGION_CHARACTERS = 63
 """Ray's own limit for the value of a node label."""
 
-_REGION = re.compile(r"[A-Za-z0-9]([A-Za-z0-9_.-]*[A-Za-z0-9])?")
+_REGION_NAME_PATTERN = re.compile(r"[A-Za-z0-9]([A-Za-z0-9_.-]*[A-Za-z0-9])?")
 
 
 def database_name(text: str) -> str:
@@ -24,11 +24,11 @@ def database_name(text: str) -> str:
     return text
 
 
-def region_name(text: str) -> str:
+def checked_region_name(text: str) -> str:
     """Return `text` if it is a valid region name by the rule for Ray's node labels. Otherwise raise `InvalidName`."""
     if not 0 < len(text) <= REGION_CHARACTERS:
         raise InvalidName(text[:80], f"a region name must have 1 to {REGION_CHARACTERS} characters")
-    if _REGION.fullmatch(text) is None:
+    if _REGION_NAME_PATTERN.fullmatch(text) is None:
         rule = (
             "a region name can contain only ASCII letters, digits, '-', '_' and '.', "
             "and must start and end with a letter or digit"

@@ -7,17 +7,17 @@ from fnmatch import fnmatchcase
 
 from raylite.policies.limits import NAME_CHARACTERS
 
-_PART_OF_NAME = re.compile(rf"[A-Za-z0-9_-]{{1,{NAME_CHARACTERS}}}")
-_NO_NAME = "/"
+_NAME_SUBSTRING_PATTERN = re.compile(rf"[A-Za-z0-9_-]{{1,{NAME_CHARACTERS}}}")
+_MATCH_NOTHING_PATTERN = "/"
 
 
-def containing(text: str) -> str:
+def substring_pattern(text: str) -> str:
     """Return the pattern of the names that contain `text`. Wildcards in `text` have no special meaning."""
     if not text:
         return ""
-    return f"*{text}*" if _PART_OF_NAME.fullmatch(text) else _NO_NAME
+    return f"*{text}*" if _NAME_SUBSTRING_PATTERN.fullmatch(text) else _MATCH_NOTHING_PATTERN
 
 
-def matches(name: str, pattern: str) -> bool:
+def matches_pattern(name: str, pattern: str) -> bool:
     """Return whether a name matches a pattern."""
     return not pattern or fnmatchcase(name, pattern.replace("[^", "[!"))

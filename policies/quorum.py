@@ -24,12 +24,12 @@ class Members(msgspec.Struct, frozen=True, array_like=True):
     following: tuple[Member, ...] = ()
 
     @property
-    def sets(self) -> tuple[tuple[Member, ...], ...]:
+    def voting_sets(self) -> tuple[tuple[Member, ...], ...]:
         """The sets of members of which a quorum needs a majority each."""
         return (self.current, self.following) if self.following else (self.current,)
 
     @property
-    def everyone(self) -> tuple[Member, ...]:
+    def all_members(self) -> tuple[Member, ...]:
         """The members of both sets, in order and without duplicates."""
         return tuple(dict.fromkeys((*self.current, *self.following)))
 
@@ -42,15 +42,15 @@ def majority(size: int) -> int:
 def is_quorum(members: Members, agreeing: Iterable[Member]) -> bool:
     """Return whether `agreeing` contains a majority of every set of members."""
     chosen = set(agreeing)
-    return all(len(chosen.intersection(part)) >= majority(len(part)) for part in members.sets)
+    return all(len(chosen.intersection(part)) >= majority(len(part)) for part in members.voting_sets)
 
 
 def has_quorum_without(members: Members, without: Iterable[Member]) -> bool:
     """Return whether the members other than those in `without` can form a quorum."""
     out = set(without)
-    return is_quorum(members, [one for one in members.everyone if one not in out])
+    return is_quorum(members, [one for one in members.all_members if one not in out])
 
 
 def agreed(members: Members, value: Callable[[Member], float]) -> float:
     """Return the highest `value` that a majority of every member set has reached, as for Raft's commit index."""
-    return min(sorted(map(value, part), reverse=True)[len(part) // 2] for part in members.sets)
+    return min(sorted(map(value, part), reverse=True)[len(part) // 2] for part in members.voting_sets)

@@ -10,11 +10,11 @@ from raylite.policies.status import StatementTotals
 
 REPORT_SECONDS: Final = 0.25
 """Minimum time between two reports of one client. It is short compared with the interval of `raylite top`."""
-REPORTED_STATEMENTS: Final = 256
+MAX_STATEMENTS_PER_REPORT: Final = 256
 """Maximum number of distinct statements in one report. Further statements count only in the totals."""
-OTHER_STATEMENTS: Final = ""
-"""The key under which a report counts the statements that exceed `REPORTED_STATEMENTS`."""
-FASTEST_EXPONENT: Final = -12
+OVERFLOW_STATEMENTS_KEY: Final = ""
+"""The key under which a report counts the statements that exceed `MAX_STATEMENTS_PER_REPORT`."""
+FIRST_BUCKET_EXPONENT: Final = -12
 """The first bucket of the latency histogram ends at 2 to this power, in seconds."""
 
 

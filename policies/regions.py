@@ -14,14 +14,14 @@ from typing import TypeGuard
 import msgspec
 
 from raylite.policies.errors import InvalidName
-from raylite.policies.names import region_name
+from raylite.policies.names import checked_region_name
 
 Coordinates = tuple[float, float]
 """Latitude and longitude in degrees, north and east positive."""
 RegionSpec = str | Iterable[str] | Mapping[str, Coordinates]
 """Regions as a user specifies them: a comma-separated string, an iterable of names, or names with coordinates."""
 
-BUILT_IN: Mapping[str, Coordinates] = {
+BUILT_IN_REGIONS: Mapping[str, Coordinates] = {
     "wnam": (37.34, -121.89),  # San Jose
     "enam": (39.04, -77.49),  # Ashburn
     "sam": (-23.55, -46.63),  # São Paulo
@@ -37,7 +37,7 @@ DEFAULT = ("enam", "weur", "apac")
 
 # Round trips in ms between the cities above, rounded to ten. They reflect real cables rather than the speed of light.
 # They make `--wan` realistic, and no safety property depends on them.
-_NAMES: tuple[str, ...] = ("wnam", "enam", "sam", "weur", "eeur", "apac", "oc", "afr", "me")
+_ROUND_TRIP_REGIONS: tuple[str, ...] = ("wnam", "enam", "sam", "weur", "eeur", "apac", "oc", "afr", "me")
 _ROUND_TRIP_ROWS: tuple[tuple[int, ...], ...] = (
     (),
     (60,),
@@ -51,12 +51,12 @@ _ROUND_TRIP_ROWS: tuple[tuple[int, ...], ...] = (
 )
 _ROUND_TRIPS_MS: Mapping[frozenset[str], float] = {
     frozenset((a, b)): float(ms)
-    for a, row in zip(_NAMES, _ROUND_TRIP_ROWS, strict=True)
-    for b, ms in zip(_NAMES, row, strict=False)
+    for a, row in zip(_ROUND_TRIP_REGIONS, _ROUND_TRIP_ROWS, strict=True)
+    for b, ms in zip(_ROUND_TRIP_REGIONS, row, strict=False)
 }
 
 EARTH_RADIUS_KM = 6371.0
-HOP_MS = 2.0
+BASE_ROUND_TRIP_MS = 2.0
 MS_PER_KM = 0.0145
 """Round-trip time per kilometre. Light in fibre needs 0.01 ms, and cables are 1.45 times the direct distance."""
 
@@ -78,7 +78,7 @@ class Regions(msgspec.Struct, frozen=True):
 
     def coordinates(self, region: str) -> Coordinates | None:
         """Return a region's coordinates, or None if it has none."""
-        return self.own.get(region) or BUILT_IN.get(region)
+        return self.own.get(region) or BUILT_IN_REGIONS.get(region)
 
     def distance_km(self, a: str, b: str) -> float | None:
         """Return the great-circle distance between regions: 0 if they are equal, or None if one has no coordinates."""
@@ -96,7 +96,7 @@ class Regions(msgspec.Struct, frozen=True):
         if typical is not None and a not in self.own and b not in self.own:
             return typical
         distance = self.distance_km(a, b)
-        return HOP_MS + MS_PER_KM * distance if distance else distance
+        return BASE_ROUND_TRIP_MS + MS_PER_KM * distance if distance else distance
 
     def nearest(self, region: str, among: Iterable[str]) -> str | None:
         """Return the region of `among` that is nearest to `region`, or None if no distance is known."""
@@ -110,7 +110,7 @@ def parse(regions: RegionSpec) -> tuple[tuple[str, ...], Regions]:
     Raises `InvalidName` for an invalid name, an empty list, or coordinates that are out of range.
     """
     listed = regions.split(",") if isinstance(regions, str) else regions
-    names = tuple(dict.fromkeys(region_name(name.strip()) for name in listed))
+    names = tuple(dict.fromkeys(checked_region_name(name.strip()) for name in listed))
     if not names:
         raise InvalidName("", "at least one region is needed")
     own = dict(regions) if _has_coordinates(regions) else {}

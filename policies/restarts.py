@@ -11,7 +11,7 @@ import msgspec
 from raylite.policies import limits
 
 
-class Cause(enum.StrEnum):
+class RestartCause(enum.StrEnum):
     """The cause of a restart."""
 
     MEMORY = "out of memory"
@@ -20,21 +20,21 @@ class Cause(enum.StrEnum):
     HUNG = "replaced as hung"
 
 
-_CAUSES: Final = {
-    "NODE_OUT_OF_MEMORY": Cause.MEMORY,
-    "NODE_DIED": Cause.NODE_LOST,
-    "SYSTEM_ERROR": Cause.CRASH,
-    "INTENDED_SYSTEM_EXIT": Cause.CRASH,
-    "WORKER_DIED": Cause.CRASH,
+_CAUSES_BY_RAY_REASON: Final = {
+    "NODE_OUT_OF_MEMORY": RestartCause.MEMORY,
+    "NODE_DIED": RestartCause.NODE_LOST,
+    "SYSTEM_ERROR": RestartCause.CRASH,
+    "INTENDED_SYSTEM_EXIT": RestartCause.CRASH,
+    "WORKER_DIED": RestartCause.CRASH,
 }
 
 
-def cause_of_death(reason: str) -> Cause | None:
+def cause_of_death(reason: str) -> RestartCause | None:
     """Translate Ray's reason for an actor's death. Return None for a death that must not cause a restart.
 
     Such an actor was killed or left on purpose, or it could not be scheduled or constructed.
     """
-    return _CAUSES.get(reason)
+    return _CAUSES_BY_RAY_REASON.get(reason)
 
 
 class Restart(msgspec.Struct, frozen=True):
@@ -48,19 +48,19 @@ class Restart(msgspec.Struct, frozen=True):
     """
 
     actor: str
-    cause: Cause
+    cause: RestartCause
     time: float
     count: int = 1
 
 
-def recent(history: Iterable[Restart], now: float) -> tuple[Restart, ...]:
+def recent_restarts(history: Iterable[Restart], now: float) -> tuple[Restart, ...]:
     """Return the restarts that are recent enough for `raylite status` to show."""
     return tuple(one for one in history if now - one.time <= limits.RESTART_HISTORY_SECONDS)
 
 
 def with_restart(history: Iterable[Restart], new: Restart) -> tuple[Restart, ...]:
     """Add a restart to a history, newest first. An actor that keeps crashing takes only one entry."""
-    kept = recent(history, new.time)
+    kept = recent_restarts(history, new.time)
     same = [one for one in kept if (one.actor, one.cause) == (new.actor, new.cause)]
     merged = msgspec.structs.replace(new, count=new.count + sum(one.count for one in same))
     return (merged, *(one for one in kept if one not in same))[: limits.KEPT_RESTARTS]

@@ -42,13 +42,13 @@ class RetryState(enum.StrEnum):
         Raises:
             RuntimeError: The event cannot happen in this state.
         """
-        state = TRANSITIONS.get((self, event))
+        state = RETRY_TRANSITIONS.get((self, event))
         if state is None:
             raise RuntimeError(f"a write in state {self.name} cannot have the event {event.name}")
         return state
 
 
-TRANSITIONS: Final = {
+RETRY_TRANSITIONS: Final = {
     (RetryState.NOT_APPLIED, RetryEvent.SENT): RetryState.IN_FLIGHT,
     (RetryState.IN_FLIGHT, RetryEvent.REJECTED): RetryState.NOT_APPLIED,
     (RetryState.IN_FLIGHT, RetryEvent.LOST): RetryState.IN_DOUBT,

@@ -12,8 +12,8 @@ from raylite.policies.freshness import Health
 CLIENT_ROUTES: Final = 10_000
 """Maximum number of databases whose routes one client caches and subscribes to."""
 
-_ALIVE: Final = Health()
-_NOT_SERVING: Final = Health(alive=False)
+_ALIVE_HEALTH: Final = Health()
+_NOT_SERVING_HEALTH: Final = Health(alive=False)
 
 
 class RouteChanges(msgspec.Struct, frozen=True):
@@ -36,11 +36,11 @@ class RouteChanges(msgspec.Struct, frozen=True):
     silent_hosts: frozenset[str] = frozenset()
 
 
-def copies_of(route: RouteEntry) -> tuple[Placement, ...]:
+def replicas_and_primary(route: RouteEntry) -> tuple[Placement, ...]:
     """Return a route's replicas, followed by its primary."""
     return (*route.replicas, route.primary)
 
 
 def assumed_health(route: RouteEntry, copy: Placement) -> Health:
     """Return the health to assume for an actor that has no report. A hosted replica gets no reads until it serves."""
-    return _NOT_SERVING if copy.host and copy != route.primary else _ALIVE
+    return _NOT_SERVING_HEALTH if copy.host and copy != route.primary else _ALIVE_HEALTH

@@ -60,7 +60,7 @@ class SessionState(msgspec.Struct, frozen=True):
         return msgspec.structs.replace(self.advance(text), needs_primary=self.needs_primary)
 
 
-PRIMARY_ONLY = SessionState(needs_primary=True, always_primary=True)
+PRIMARY_ONLY_STATE = SessionState(needs_primary=True, always_primary=True)
 """The state for queries without a session, which all go to the primary."""
 
 
@@ -75,7 +75,7 @@ def begin(constraint: str = FIRST_UNCONSTRAINED) -> SessionState:
     if constraint == FIRST_PRIMARY:
         return SessionState(needs_primary=True)
     if constraint == ALWAYS_PRIMARY:
-        return PRIMARY_ONLY
+        return PRIMARY_ONLY_STATE
     try:
         return SessionState(Bookmark.parse(constraint), constraint)
     except BookmarkError as error:

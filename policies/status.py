@@ -9,7 +9,7 @@ import msgspec
 
 from raylite.policies.system import database_of
 
-BLOCKED: Final = "blocked"
+BLOCKED_STATE: Final = "blocked"
 """The state of a primary that does not open because its followers lack a committed entry."""
 
 
@@ -162,11 +162,11 @@ class DrainStatus(msgspec.Struct, frozen=True):
         """The state of the drain in words, such as `draining: 3 actors and 120 databases left`."""
         if self.done:
             return "drained"
-        left = f"{_counted(len(self.actors), 'actor')} and {_counted(self.databases, 'database')} left"
+        left = f"{_count_with_noun(len(self.actors), 'actor')} and {_count_with_noun(self.databases, 'database')} left"
         return f"draining: {left}" + (f" ({self.problem})" if self.problem else "")
 
 
-def _counted(number: int, noun: str) -> str:
+def _count_with_noun(number: int, noun: str) -> str:
     return f"{number:,} {noun}{'' if number == 1 else 's'}"
 
 

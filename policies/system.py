@@ -15,14 +15,14 @@ from raylite.policies.regions import Regions
 from raylite.policies.versions import DATA_FORMAT
 
 RECORD_VERSION = DATA_FORMAT
-_DAY = 24 * 3600.0
+_DAY_SECONDS = 24 * 3600.0
 NO_REGION = "local"
 """The region of nodes without a region label."""
 STORAGE_LABEL = "raylite.io/storage"
 """The Ray node label that chooses (`true`) or excludes (`false`) a storage node."""
 
 
-class Suitability(enum.IntEnum):
+class NodeSuitability(enum.IntEnum):
     """How well a node suits raylite. A lower value is better."""
 
     GOOD = 0
@@ -62,33 +62,33 @@ class Node(msgspec.Struct, frozen=True):
     cpus: int = 0
 
     @property
-    def suitability(self) -> Suitability:
+    def suitability(self) -> NodeSuitability:
         """How well the node suits raylite. The storage label overrides the kind of machine.
 
         A GPU on the head does not count, because the head runs anyway.
         """
         if self.draining:
-            return Suitability.DRAINING
+            return NodeSuitability.DRAINING
         if self.storage is not None:
-            return Suitability.GOOD if self.storage else Suitability.EXCLUDED
+            return NodeSuitability.GOOD if self.storage else NodeSuitability.EXCLUDED
         if self.spot:
-            return Suitability.SPOT
-        return Suitability.GPU if self.gpu and not self.head else Suitability.GOOD
+            return NodeSuitability.SPOT
+        return NodeSuitability.GPU if self.gpu and not self.head else NodeSuitability.GOOD
 
 
-class Site(msgspec.Struct, frozen=True):
+class FollowerSite(msgspec.Struct, frozen=True):
     """Where a follower actor runs.
 
     Attributes:
         zone: The zone within the region, or "".
-        suitability: The node's current suitability. Only `NodeSurveyor.present_sites` sets it.
+        suitability: The node's current suitability. Only `NodeSurveyor.sites_on_live_nodes` sets it.
     """
 
     follower: str
     node: str
     region: str
     zone: str = ""
-    suitability: Suitability = Suitability.GOOD
+    suitability: NodeSuitability = NodeSuitability.GOOD
 
 
 class NodeGoal(msgspec.Struct, frozen=True):
@@ -153,7 +153,7 @@ class Settings(msgspec.Struct, frozen=True):
         return f"<settings of system {self.system_id} in {self.data_dir}>"  # without its key
 
 
-def checked_hibernation(seconds: float) -> float:
+def checked_hibernate_seconds(seconds: float) -> float:
     """Validate and return a user's idle time for hibernation: 0, or at least a second. Raises `ParameterError`."""
     if seconds == 0 or 1 <= seconds < float("inf"):
         return seconds
@@ -168,9 +168,9 @@ def checked_retention(days: float) -> float:
 
     Raises `ParameterError`.
     """
-    least, most = limits.COLD_GRACE_SECONDS / _DAY, 36_500
+    least, most = limits.COLD_GRACE_SECONDS / _DAY_SECONDS, 36_500
     if days == 0 or least <= days <= most:
-        return days * _DAY
+        return days * _DAY_SECONDS
     raise ParameterError(f"{days:g} is not a valid retention period", f"Use {least:g} to {most:,} days.")
 
 
@@ -186,7 +186,7 @@ class RegistryPlan(msgspec.Struct, frozen=True):
 
     record: SystemRecord
     members: Members
-    sites: tuple[Site, ...]
+    sites: tuple[FollowerSite, ...]
     settings: Settings
     goal: NodeGoal = NodeGoal()
     first_members: Members | None = None
@@ -229,7 +229,7 @@ def follower_number(name: str) -> int:
     return int(name.rpartition(":")[2])
 
 
-def copy_directory(database_id: str, role: str) -> str:
+def primary_or_replica_directory(database_id: str, role: str) -> str:
     """Return the directory of a primary or replica, relative to its node's data directory."""
     return f"databases/{database_id}/{role}"
 

@@ -19,8 +19,10 @@ from raylite.policies.errors import ParameterError
 ID_BYTES: Final = 8
 SECRET_BYTES: Final = 32
 
-_TEXT: Final = re.compile(rf"raylite_([0-9a-f]{{{2 * ID_BYTES}}})_([0-9a-f]{{{2 * SECRET_BYTES}}})")
-_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.@-]{0,63}")
+_BEARER_TOKEN_PATTERN: Final = re.compile(
+    rf"raylite_([0-9a-f]{{{2 * ID_BYTES}}})_([0-9a-f]{{{2 * SECRET_BYTES}}})"
+)
+_TOKEN_NAME_PATTERN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.@-]{0,63}")
 
 
 class Scope(enum.StrEnum):
@@ -81,7 +83,7 @@ def format_token(token_id: str, secret: str) -> str:
 
 def parse_token(text: str) -> tuple[str, str] | None:
     """Return the id and the secret in a bearer token, or None if the text is malformed."""
-    found = _TEXT.fullmatch(text)
+    found = _BEARER_TOKEN_PATTERN.fullmatch(text)
     return None if found is None else (found[1], found[2])
 
 
@@ -90,9 +92,9 @@ def secret_digest(secret: str) -> bytes:
     return hashlib.sha256(secret.encode()).digest()
 
 
-def token_name(text: str) -> str:
+def checked_token_name(text: str) -> str:
     """Return `text` if it is a valid token name. Otherwise raise `ParameterError`."""
-    if _NAME.fullmatch(text) is None:
+    if _TOKEN_NAME_PATTERN.fullmatch(text) is None:
         raise ParameterError(
             f"{text[:80]!r} is not a valid token name",
             "Use 1 to 64 letters, digits, '_', '.', '@' or '-', and start with a letter or digit.",

@@ -60,4 +60,4 @@ def close_dead_replicas() -> None:
     if _READER_MODULE in sys.modules:
         from raylite.actors.replica.in_process import InProcessReplica
 
-        InProcessReplica.close_dead()
+        InProcessReplica.close_stopped_replicas()

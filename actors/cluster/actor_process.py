@@ -15,15 +15,15 @@ from ray.exceptions import RayError
 from raylite.actors.cluster import head_status, nodes, ray_private, restart_history
 from raylite.actors.cluster.restarter import Restarter
 from raylite.actors.platform import log, machine, progress
-from raylite.actors.platform.paths import node_directory
+from raylite.actors.platform.paths import node_data_directory
 from raylite.actors.registry.supervision import restarts
 from raylite.policies import limits
-from raylite.policies.restarts import Cause, cause_of_death
+from raylite.policies.restarts import RestartCause, cause_of_death
 from raylite.policies.system import ROUTING
 
 ray: Any = _ray  # Ray leaves parts of its API untyped
 
-_RESTARTED_MODULES: Final = ("raylite.actors.cluster.launch", "raylite.actors.registry.registry")
+_PRELOADED_MODULES: Final = ("raylite.actors.cluster.launch", "raylite.actors.registry.registry")
 """Modules that import all actor classes. The restarter loads them early, so that no restart waits for an import."""
 
 
@@ -32,33 +32,33 @@ def prepare(name: str) -> None:
     machine.here.inherit_oom_score()  # Ray gives its workers the score that makes the kernel kill them first
     progress.make_loop_observable()
     restarts.listeners.add(restart_history.add)
-    machine.here.thread(_announce, "raylite-announce")
+    machine.here.thread(_publish_reconnect_timeout, "raylite-announce")
     if name == ROUTING:
         actor_id = str(ray.get_runtime_context().get_actor_id())
-        machine.here.thread(lambda: _restart_actors(actor_id), "raylite-restarter")
+        machine.here.thread(lambda: _run_restarter(actor_id), "raylite-restarter")
 
 
-def _announce() -> None:
+def _publish_reconnect_timeout() -> None:
     with contextlib.suppress(RayError):  # `raylite status` then assumes Ray's default
-        head_status.announce()
+        head_status.publish_reconnect_timeout()
 
 
-def _restart_actors(own_id: str) -> None:
+def _run_restarter(own_id: str) -> None:
     try:
         with contextlib.suppress(RayError):
             if (death := ray_private.previous_death(own_id)) is not None:
-                _report(ROUTING, cause_of_death(death[0]) or Cause.CRASH, death[1])
-        for module in _RESTARTED_MODULES:
+                _report_restart(ROUTING, cause_of_death(death[0]) or RestartCause.CRASH, death[1])
+        for module in _PRELOADED_MODULES:
             importlib.import_module(module)
-        Restarter(_report).run()
+        Restarter(_report_restart).run()
     finally:  # no actor would be restarted any more, so have Ray restart this one
         traceback.print_exc()
         time.sleep(limits.EXIT_GRACE_SECONDS)
         os._exit(1)
 
 
-def _report(actor: str, cause: Cause, message: str) -> None:
+def _report_restart(actor: str, cause: RestartCause, message: str) -> None:
     plan = nodes.load_plan()  # None until the system's first start has chosen the registry's followers
     if plan is not None:
-        log.start(node_directory(plan.settings.data_dir, plan.settings.virtual) / "logs", ROUTING)
+        log.start(node_data_directory(plan.settings.data_dir, plan.settings.virtual) / "logs", ROUTING)
     restarts.report(actor, cause, message)

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from raylite.actors.cluster import drain_requests, nodes, ray_actors, ray_calls, ray_private, system
-from raylite.actors.cluster.head import via_head
+from raylite.actors.cluster.head import run_head_request
 from raylite.actors.ports.client import StartOptions
 from raylite.actors.startup import cold_location, data_format
 from raylite.actors.startup.data_directory import DataDirectory
@@ -27,7 +27,7 @@ class RayConnection:
         _address: The address of the cluster that was last connected.
         _owns_connection: Whether raylite called `ray.init`, and must therefore call `ray.shutdown`.
         _node: How to join the Ray node that this process started.
-        _locked: The data directory that this process has locked for an embedded node.
+        _locked_directory: The data directory that this process has locked for an embedded node.
     """
 
     peers = ray_calls.peers
@@ -37,7 +37,7 @@ class RayConnection:
         self._cluster = self._address = ""
         self._owns_connection = False
         self._node: system.ClusterFile | None = None
-        self._locked: DataDirectory | None = None
+        self._locked_directory: DataDirectory | None = None
 
     @property
     def is_connected(self) -> bool:
@@ -45,7 +45,7 @@ class RayConnection:
         return nodes.cluster_name() == self._cluster
 
     @property
-    def runs_node(self) -> bool:
+    def has_embedded_node(self) -> bool:
         """Whether this process has started a Ray node."""
         return self._node is not None
 
@@ -72,7 +72,11 @@ class RayConnection:
         system.check_not_ray_client(address or "")
         self._owns_connection = True
         recorded = system.read_cluster_file(path)
-        if recorded is not None and (address is None or recorded.is_at(address)) and recorded.is_joinable:
+        if (
+            recorded is not None
+            and (address is None or recorded.matches_address(address))
+            and recorded.is_joinable
+        ):
             system.join(recorded)  # with its token
             return
         if address is not None and address != "local":
@@ -82,7 +86,7 @@ class RayConnection:
         if address is None:
             directory = DataDirectory(path)
             directory.lock()
-            self._locked = directory
+            self._locked_directory = directory
             if (recorded := system.read_cluster_file(path)) is not None:  # read again, now under the lock
                 recorded.check_stopped(path)
         self._start_node()
@@ -99,7 +103,7 @@ class RayConnection:
 
     def start(self, path: Path, options: StartOptions) -> Settings:
         """Start a system, or join the one that another process of the cluster starts at the same time."""
-        is_embedded = self._locked is not None
+        is_embedded = self._locked_directory is not None
         start = partial(
             system.start_system,
             virtual=options.region_names if is_embedded or options.always_simulate else (),
@@ -113,10 +117,10 @@ class RayConnection:
         if self._node is None:  # otherwise it was checked before the node started
             data_format.check(path, cold_location.absolute(options.cold))
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
-        if self._locked is None:
+        if self._locked_directory is None:
             with nodes.cluster_lock("the start of the system", limits.BOOTSTRAP_SECONDS):
                 return system.running_settings() or start(DataDirectory(path))
-        settings = start(self._locked)
+        settings = start(self._locked_directory)
         assert self._node is not None, "the owner of a directory has started a node"
         system.write_cluster_file(path, self._node)
         return settings
@@ -144,27 +148,27 @@ class RayConnection:
             system.leave()
             self._owns_connection = False
         node, self._node = self._node, None
-        if self._locked is not None:
+        if self._locked_directory is not None:
             if node is not None:
-                system.forget_cluster_file(self._locked.path, node)
-            self._locked.unlock()
-            self._locked = None
+                system.forget_cluster_file(self._locked_directory.path, node)
+            self._locked_directory.unlock()
+            self._locked_directory = None
 
     async def node_names(self) -> list[NodeNames]:
         """Return the names of all nodes that Ray remembers."""
-        return await via_head(drain_requests.node_names)
+        return await run_head_request(drain_requests.node_names)
 
     async def node_regions(self) -> list[str]:
         """Return the regions of the live nodes."""
-        return sorted({node.region for node in await via_head(nodes.live_nodes)})
+        return sorted({node.region for node in await run_head_request(nodes.live_nodes)})
 
     async def node_report(self) -> NodeReport:
         """Return the nodes that raylite holds, with the reasons."""
-        return await via_head(nodes.report)
+        return await run_head_request(nodes.report)
 
     async def followers(self) -> list[str]:
         """Return the names of the followers in the system's plan."""
-        plan = await via_head(nodes.load_plan)
+        plan = await run_head_request(nodes.load_plan)
         return [site.follower for site in plan.sites] if plan else []
 
 

@@ -18,14 +18,16 @@ def problems(settings: Settings) -> list[str]:
         return []
     node_ids = {site.node for site in plan.sites}
     storage, failed = [node for node in nodes.live_nodes() if node.id in node_ids], dict[str, str]()
-    passed = nodes.run_on_nodes(storage, partial(probe, settings.cold, settings.system_id), failed)
+    passed = nodes.run_on_nodes(
+        storage, partial(probe_cold_storage, settings.cold, settings.system_id), failed
+    )
     silent = f"the check did not finish within {limits.NODE_SCAN_SECONDS:g} s"
     return survey.describe_failures(
         {node.id: failed.get(node.id, silent) for node in storage if node.id not in passed}
     )
 
 
-def probe(address: str, system_id: str) -> bool:
+def probe_cold_storage(address: str, system_id: str) -> bool:
     """Use cold storage in every way that a primary does. Raise the store's error if that fails."""
     store = open_store(address, limits.NODE_SCAN_SECONDS / 3)
     marker.check(store, system_id)

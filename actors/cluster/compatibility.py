@@ -17,9 +17,9 @@ from typing import Any, Final
 from raylite.policies.errors import NotAllowed, UnsupportedVersion
 from raylite.policies.versions import PROTOCOL, RELEASE
 
-_FORMAT: Final = "raylite {} (protocol {})"
-VERSION: Final = _FORMAT.format(RELEASE, PROTOCOL)
-UNVERSIONED: Final = "raylite 0.1.0"
+_VERSION_FORMAT: Final = "raylite {} (protocol {})"
+VERSION: Final = _VERSION_FORMAT.format(RELEASE, PROTOCOL)
+UNVERSIONED_RELEASE: Final = "raylite 0.1.0"
 """The version string for raylite 0.1.0, which neither announces nor checks a version."""
 
 
@@ -35,7 +35,7 @@ def check_cluster(found: str) -> None:
         )
 
 
-def node_mismatch(node: str, found: str) -> UnsupportedVersion:
+def node_version_error(node: str, found: str) -> UnsupportedVersion:
     """Return the error for a node on which another version is installed."""
     return UnsupportedVersion(
         f"node {node[:8]}",
@@ -46,7 +46,7 @@ def node_mismatch(node: str, found: str) -> UnsupportedVersion:
 
 
 @cache
-def checked_task() -> Callable[[str, bytes], tuple[str, object]]:
+def version_checked_task() -> Callable[[str, bytes], tuple[str, object]]:
     """Return a task function that reports its node's raylite version, and runs pickled work only if that matches."""
 
     def run(expected: str, work: bytes) -> tuple[str, object]:
@@ -54,8 +54,8 @@ def checked_task() -> Callable[[str, bytes], tuple[str, object]]:
         try:
             versions = importlib.import_module("raylite.policies.versions")
         except ModuleNotFoundError:
-            return UNVERSIONED, None
-        found = _FORMAT.format(versions.RELEASE, versions.PROTOCOL)
+            return UNVERSIONED_RELEASE, None
+        found = _VERSION_FORMAT.format(versions.RELEASE, versions.PROTOCOL)
         return found, pickle.loads(work)() if found == expected else None
 
     return run
@@ -64,13 +64,13 @@ def checked_task() -> Callable[[str, bytes], tuple[str, object]]:
 def refusal_of_unversioned() -> NotAllowed:
     """Return the error that rejects a 0.1.0 client, which could not unpickle `UnsupportedVersion`."""
     return NotAllowed(
-        f"using a cluster of raylite {RELEASE} from {UNVERSIONED}",
+        f"using a cluster of raylite {RELEASE} from {UNVERSIONED_RELEASE}",
         f"Install raylite {RELEASE} for this program.",
     )
 
 
 @cache
-def guarded(service: type) -> type:
+def protocol_guarded_class(service: type) -> type:
     """Return an actor class that forwards a call to `service` only if it has the keyword `protocol=PROTOCOL`.
 
     A 0.1.0 client checks no version when it joins, so the actors that it calls first must refuse it.

@@ -14,20 +14,20 @@ from raylite.actors.cluster import ray_private
 from raylite.policies.placement.draining import NodeNames
 
 ray: Any = _ray  # Ray leaves parts of its API untyped
-_PREFIX: Final = b"draining-node:"
+_KEY_PREFIX: Final = b"draining-node:"
 
 
-def requested() -> set[str]:
+def requested_nodes() -> set[str]:
     """Return the ids of the nodes with a request. Some of them may be dead."""
-    return {key.removeprefix(_PREFIX).decode() for key in ray_private.kv_keys(_PREFIX)}
+    return {key.removeprefix(_KEY_PREFIX).decode() for key in ray_private.kv_keys(_KEY_PREFIX)}
 
 
 def set_requested(node: str, is_requested: bool) -> None:
     """Record or withdraw the request for a node."""
     if is_requested:
-        ray_private.kv_put(_PREFIX + node.encode(), b"1")
+        ray_private.kv_put(_KEY_PREFIX + node.encode(), b"1")
     else:
-        ray_private.kv_delete(_PREFIX + node.encode())
+        ray_private.kv_delete(_KEY_PREFIX + node.encode())
 
 
 def node_names() -> list[NodeNames]:
@@ -40,4 +40,4 @@ def node_names() -> list[NodeNames]:
 
 def draining() -> dict[str, bool]:
     """Return the ids of the draining nodes, each with whether Ray itself drains it."""
-    return dict.fromkeys(sorted(requested()), False) | dict.fromkeys(ray_private.draining_nodes(), True)
+    return dict.fromkeys(sorted(requested_nodes()), False) | dict.fromkeys(ray_private.draining_nodes(), True)

@@ -22,7 +22,7 @@ from raylite.actors.cluster.primaries import for_each_primary
 from raylite.actors.cluster.system import ClusterFile
 from raylite.actors.host.host import Host
 from raylite.actors.ports.listing import list_databases
-from raylite.actors.ports.rpc import Call, remote
+from raylite.actors.ports.rpc import ActorCall, remote
 from raylite.actors.primary.primary import Primary
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
@@ -36,13 +36,13 @@ UPLOAD_SECONDS: Final = limits.COLD_FLUSH_SECONDS + 5
 CLOSE_SECONDS: Final = limits.QUIESCED_RESTART_SECONDS / 2
 """The time to upload writes that arrived during the first upload. A closed primary reopens unless stopped soon."""
 TOTAL_SECONDS: Final = JOIN_SECONDS + UPLOAD_SECONDS + CLOSE_SECONDS + limits.CALL_SECONDS
-_NAMED_FAILURES: Final = 5
+_MAX_LISTED_FAILURES: Final = 5
 
 Step = Callable[[Primary, str, str], Awaitable[None]]
 """An operation on one primary. It is called with a proxy, the actor's name and the id of its database."""
 
 
-class Outcome(Enum):
+class UploadOutcome(Enum):
     """How an upload ended. The values are what `raylite down` prints."""
 
     COMPLETE = "complete"
@@ -52,10 +52,10 @@ class Outcome(Enum):
     FAILED = "failed"
 
 
-class Report(msgspec.Struct, frozen=True):
+class UploadReport(msgspec.Struct, frozen=True):
     """The outcome of an upload and, if writes may have been left out, the reason."""
 
-    outcome: Outcome
+    outcome: UploadOutcome
     reason: str = ""
 
     def __str__(self) -> str:
@@ -66,7 +66,7 @@ class Report(msgspec.Struct, frozen=True):
         )
 
 
-def run(cluster: ClusterFile, *, closing: bool) -> Report:
+def run(cluster: ClusterFile, *, closing: bool) -> UploadReport:
     """Upload every awake database and the catalogue, within `TOTAL_SECONDS`.
 
     Args:
@@ -85,17 +85,19 @@ def run(cluster: ClusterFile, *, closing: bool) -> Report:
             check=False,
         )
     except subprocess.TimeoutExpired:
-        return Report(Outcome.FAILED, f"the cluster did not respond within {TOTAL_SECONDS:g} s")
+        return UploadReport(UploadOutcome.FAILED, f"the cluster did not respond within {TOTAL_SECONDS:g} s")
     except OSError as error:
-        return Report(Outcome.FAILED, f"the upload process could not start ({error})")
+        return UploadReport(UploadOutcome.FAILED, f"the upload process could not start ({error})")
     if done.returncode == -signal.SIGALRM:
-        return Report(Outcome.FAILED, f"Ray at {cluster.address} did not respond within {JOIN_SECONDS} s")
+        return UploadReport(
+            UploadOutcome.FAILED, f"Ray at {cluster.address} did not respond within {JOIN_SECONDS} s"
+        )
     try:
-        return msgspec.json.decode(done.stdout.rpartition(b"\n")[2], type=Report)
+        return msgspec.json.decode(done.stdout.rpartition(b"\n")[2], type=UploadReport)
     except ValueError:
         last_line = done.stderr.decode(errors="replace").strip().rpartition("\n")[2]
-        return Report(
-            Outcome.FAILED, f"the upload process exited with status {done.returncode} ({last_line})"
+        return UploadReport(
+            UploadOutcome.FAILED, f"the upload process exited with status {done.returncode} ({last_line})"
         )
 
 
@@ -109,27 +111,29 @@ def main() -> None:
     os._exit(0)  # an orderly exit would wait for calls that hang
 
 
-def _join_and_upload(cluster: ClusterFile, *, closing: bool) -> Report:
+def _join_and_upload(cluster: ClusterFile, *, closing: bool) -> UploadReport:
     signal.alarm(JOIN_SECONDS)
     try:
         system.join(cluster)
         plan = nodes.load_plan()
     except UnsupportedVersion as error:
-        return Report(Outcome.OTHER_VERSION, f"the cluster has {error.found}, but {error.supported}")
+        return UploadReport(
+            UploadOutcome.OTHER_VERSION, f"the cluster has {error.found}, but {error.supported}"
+        )
     except Error as error:
-        return Report(Outcome.FAILED, error.summary)
+        return UploadReport(UploadOutcome.FAILED, error.summary)
     if plan is None:
-        return Report(Outcome.NOT_RUNNING)
+        return UploadReport(UploadOutcome.NOT_RUNNING)
     if not plan.settings.cold:
-        return Report(Outcome.COLD_OFF)
+        return UploadReport(UploadOutcome.COLD_OFF)
     primaries, hosts = ray_actors.named("primary:"), ray_actors.named(HOST_PREFIX)
     signal.alarm(0)
     return asyncio.run(upload(ray_calls.call, plan.record.registry_id, primaries, hosts, closing=closing))
 
 
 async def upload(
-    call: Call, registry_id: str, primaries: Sequence[str], hosts: Sequence[str] = (), *, closing: bool
-) -> Report:
+    call: ActorCall, registry_id: str, primaries: Sequence[str], hosts: Sequence[str] = (), *, closing: bool
+) -> UploadReport:
     """Flush every awake database and the catalogue. With `closing`, then close each and upload what came since.
 
     Args:
@@ -155,20 +159,22 @@ async def upload(
         ),
         *(asyncio.create_task(remote(Host, call, one, UPLOAD_SECONDS).flush()) for one in hosts),
     ]
-    failures = await _on_every_primary(call, registry_id, flush, UPLOAD_SECONDS)
+    failures = await _run_on_every_primary(call, registry_id, flush, UPLOAD_SECONDS)
     for task in early:
         task.cancel()
     await asyncio.gather(*early, return_exceptions=True)
     if closing and not failures:
-        failures = await _on_every_primary(call, registry_id, close, CLOSE_SECONDS)
+        failures = await _run_on_every_primary(call, registry_id, close, CLOSE_SECONDS)
     if not failures:
-        return Report(Outcome.COMPLETE)
-    named = [f"{actor} ({reason})" for actor, reason in sorted(failures.items())[:_NAMED_FAILURES]]
+        return UploadReport(UploadOutcome.COMPLETE)
+    named = [f"{actor} ({reason})" for actor, reason in sorted(failures.items())[:_MAX_LISTED_FAILURES]]
     more = f" and {len(failures) - len(named)} more" if len(failures) > len(named) else ""
-    return Report(Outcome.FAILED, f"the upload failed for {', '.join(named)}{more}")
+    return UploadReport(UploadOutcome.FAILED, f"the upload failed for {', '.join(named)}{more}")
 
 
-async def _on_every_primary(call: Call, registry_id: str, step: Step, seconds: float) -> dict[str, str]:
+async def _run_on_every_primary(
+    call: ActorCall, registry_id: str, step: Step, seconds: float
+) -> dict[str, str]:
     """Run `step` for each awake database, then for the catalogue. Return the reasons for failures, by actor.
 
     The awake databases are listed again after each round, because they may wake, hibernate or be deleted meanwhile.

@@ -7,8 +7,8 @@ from typing import Final
 
 import msgspec
 
-from raylite.actors.cluster.head import via_head
-from raylite.actors.cluster.ray_actors import NamedActor, kill_named, named, on_node
+from raylite.actors.cluster.head import run_head_request
+from raylite.actors.cluster.ray_actors import NamedActor, kill_named, named, options_for_node
 from raylite.actors.cluster.ray_calls import call
 from raylite.policies import limits
 from raylite.policies.errors import Unreachable
@@ -50,22 +50,22 @@ async def start(kind: type, node: str, listen: Listen, settings: Settings) -> st
         Unreachable: The gateway cannot listen. Its actor is killed.
     """
     name = gateway_name(node, listen.port)
-    actor = NamedActor(kind, name, on_node(node))
-    await via_head(actor.remote, name, listen, settings)
+    actor = NamedActor(kind, name, options_for_node(node))
+    await run_head_request(actor.remote, name, listen, settings)
     try:
         url: str = await call(name, "up", listen, seconds=limits.START_SECONDS)
     except Unreachable:
-        await via_head(kill_named, name)
+        await run_head_request(kill_named, name)
         raise
     return url
 
 
 async def stop(name: str) -> None:
     """Kill a gateway once it has responded to the requests in progress."""
-    await call(name, "drain", seconds=limits.DRAIN_SECONDS + limits.CALL_SECONDS)
-    await via_head(kill_named, name)
+    await call(name, "drain", seconds=limits.GATEWAY_DRAIN_SECONDS + limits.CALL_SECONDS)
+    await run_head_request(kill_named, name)
 
 
 async def all_names() -> Sequence[str]:
     """Return the actor names of all gateways."""
-    return await via_head(named, f"{_PREFIX}:")
+    return await run_head_request(named, f"{_PREFIX}:")

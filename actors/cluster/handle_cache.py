@@ -10,7 +10,7 @@ from raylite.actors.cluster import ray_private
 
 ray: Any = _ray  # Ray leaves parts of its API untyped
 
-_MOST_HANDLES: Final = 1024
+_MAX_HANDLES: Final = 1024
 """Maximum number of cached handles. Only actors with their own process have one, so few systems reach it."""
 
 
@@ -33,7 +33,7 @@ class HandleCache:
 
     def put(self, actor: str, handle: Any) -> None:
         """Cache an actor's handle."""
-        if len(self._handles) >= _MOST_HANDLES:
+        if len(self._handles) >= _MAX_HANDLES:
             self._handles.clear()
         self._handles[actor] = handle
 

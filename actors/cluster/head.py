@@ -28,7 +28,7 @@ T = TypeVar("T")
 _ADVICE: Final = "Check that Ray's head node is running, then try again."
 
 
-class HeadWatch:
+class HeadNodeMonitor:
     """Detects that Ray's head node is slow or down. It probes only after a slow request. Any thread may use it.
 
     Args:
@@ -39,12 +39,12 @@ class HeadWatch:
     def __init__(self, probe: Callable[[], object], clock: Callable[[], float] = time.monotonic) -> None:
         self._probe, self._clock = probe, clock
         self._lock = threading.Lock()
-        self._probed_at: float | None = None
+        self._probe_started_at: float | None = None
 
     @property
     def silent_seconds(self) -> float:
         """The time for which the current probe has waited, or 0."""
-        probed_at = self._probed_at
+        probed_at = self._probe_started_at
         return 0.0 if probed_at is None else self._clock() - probed_at
 
     @property
@@ -57,28 +57,28 @@ class HeadWatch:
         """Wrap a wait for the head on an event loop. Raise `Unreachable` at once if the head is down."""
         if (seconds := self.silent_seconds) >= limits.HEAD_DOWN_SECONDS:
             raise Unreachable("Ray", f"the head node has not responded for {seconds:.0f} s", _ADVICE)
-        timer = asyncio.get_running_loop().call_later(limits.HEAD_SLOW_SECONDS, self.suspect)
+        timer = asyncio.get_running_loop().call_later(limits.HEAD_SLOW_SECONDS, self.start_probe)
         try:
             yield
         finally:
             timer.cancel()
 
-    def suspect(self) -> None:
+    def start_probe(self) -> None:
         """Start a probe of the head node on a thread, unless one is in progress."""
         with self._lock:
-            if self._probed_at is None:
+            if self._probe_started_at is None:
                 threading.Thread(target=self._wait, name="raylite-head", daemon=True).start()
-                self._probed_at = self._clock()
+                self._probe_started_at = self._clock()
 
     def _wait(self) -> None:
         try:
             self._probe()
         finally:
             with self._lock:
-                self._probed_at = None
+                self._probe_started_at = None
 
 
-def _probe() -> None:
+def _probe_head() -> None:
     """Block until the head node responds to the lookup of an unused actor name. Only a timeout is retried."""
     while ray.is_initialized():
         try:
@@ -90,10 +90,10 @@ def _probe() -> None:
         return
 
 
-watch: Final = HeadWatch(_probe)
+watch: Final = HeadNodeMonitor(_probe_head)
 
 
-async def via_head(work: Callable[..., T], *arguments: object) -> T:
+async def run_head_request(work: Callable[..., T], *arguments: object) -> T:
     """Run a function that needs Ray's head on a thread. Raise `Unreachable` if the head does not respond."""
     try:
         with watch.request():

@@ -8,13 +8,13 @@ from typing import Final
 from raylite.actors.cluster import nodes, ray_private
 from raylite.policies.head import RAY_RECONNECT_SECONDS, HeadStatus, head_status, reconnect_seconds
 
-_RECONNECT: Final = b"reconnect-seconds:"
+_RECONNECT_KEY_PREFIX: Final = b"reconnect-seconds:"
 
 
-def announce() -> None:
+def publish_reconnect_timeout() -> None:
     """Record this actor's reconnect timeout for its node. Ray does not publish the environment of a node."""
     seconds = reconnect_seconds(os.environ, ray_private.system_config())
-    ray_private.kv_put(_RECONNECT + nodes.own_node().encode(), str(seconds).encode())
+    ray_private.kv_put(_RECONNECT_KEY_PREFIX + nodes.own_node_id().encode(), str(seconds).encode())
 
 
 def read() -> HeadStatus:
@@ -22,7 +22,7 @@ def read() -> HeadStatus:
     actors = nodes.actors_by_node()
     heads = {node.id for node in nodes.live_nodes() if node.head}
     worker_seconds = [
-        int(ray_private.kv_get(_RECONNECT + node.encode()) or RAY_RECONNECT_SECONDS)
+        int(ray_private.kv_get(_RECONNECT_KEY_PREFIX + node.encode()) or RAY_RECONNECT_SECONDS)
         for node in actors.keys() - heads
     ]
     head_actors = [name for node in heads for name in actors.get(node, ())]

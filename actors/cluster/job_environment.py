@@ -25,22 +25,27 @@ from raylite.policies.system import Node
 
 ray: Any = _ray  # Ray leaves parts of its API untyped
 
-_KEY: Final = b"runtime-env"
+_RUNTIME_ENV_KEY: Final = b"runtime-env"
 _EMPTY_PACKAGE: Final = "gcs://_ray_pkg_raylite_empty.zip"
-_NO_FILES: Final[Mapping[str, object]] = {"working_dir": _EMPTY_PACKAGE, "py_modules": [_EMPTY_PACKAGE]}
-_INDEPENDENT: Final = frozenset((*_NO_FILES, "env_vars", "excludes", "config", "pip", "uv", "conda"))
+_EMPTY_FILE_FIELDS: Final[Mapping[str, object]] = {
+    "working_dir": _EMPTY_PACKAGE,
+    "py_modules": [_EMPTY_PACKAGE],
+}
+_FILE_INDEPENDENT_FIELDS: Final = frozenset(
+    (*_EMPTY_FILE_FIELDS, "env_vars", "excludes", "config", "pip", "uv", "conda")
+)
 """Fields that work without the job's files, unless they name `_WORKING_DIR_VARIABLE`. A setup hook may not."""
 _WORKING_DIR_VARIABLE: Final = "RAY_RUNTIME_ENV_CREATE_WORKING_DIR"
-_HARMLESS: Final = ("excludes", "config")
+_HARMLESS_FIELDS: Final = ("excludes", "config")
 _JOB_FOLDERS: Final = ("working_dir_files", "py_modules_files")
 """The folders into which Ray unpacks a job's files."""
 
 
-def choose() -> None:
+def choose_runtime_env() -> None:
     """Choose the environment of the system that this process starts. Warn about what it inherits. Blocks."""
-    chosen = system_environment(_current(), _needs_job_files)
-    ray_private.kv_put(_KEY, json.dumps(chosen).encode())
-    if kept := inherited(chosen):
+    chosen = system_environment(_current_runtime_env(), _needs_job_files)
+    ray_private.kv_put(_RUNTIME_ENV_KEY, json.dumps(chosen).encode())
+    if kept := inherited_fields(chosen):
         warnings.warn(
             f"raylite's actors keep this job's runtime_env after the job ends: {', '.join(kept)}. "
             "To avoid that, install raylite on every node, and run `raylite up` before you submit jobs.",
@@ -51,17 +56,17 @@ def choose() -> None:
 
 def actor_options() -> dict[str, Any]:
     """Return the options that give an actor the system's environment instead of this process's. Blocks."""
-    stored = ray_private.kv_get(_KEY)
-    changed = overrides(json.loads(stored), _current()) if stored else {}
-    if any(changed.get(field) == empty for field, empty in _NO_FILES.items()):
+    stored = ray_private.kv_get(_RUNTIME_ENV_KEY)
+    changed = overrides(json.loads(stored), _current_runtime_env()) if stored else {}
+    if any(changed.get(field) == empty for field, empty in _EMPTY_FILE_FIELDS.items()):
         ray_private.put_package(_EMPTY_PACKAGE, _empty_archive())  # Ray deletes a package that no actor uses
     return {"runtime_env": changed} if changed else {}
 
 
 def system_environment(job: Mapping[str, Any], needs_files: Callable[[], bool]) -> dict[str, Any]:
     """Return a job's `runtime_env` without its files, unless raylite or another field may need them."""
-    others = {field: value for field, value in job.items() if field not in _NO_FILES}
-    is_independent = all(field in _INDEPENDENT or field.startswith("_ray_") for field in others)
+    others = {field: value for field, value in job.items() if field not in _EMPTY_FILE_FIELDS}
+    is_independent = all(field in _FILE_INDEPENDENT_FIELDS or field.startswith("_ray_") for field in others)
     if len(others) == len(job) or not is_independent or _WORKING_DIR_VARIABLE in json.dumps(others):
         return dict(job)
     return dict(job) if needs_files() else others
@@ -69,28 +74,28 @@ def system_environment(job: Mapping[str, Any], needs_files: Callable[[], bool]) 
 
 def overrides(system: Mapping[str, Any], own: Mapping[str, Any]) -> dict[str, Any]:
     """Return the `runtime_env` fields that give an actor the environment `system`, if its creator's is `own`."""
-    wanted = {field: empty for field, empty in _NO_FILES.items() if field in own} | dict(system)
+    wanted = {field: empty for field, empty in _EMPTY_FILE_FIELDS.items() if field in own} | dict(system)
     return {field: value for field, value in wanted.items() if own.get(field) != value}
 
 
-def inherited(environment: Mapping[str, Any]) -> list[str]:
+def inherited_fields(environment: Mapping[str, Any]) -> list[str]:
     """Name the fields that affect actors. The values of variables may be secret, so only their names appear."""
     return [
         f"env_vars ({', '.join(sorted(value))})" if field == "env_vars" else field
         for field, value in sorted(environment.items())
-        if value and field not in _HARMLESS and not field.startswith("_ray_")
+        if value and field not in _HARMLESS_FIELDS and not field.startswith("_ray_")
     ]
 
 
-def _current() -> dict[str, Any]:
+def _current_runtime_env() -> dict[str, Any]:
     current: dict[str, Any] = json.loads(ray.get_runtime_context().get_runtime_env_string() or "{}")
     return current
 
 
 def _needs_job_files() -> bool:
     """Return whether raylite needs the job's files. A worker checks, because a driver has other import paths."""
-    variables = tuple(_current().get("env_vars", {}).values())
-    found = nodes.run_on_nodes([Node(nodes.own_node(), "")], partial(_uses_job_files, variables), {})
+    variables = tuple(_current_runtime_env().get("env_vars", {}).values())
+    found = nodes.run_on_nodes([Node(nodes.own_node_id(), "")], partial(_uses_job_files, variables), {})
     return next(iter(found.values()), True)
 
 

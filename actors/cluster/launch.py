@@ -14,28 +14,35 @@ from functools import partial
 from typing import Any, TypeVar
 
 from raylite.actors.cluster import compatibility, drain_requests, nodes, ray_actors, restarter
-from raylite.actors.cluster.head import via_head
-from raylite.actors.cluster.ray_actors import find, forwarder, kill_named, named, named_or_restarting, on_node
-from raylite.actors.cluster.scheduling import on_held_nodes
-from raylite.actors.cluster.surroundings import RaySurroundings
+from raylite.actors.cluster.head import run_head_request
+from raylite.actors.cluster.ray_actors import (
+    find,
+    forwarding_actor_class,
+    kill_named,
+    list_running_or_restarting,
+    named,
+    options_for_node,
+)
+from raylite.actors.cluster.scheduling import options_for_held_nodes
+from raylite.actors.cluster.surroundings import RayActorEnvironment
 from raylite.actors.cluster.survey import run_survey
-from raylite.actors.ports.cluster import Survey, Whereabouts
-from raylite.actors.ports.rpc import Call, is_not_running, remote, through_host
+from raylite.actors.ports.cluster import ActorProcessState, DiskSurvey
+from raylite.actors.ports.rpc import ActorCall, is_not_running, remote, through_host
 from raylite.actors.startup.configs import follower_directory, registry_config, replica_config
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, RoutingTable
 from raylite.policies.errors import Error, Unreachable
 from raylite.policies.hosting import HOST_PREFIX
-from raylite.policies.placement.storage_nodes import HELD_NODES, SurveyScope
+from raylite.policies.placement.storage_nodes import HELD_NODES_SCOPE, SurveyScope
 from raylite.policies.quorum import Members
 from raylite.policies.system import (
     REGISTRY,
     ROUTING,
+    FollowerSite,
     Node,
     PrimaryConfig,
     RegistryPlan,
     Settings,
-    Site,
     primary_name,
     replica_name,
 )
@@ -46,7 +53,7 @@ T = TypeVar("T")
 class RayCluster:
     """Starts, stops and locates actors on Ray. Implements `Cluster`, which documents the methods."""
 
-    def __init__(self, settings: Settings, call_process: Call) -> None:
+    def __init__(self, settings: Settings, call_process: ActorCall) -> None:
         self._settings, self._call = settings, call_process
 
     def actor(
@@ -61,7 +68,9 @@ class RayCluster:
         """Start a host on a node that raylite holds."""
         from raylite.actors.host.host import Host
 
-        options = await via_head(partial(on_held_nodes, region, avoid, strictly=strictly, node=node))
+        options = await run_head_request(
+            partial(options_for_held_nodes, region, avoid, strictly=strictly, node=node)
+        )
         await self._start(Host, name, options, name, region)
 
     async def start_primary(
@@ -70,7 +79,9 @@ class RayCluster:
         """Start a dedicated primary on a node that raylite holds."""
         from raylite.actors.primary.primary import Primary
 
-        options = await via_head(partial(on_held_nodes, config.region, avoid, strictly=strictly, node=node))
+        options = await run_head_request(
+            partial(options_for_held_nodes, config.region, avoid, strictly=strictly, node=node)
+        )
         await self._start(Primary, primary_name(config.database), options, config)
 
     async def start_replica(
@@ -79,42 +90,44 @@ class RayCluster:
         """Start a dedicated replica. It may run on the head, where drivers can read its file in-process."""
         from raylite.actors.replica.replica import Replica
 
-        options = await via_head(partial(on_held_nodes, region, avoid, strictly=strictly, off_head=False))
+        options = await run_head_request(
+            partial(options_for_held_nodes, region, avoid, strictly=strictly, off_head=False)
+        )
         await self._start(Replica, replica_name(entry.name, region), options, replica_config(entry, region))
 
     async def _start(self, service: type, name: str, options: dict[str, Any], *arguments: object) -> None:
-        actor = ray_actors.NamedActor(forwarder(service), name, options)
-        await via_head(actor.remote, *arguments, self._settings, RaySurroundings(self._call))
+        actor = ray_actors.NamedActor(forwarding_actor_class(service), name, options)
+        await run_head_request(actor.remote, *arguments, self._settings, RayActorEnvironment(self._call))
 
-    async def start_followers(self, sites: Sequence[Site]) -> None:
+    async def start_followers(self, sites: Sequence[FollowerSite]) -> None:
         """Start those of the followers that have no actor."""
-        running = await via_head(named, "follower:")
+        running = await run_head_request(named, "follower:")
         for site in sites:
             if site.follower not in running:
-                await via_head(start_follower, site, self._settings, self._call)
+                await run_head_request(start_follower, site, self._settings, self._call)
 
     async def kill(self, actor: str) -> None:
         """Kill the named actor permanently, and delete its recipe."""
-        await via_head(kill_named, actor)
+        await run_head_request(kill_named, actor)
 
     async def hosts(self) -> Sequence[str]:
         """Return the names of the hosts that run or have a recipe."""
-        return await via_head(named_or_restarting, HOST_PREFIX)
+        return await run_head_request(list_running_or_restarting, HOST_PREFIX)
 
     async def copies(self) -> Sequence[str]:
         """Return the names of the dedicated primaries and replicas that run or have a recipe."""
         kinds = "primary:", "replica:"
-        return [name for kind in kinds for name in await via_head(named_or_restarting, kind)]
+        return [name for kind in kinds for name in await run_head_request(list_running_or_restarting, kind)]
 
-    async def whereabouts(self, actor: str) -> Whereabouts:
+    async def whereabouts(self, actor: str) -> ActorProcessState:
         """Return the named actor's state in Ray. A dead actor that has a recipe counts as starting."""
 
-        def look_up() -> Whereabouts:
+        def look_up() -> ActorProcessState:
             if (handle := find(actor)) is not None:
                 return nodes.whereabouts(handle)
-            return Whereabouts(starting=restarter.has_recipe(actor))
+            return ActorProcessState(starting=restarter.has_recipe(actor))
 
-        return await via_head(look_up)
+        return await run_head_request(look_up)
 
     async def publish(self, table: RoutingTable) -> None:
         """Send a routing table to the routing actor. Start that actor if it does not exist."""
@@ -123,45 +136,47 @@ class RayCluster:
         except Unreachable as error:
             if not is_not_running(error):
                 raise
-            await via_head(start_routing, self._call)
+            await run_head_request(start_routing, self._call)
             await self._call(ROUTING, "publish", table)
 
     async def published(self) -> int:
         """Return the version of the routing actor's table."""
-        return int(await self._call(ROUTING, "published", seconds=limits.REGISTRY_SECONDS))
+        return int(await self._call(ROUTING, "published", seconds=limits.LIVENESS_CHECK_SECONDS))
 
     async def replace_routing(self) -> None:
         """Kill the routing actor and start another, on another node if there is one."""
         node = (await self.whereabouts(ROUTING)).node
         await self.kill(ROUTING)
-        await via_head(start_routing, self._call, node)
+        await run_head_request(start_routing, self._call, node)
 
     async def nodes(self) -> list[Node]:
         """Return the nodes that Ray regards as alive."""
-        return await via_head(nodes.live_nodes)
+        return await run_head_request(nodes.live_nodes)
 
-    async def survey(self, sites: Sequence[Site], *, spare: bool, scope: SurveyScope = HELD_NODES) -> Survey:
+    async def survey(
+        self, sites: Sequence[FollowerSite], *, spare: bool, scope: SurveyScope = HELD_NODES_SCOPE
+    ) -> DiskSurvey:
         """Scan the nodes' disks with Ray tasks, and start the followers that are needed."""
         start = partial(start_follower, settings=self._settings, call_process=self._call)
-        return await via_head(
+        return await run_head_request(
             partial(run_survey, spare=spare, scope=scope), tuple(sites), self._settings, start
         )
 
     async def note_registry_members(self, members: Members) -> None:
         """Store the catalogue's members in the GCS."""
-        await via_head(nodes.store_registry_members, members)
+        await run_head_request(nodes.store_registry_members, members)
 
     async def draining(self) -> Mapping[str, bool]:
         """Return the ids of the draining nodes, each with whether Ray itself drains it."""
-        return await via_head(drain_requests.draining)
+        return await run_head_request(drain_requests.draining)
 
     async def request_drain(self, node: str, is_requested: bool) -> None:
         """Record or withdraw, in the GCS, a request to drain a node."""
-        await via_head(drain_requests.set_requested, node, is_requested)
+        await run_head_request(drain_requests.set_requested, node, is_requested)
 
     async def gateways(self) -> Sequence[str]:
         """Return the names of all HTTP gateways."""
-        return await via_head(named, "gateway:")
+        return await run_head_request(named, "gateway:")
 
     async def move_gateway(self, name: str, node: str) -> None:
         """Have a gateway hand its work over to a successor on `node`, and kill it."""
@@ -170,8 +185,8 @@ class RayCluster:
         await self.kill(name)
 
 
-class RayRoutingSurroundings(RaySurroundings):
-    """Gives the routing actor what it needs of a Ray cluster. Implements `RoutingSurroundings`."""
+class RayRoutingEnvironment(RayActorEnvironment):
+    """Gives the routing actor what it needs of a Ray cluster. Implements `RoutingEnvironment`."""
 
     async def replace_registry(self, node: str) -> None:
         """Move the registry off a node. If this process dies midway, the registry's next caller starts it."""
@@ -182,48 +197,50 @@ class RayRoutingSurroundings(RaySurroundings):
                 ray_actors.kill(handle)
                 start_registry(plan, self._call_process, node)
 
-        await via_head(replace)
+        await run_head_request(replace)
 
     async def store_policy(self, policy: bytes) -> None:
         """Store a pickled routing policy in the GCS."""
-        await via_head(nodes.store_policy, policy)
+        await run_head_request(nodes.store_policy, policy)
 
     async def load_policy(self) -> bytes:
         """Return the routing policy in the GCS, or b""."""
-        return await via_head(nodes.load_policy)
+        return await run_head_request(nodes.load_policy)
 
 
-def start_follower(site: Site, settings: Settings, call_process: Call) -> Any:
+def start_follower(site: FollowerSite, settings: Settings, call_process: ActorCall) -> Any:
     """Return the handle of a follower. Start it if necessary, on the node that has or gets its directory. Blocks."""
     from raylite.actors.follower.follower import Follower
 
-    actor = ray_actors.NamedActor(forwarder(Follower), site.follower, on_node(site.node))
+    actor = ray_actors.NamedActor(
+        forwarding_actor_class(Follower), site.follower, options_for_node(site.node)
+    )
     directory = follower_directory(site.follower)
-    return actor.remote(site.follower, site.region, directory, settings, RaySurroundings(call_process))
+    return actor.remote(site.follower, site.region, directory, settings, RayActorEnvironment(call_process))
 
 
-def start_registry(plan: RegistryPlan, call_process: Call, avoid: str = "") -> Any:
+def start_registry(plan: RegistryPlan, call_process: ActorCall, avoid: str = "") -> Any:
     """Return the handle of the registry. Start it if necessary, off the node `avoid` if there is another. Blocks."""
     from raylite.actors.registry.registry import Registry
 
     config = registry_config(plan.record.registry_id, plan.members, plan.sites[0].region)
-    surroundings, cluster = RaySurroundings(call_process), RayCluster(plan.settings, call_process)
+    surroundings, cluster = RayActorEnvironment(call_process), RayCluster(plan.settings, call_process)
     arguments = config, plan.settings, surroundings, cluster, plan.sites, plan.record.rebuilt
-    return _start_guarded(Registry, REGISTRY, on_held_nodes(avoid=avoid), *arguments)
+    return _start_guarded(Registry, REGISTRY, options_for_held_nodes(avoid=avoid), *arguments)
 
 
-def start_routing(call_process: Call, avoid: str = "", sites: Sequence[Site] = ()) -> Any:
+def start_routing(call_process: ActorCall, avoid: str = "", sites: Sequence[FollowerSite] = ()) -> Any:
     """Return the handle of the routing actor. Start it if necessary, off the node `avoid` if there is another.
 
     `sites` says where the followers run, if Ray does not have the system's plan yet. Blocks.
     """
     from raylite.actors.routing.routing import Routing
 
-    options = on_held_nodes(avoid=avoid, sites=sites)
-    return _start_guarded(Routing, ROUTING, options, RayRoutingSurroundings(call_process))
+    options = options_for_held_nodes(avoid=avoid, sites=sites)
+    return _start_guarded(Routing, ROUTING, options, RayRoutingEnvironment(call_process))
 
 
 def _start_guarded(service: type, name: str, options: dict[str, Any], *arguments: object) -> Any:
     """Start an actor that refuses calls without the keyword `protocol=PROTOCOL`."""
-    actor = ray_actors.NamedActor(compatibility.guarded(service), name, options)
+    actor = ray_actors.NamedActor(compatibility.protocol_guarded_class(service), name, options)
     return actor.remote(service, compatibility.refusal_of_unversioned, *arguments)

@@ -23,8 +23,8 @@ from raylite.actors.cluster import (
     ray_node,
     ray_private,
 )
-from raylite.actors.platform.paths import node_directory
-from raylite.actors.ports.cluster import Whereabouts
+from raylite.actors.platform.paths import node_data_directory
+from raylite.actors.ports.cluster import ActorProcessState
 from raylite.actors.startup.data_directory import DataDirectory, DirectoryContents
 from raylite.policies import limits
 from raylite.policies.errors import Corrupt, Error, Unreachable, UnsupportedVersion
@@ -34,10 +34,10 @@ from raylite.policies.system import (
     NAMESPACE,
     NO_REGION,
     STORAGE_LABEL,
+    FollowerSite,
     Node,
     NodeGoal,
     RegistryPlan,
-    Site,
     SystemRecord,
 )
 
@@ -54,9 +54,9 @@ _PLAN_DECODER = msgspec.msgpack.Decoder(RegistryPlan)
 _plan_lock = threading.Lock()
 """Keeps the registry's threads from undoing each other's changes of the plan."""
 _PLAN = b"registry-plan"
-_POLICY = b"routing-policy"
+_POLICY_KEY = b"routing-policy"
 _VERSION = b"version"
-_INCOMPATIBLE = b"incompatible-node:"
+_INCOMPATIBLE_KEY_PREFIX = b"incompatible-node:"
 
 T = TypeVar("T")
 
@@ -64,19 +64,19 @@ T = TypeVar("T")
 def live_nodes() -> list[Node]:
     """Return the nodes that Ray regards as alive."""
     alive: list[dict[str, Any]] = [one for one in ray.nodes() if one["Alive"]]
-    draining = {*ray_private.draining_nodes(), *drain_requests.requested()}
+    draining = {*ray_private.draining_nodes(), *drain_requests.requested_nodes()}
     workers = frozenset(one["NodeID"] for one in alive if _HEAD_RESOURCE not in one.get("Resources", {}))
-    return [node_from(one, draining, _autoscaled(workers)) for one in alive]
+    return [node_from_record(one, draining, _autoscaled_nodes(workers)) for one in alive]
 
 
 @lru_cache(maxsize=1)
-def _autoscaled(workers: frozenset[str]) -> frozenset[str]:
+def _autoscaled_nodes(workers: frozenset[str]) -> frozenset[str]:
     """Return those of the workers that the autoscaler or KubeRay started. Such nodes have a node type."""
     types = ray_private.node_types() if workers else {}
     return frozenset(node for node in workers if types.get(node))
 
 
-def node_from(
+def node_from_record(
     record: dict[str, Any], draining: Collection[str] = (), autoscaled: Collection[str] = ()
 ) -> Node:
     """Convert an item of `ray.nodes()`. A storage label with any value but `true` excludes the node."""
@@ -98,7 +98,7 @@ def node_from(
     )
 
 
-def own_node() -> str:
+def own_node_id() -> str:
     """Return the id of this process's node."""
     return str(ray.get_runtime_context().get_node_id())
 
@@ -129,7 +129,9 @@ def store_metadata(
 
     The reasons for failures are added to `failed`, by node id.
     """
-    return len(run_on_nodes(nodes, partial(_keep, data_dir, record, members, next_follower), failed))
+    return len(
+        run_on_nodes(nodes, partial(_store_local_metadata, data_dir, record, members, next_follower), failed)
+    )
 
 
 def store_metadata_in_followers(
@@ -138,17 +140,17 @@ def store_metadata_in_followers(
     """Store the system's metadata through follower actors, as Ray runs no task on a draining node. Ignore failures."""
 
     def store(_follower: object) -> bool:
-        return _keep(data_dir, record, members, next_follower)
+        return _store_local_metadata(data_dir, record, members, next_follower)
 
     if calls := [follower.__ray_call__.remote(store) for follower in followers]:
-        for call in ray.wait(calls, num_returns=len(calls), timeout=limits.REGISTRY_SECONDS)[0]:
+        for call in ray.wait(calls, num_returns=len(calls), timeout=limits.LIVENESS_CHECK_SECONDS)[0]:
             with suppress(RayError):
                 ray.get(call)
 
 
-def set_aside(nodes: Sequence[Node], data_dir: str, system_id: str) -> None:
+def move_system_aside(nodes: Sequence[Node], data_dir: str, system_id: str) -> None:
     """Move a system's files aside on each of these nodes. Raise `Unreachable` if a node does not respond in time."""
-    done = run_on_nodes(nodes, partial(_set_aside, data_dir, system_id))
+    done = run_on_nodes(nodes, partial(_move_local_system_aside, data_dir, system_id))
     if len(done) < len(nodes):
         raise Unreachable(
             "the Ray cluster",
@@ -158,18 +160,20 @@ def set_aside(nodes: Sequence[Node], data_dir: str, system_id: str) -> None:
         )
 
 
-def _set_aside(data_dir: str, system_id: str) -> bool:
-    DataDirectory(node_directory(data_dir)).set_aside(system_id)
+def _move_local_system_aside(data_dir: str, system_id: str) -> bool:
+    DataDirectory(node_data_directory(data_dir)).move_system_aside(system_id)
     return True
 
 
 def _holding(data_dir: str) -> DirectoryContents:
     """Read this node's data directory. raylite 0.1.0 pickles this name as the argument of `_call`."""
-    return DataDirectory(node_directory(data_dir)).contents()
+    return DataDirectory(node_data_directory(data_dir)).read_contents()
 
 
-def _keep(data_dir: str, record: SystemRecord, members: Members | None, next_follower: int) -> bool:
-    DataDirectory(node_directory(data_dir)).store_metadata(record, members, next_follower)
+def _store_local_metadata(
+    data_dir: str, record: SystemRecord, members: Members | None, next_follower: int
+) -> bool:
+    DataDirectory(node_data_directory(data_dir)).store_metadata(record, members, next_follower)
     return True
 
 
@@ -188,7 +192,7 @@ def run_on_nodes(
     """
     if not nodes:
         return {}
-    task = _task(compatibility.checked_task())
+    task = _make_remote_task(compatibility.version_checked_task())
     calls = {
         task.options(scheduling_strategy=NodeAffinitySchedulingStrategy(node.id, soft=False)).remote(
             compatibility.VERSION, cloudpickle.dumps(work)
@@ -203,23 +207,23 @@ def run_on_nodes(
         node = calls[call].id
         try:
             version, result = ray.get(call)
-            _check_node(node, version)
+            _check_node_version(node, version)
             found[node] = result
         except (RayTaskError, UnsupportedVersion) as error:
-            cause = _cause(error, node) if isinstance(error, RayTaskError) else error
+            cause = _task_error_cause(error, node) if isinstance(error, RayTaskError) else error
             if failed is not None and not isinstance(cause, fatal):
-                failed[node] = _problem(cause)
+                failed[node] = _describe_disk_problem(cause)
                 continue
             if isinstance(cause, Error):
                 raise cause from None
             advice = "Check the data directory on that node, then try again."
-            raise Unreachable(f"node {node[:8]}", _problem(cause), advice) from None
+            raise Unreachable(f"node {node[:8]}", _describe_disk_problem(cause), advice) from None
         except RayError:  # the node is gone
             continue
     return found
 
 
-def _problem(cause: object) -> str:
+def _describe_disk_problem(cause: object) -> str:
     """Describe why a node's data directory cannot be used. Advice that is specific to the error is kept."""
     if isinstance(cause, UnsupportedVersion):
         return str(cause)
@@ -228,7 +232,7 @@ def _problem(cause: object) -> str:
     return cause.summary if isinstance(cause, Error) else f"cannot use the data directory: {cause}"
 
 
-def _cause(error: RayTaskError, node: str) -> object:
+def _task_error_cause(error: RayTaskError, node: str) -> object:
     """Return what a task raised. A version error names a path, which all nodes share, so it gets the node's id."""
     cause: object = error.cause
     if isinstance(cause, UnsupportedVersion):
@@ -238,10 +242,10 @@ def _cause(error: RayTaskError, node: str) -> object:
     return cause
 
 
-def _task(function: Callable[..., object], **options: Any) -> Any:
+def _make_remote_task(function: Callable[..., object], **options: Any) -> Any:
     """Return a Ray task for a function, whose definition Ray stores only once. Ray never deletes a definition."""
     made = ray.remote(num_cpus=0, max_retries=0, **options)(function)
-    ray_private.share_definition(made)
+    ray_private.share_task_definition(made)
     return made
 
 
@@ -252,8 +256,8 @@ def _call(_work: object) -> None:
 
 def run_in_new_worker() -> bool:
     """Run a task on this node in a worker that then exits. Return whether Ray started a new worker for it. Blocks."""
-    here = NodeAffinitySchedulingStrategy(own_node(), soft=False)
-    task = _task(_own_pid, max_calls=1, scheduling_strategy=here)
+    here = NodeAffinitySchedulingStrategy(own_node_id(), soft=False)
+    task = _make_remote_task(_own_pid, max_calls=1, scheduling_strategy=here)
     earlier = processes.ids()
     return ray.get(task.remote(), timeout=limits.NODE_SCAN_SECONDS) not in earlier
 
@@ -270,7 +274,7 @@ class _LockActor:
 def cluster_lock(name: str, seconds: float) -> Generator[None]:
     """Hold the cluster-wide lock with this name. Raise `Unreachable` if the lock is not free within `seconds`."""
     deadline = time.monotonic() + seconds
-    beside_caller = NodeAffinitySchedulingStrategy(own_node(), soft=True)
+    beside_caller = NodeAffinitySchedulingStrategy(own_node_id(), soft=True)
     while True:
         try:
             named = ray.remote(num_cpus=0)(_LockActor).options(
@@ -306,7 +310,7 @@ def store_registry_members(members: Members) -> None:
     _change_plan(members=members)
 
 
-def store_sites(sites: Sequence[Site], goal: NodeGoal) -> None:
+def store_sites(sites: Sequence[FollowerSite], goal: NodeGoal) -> None:
     """Update the followers' sites and the node goal in the plan that the GCS stores."""
     _change_plan(sites=tuple(sites), goal=goal)
 
@@ -324,41 +328,43 @@ def load_plan() -> RegistryPlan | None:
     if not found:
         return None
     version = ray_private.kv_get(_VERSION)
-    compatibility.check_cluster(version.decode() if version else compatibility.UNVERSIONED)
+    compatibility.check_cluster(version.decode() if version else compatibility.UNVERSIONED_RELEASE)
     return _PLAN_DECODER.decode(found)
 
 
 def incompatible_nodes() -> list[str]:
     """Return the ids of the nodes that had another version of raylite when they were last asked."""
-    keys = ray_private.kv_keys(_INCOMPATIBLE)
-    return sorted(key.removeprefix(_INCOMPATIBLE).decode() for key in keys)
+    keys = ray_private.kv_keys(_INCOMPATIBLE_KEY_PREFIX)
+    return sorted(key.removeprefix(_INCOMPATIBLE_KEY_PREFIX).decode() for key in keys)
 
 
-def _check_node(node: str, version: str) -> None:
+def _check_node_version(node: str, version: str) -> None:
     """Record whether a node is compatible, and raise `UnsupportedVersion` if it is not."""
-    key = _INCOMPATIBLE + node.encode()
+    key = _INCOMPATIBLE_KEY_PREFIX + node.encode()
     if version != compatibility.VERSION:
         ray_private.kv_put(key, version.encode())
-        raise compatibility.node_mismatch(node, version)
+        raise compatibility.node_version_error(node, version)
     ray_private.kv_delete(key)
 
 
 def store_policy(policy: bytes) -> None:
     """Store a pickled routing policy in the GCS, for as long as the cluster lives."""
-    ray_private.kv_put(_POLICY, policy)
+    ray_private.kv_put(_POLICY_KEY, policy)
 
 
 def load_policy() -> bytes:
     """Return the routing policy that is stored in the GCS, or b""."""
-    found = ray_private.kv_get(_POLICY)
+    found = ray_private.kv_get(_POLICY_KEY)
     return found or b""
 
 
-def whereabouts(handle: Any) -> Whereabouts:
+def whereabouts(handle: Any) -> ActorProcessState:
     """Return Ray's record of a handle's actor. A dead actor counts as starting, because its restart is due."""
     record = ray_private.actor_record(handle)
     node, is_running = str(record.get("Address", {}).get("NodeID", "")), record.get("State") == "ALIVE"
-    return Whereabouts("" if set(node) == {"f"} else node, not is_running, record["Pid"] if is_running else 0)
+    return ActorProcessState(
+        "" if set(node) == {"f"} else node, not is_running, record["Pid"] if is_running else 0
+    )
 
 
 def node_of(handle: Any) -> str:
@@ -429,7 +435,7 @@ def address() -> str:
     """Return the address at which other processes can join this process's cluster, or "" if it is not connected."""
     if not is_connected():  # asked for its context, Ray would start a cluster by itself
         return ""
-    return ray_node.joinable(str(ray.get_runtime_context().gcs_address))
+    return ray_node.joinable_address(str(ray.get_runtime_context().gcs_address))
 
 
 def own_region_label() -> str:

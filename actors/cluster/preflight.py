@@ -10,7 +10,7 @@ from typing import Any
 import ray as _ray
 
 from raylite.actors.cluster import nodes
-from raylite.actors.startup.machine_check import check_process, inspect_machine, warn_of_network_disk
+from raylite.actors.startup.machine_check import check_local_machine, inspect_machine, warn_of_network_disk
 from raylite.policies.system import Node, Settings
 
 ray: Any = _ray  # Ray leaves parts of its API untyped
@@ -19,7 +19,7 @@ ray: Any = _ray  # Ray leaves parts of its API untyped
 def check_nodes(storage: Sequence[Node], settings: Settings) -> None:
     """Warn of data directories on network file systems. Raise `Unreachable` if a node lacks free ports."""
     if settings.virtual:  # every actor runs on this node
-        check_process(settings, ray.util.get_node_ip_address())
+        check_local_machine(settings, ray.util.get_node_ip_address())
         return
     affected: defaultdict[tuple[str, str], list[str]] = defaultdict(list)
     for node, (directory, kind) in sorted(

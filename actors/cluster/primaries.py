@@ -7,8 +7,8 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator
 from functools import partial
 from typing import Any
 
-from raylite.actors.host.uploads import FLUSHES_AT_ONCE
-from raylite.actors.ports.rpc import Call, is_not_running, remote, through_host
+from raylite.actors.host.uploads import MAX_CONCURRENT_FLUSHES
+from raylite.actors.ports.rpc import ActorCall, is_not_running, remote, through_host
 from raylite.actors.primary.primary import Primary
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
@@ -17,7 +17,7 @@ from raylite.policies.system import primary_name
 
 
 async def for_each_primary(
-    call: Call,
+    call: ActorCall,
     entries: Iterable[DatabaseEntry],
     step: Callable[[Primary, DatabaseEntry], Awaitable[None]],
     seconds: float,
@@ -33,18 +33,18 @@ async def for_each_primary(
 
     async def work(queue: Iterator[DatabaseEntry]) -> None:
         for entry in queue:
-            located = partial(_call_at, call, entry.route.primary.host)
+            located = partial(_call_in_host, call, entry.route.primary.host)
             await step(remote(Primary, located, primary_name(entry.name), seconds), entry)
 
     workers: list[Awaitable[None]] = []
     for group in by_process.values():
         queue = iter(group)
-        workers += [work(queue) for _ in range(min(len(group), FLUSHES_AT_ONCE))]
+        workers += [work(queue) for _ in range(min(len(group), MAX_CONCURRENT_FLUSHES))]
     await asyncio.gather(*workers)
 
 
-async def _call_at(
-    call: Call,
+async def _call_in_host(
+    call: ActorCall,
     host: str,
     actor: str,
     method: str,

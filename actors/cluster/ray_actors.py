@@ -18,9 +18,9 @@ from ray.util.metrics import Gauge
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from raylite.actors.cluster import actor_process, handle_cache, restarter
-from raylite.actors.cluster.head import via_head
+from raylite.actors.cluster.head import run_head_request
 from raylite.actors.cluster.restarter import Recipe
-from raylite.actors.ports.rpc import NOT_RUNNING, actor_in_words
+from raylite.actors.ports.rpc import NOT_RUNNING_REASON, describe_actor
 from raylite.actors.stream.codec import Payload, decode_payload, encode_payload
 from raylite.policies import limits
 from raylite.policies.errors import Error, NoReply, Unreachable
@@ -46,9 +46,9 @@ def named(prefix: str) -> list[str]:
     return sorted(name for name in names if name.startswith(prefix))
 
 
-def named_or_restarting(prefix: str) -> list[str]:
+def list_running_or_restarting(prefix: str) -> list[str]:
     """Return the names with this prefix of the actors that run or may be restarted. Use it to find those to stop."""
-    return sorted({*restarter.with_recipe(prefix), *named(prefix)})
+    return sorted({*restarter.names_with_recipe(prefix), *named(prefix)})
 
 
 def kill(handle: Any) -> None:
@@ -74,7 +74,7 @@ def wait_for(calls: Sequence[Any], what: str) -> list[Any]:
             what, f"no response within {limits.PROCESS_START_SECONDS:g} s of starting", advice
         ) from error
     except RayError as error:
-        raise cause_of(error, what) from error
+        raise to_raylite_error(error, what) from error
 
 
 def successful_results(calls: Sequence[Any]) -> list[Any]:
@@ -92,12 +92,12 @@ async def send(actor: str, payload: Payload, seconds: float) -> Payload | None:
     if (handle := handle_cache.cache.get(actor)) is None:
         try:
             async with asyncio.timeout(seconds):
-                handle = await via_head(find, actor)
+                handle = await run_head_request(find, actor)
         except TimeoutError as error:
             reason = f"Ray did not find the actor within {seconds:.1f} s"
-            raise Unreachable(actor_in_words(actor), reason) from error
+            raise Unreachable(describe_actor(actor), reason) from error
         if handle is None:
-            raise Unreachable(actor_in_words(actor), NOT_RUNNING)
+            raise Unreachable(describe_actor(actor), NOT_RUNNING_REASON)
         handle_cache.cache.put(actor, handle)
     try:
         async with asyncio.timeout(seconds):
@@ -109,12 +109,12 @@ async def send(actor: str, payload: Payload, seconds: float) -> Payload | None:
     return decode_payload(answer) if answer else None
 
 
-def cause_of(error: RayError, actor: str) -> Error:
+def to_raylite_error(error: RayError, actor: str) -> Error:
     """Return the raylite error that an actor's method raised, or `Unreachable` for any other failure."""
     cause = getattr(error, "cause", None)
     if isinstance(cause, Error):
         return cause
-    return Unreachable(actor_in_words(actor), f"the call failed: {str(error).splitlines()[-1]}")
+    return Unreachable(describe_actor(actor), f"the call failed: {str(error).splitlines()[-1]}")
 
 
 _gauges: dict[str, Any] = {}
@@ -127,7 +127,7 @@ def set_gauge(name: str, value: float, tags: dict[str, str]) -> None:
     _gauges[name].set(value, tags)
 
 
-_OPTIONS: dict[str, Any] = {
+_ACTOR_OPTIONS: dict[str, Any] = {
     "namespace": NAMESPACE,
     "lifetime": "detached",
     "max_restarts": 0,  # see `restarter`
@@ -154,8 +154,10 @@ class NamedActor(NamedTuple):
     def remote(self, *arguments: object) -> Any:
         """Return the handle of the actor that has the name. Start the actor if there is none. Blocks."""
         while (handle := find(self.name)) is None:
-            options = {**_OPTIONS, **self.options, "name": self.name}
-            recipe = Recipe(_prepared(self.kind), options, (actor_process.prepare, self.name, *arguments))
+            options = {**_ACTOR_OPTIONS, **self.options, "name": self.name}
+            recipe = Recipe(
+                _with_process_setup(self.kind), options, (actor_process.prepare, self.name, *arguments)
+            )
             if self.name == ROUTING:  # it runs the restarter
                 handle = restarter.RAY.create(recipe._replace(options=options | {"max_restarts": -1}))
             else:
@@ -166,7 +168,7 @@ class NamedActor(NamedTuple):
 
 
 @cache
-def _prepared(kind: type) -> type:
+def _with_process_setup(kind: type) -> type:
     """Return a subclass whose constructor first calls a function with the actor's name.
 
     The function is an argument, because other releases load the class too. See `compatibility`.
@@ -181,7 +183,7 @@ def _prepared(kind: type) -> type:
 
 
 @cache
-def forwarder(service: type) -> type:
+def forwarding_actor_class(service: type) -> type:
     """Return an actor class that constructs a service and forwards its public coroutine methods.
 
     Ray wraps every method of an actor's class for tracing, also those that the service calls itself for each message.
@@ -205,18 +207,18 @@ def forwarder(service: type) -> type:
     return type(service.__name__, (), {"__init__": construct, "__repr__": describe, **methods})
 
 
-def on_node(node: str) -> dict[str, Any]:
+def options_for_node(node: str) -> dict[str, Any]:
     """Return actor options that confine an actor to one node."""
     return {"scheduling_strategy": NodeAffinitySchedulingStrategy(node, soft=False)}
 
 
-_ATTEMPTS = 2
-"""The number of tasks that `keep_spare` runs at most."""
-_BUSY_LOAD = 3
+_MAX_SPARE_WORKER_ATTEMPTS = 2
+"""The number of tasks that `ensure_spare_worker` runs at most."""
+_BUSY_LOAD_PER_CPU = 3
 """Load average per CPU above which a spare process would only delay the actors that callers wait for."""
 
 
-async def keep_spare(marker: Path, run_task: Callable[[], Awaitable[bool]]) -> None:
+async def ensure_spare_worker(marker: Path, run_task: Callable[[], Awaitable[bool]]) -> None:
     """Have Ray start a spare worker process on this node, unless another actor does so at the same time. Never raises.
 
     Ray needs longer to start a process than raylite needs for a failover. When Ray starts a worker for a task, it
@@ -227,7 +229,7 @@ async def keep_spare(marker: Path, run_task: Callable[[], Awaitable[bool]]) -> N
         marker: A file that each actor of the node touches when it asks for a spare process.
         run_task: Runs a task on this node in a worker that then exits, and returns whether Ray started that worker.
     """
-    if os.getloadavg()[0] > _BUSY_LOAD * (os.cpu_count() or 1):
+    if os.getloadavg()[0] > _BUSY_LOAD_PER_CPU * (os.cpu_count() or 1):
         return
     now = time.time()
     touched = _modified_at(marker)
@@ -236,7 +238,7 @@ async def keep_spare(marker: Path, run_task: Callable[[], Awaitable[bool]]) -> N
         return
     try:
         _touch(marker)
-        for _ in range(_ATTEMPTS):
+        for _ in range(_MAX_SPARE_WORKER_ATTEMPTS):
             if await run_task():  # otherwise the previous spare process ran the task
                 return
     except (Error, OSError):

@@ -11,12 +11,12 @@ import ray as _ray
 from ray.exceptions import RayActorError, RayError
 
 from raylite.actors.cluster import handle_cache, head, launch, nodes, restart_history
-from raylite.actors.cluster.head import via_head
-from raylite.actors.cluster.ray_actors import cause_of
+from raylite.actors.cluster.head import run_head_request
+from raylite.actors.cluster.ray_actors import to_raylite_error
 from raylite.actors.cluster.surroundings import ray_peers
 from raylite.actors.core import messages as m
 from raylite.actors.platform.executor import DaemonExecutor, to_daemon_thread
-from raylite.actors.ports.rpc import NOT_RUNNING, actor_in_words
+from raylite.actors.ports.rpc import NOT_RUNNING_REASON, describe_actor
 from raylite.actors.registry.supervision import restarts
 from raylite.actors.stream.codec import decode_payload, encode_payload
 from raylite.policies import limits
@@ -27,7 +27,7 @@ from raylite.policies.versions import PROTOCOL
 
 ray: Any = _ray  # Ray leaves parts of its API untyped
 
-_lookups: Final = DaemonExecutor(8, "raylite-lookup")
+_lookup_executor: Final = DaemonExecutor(8, "raylite-lookup")
 """Threads that look up actor handles. A lookup blocks while Ray's head is down, and must not starve other work."""
 _registry_checks: Final[dict[tuple[asyncio.AbstractEventLoop, Any], asyncio.Task[bool]]] = {}
 """The checks in progress of whether a registry hangs, by event loop and handle."""
@@ -44,20 +44,22 @@ async def call_process(
         async with asyncio.timeout(seconds):
             if (handle := handle_cache.cache.get(actor)) is None:
                 with head.watch.request():
-                    handle = await asyncio.get_running_loop().run_in_executor(_lookups, _look_up, actor)
+                    handle = await asyncio.get_running_loop().run_in_executor(
+                        _lookup_executor, _look_up_handle, actor
+                    )
                 handle_cache.cache.put(actor, handle)
             guard = {"protocol": PROTOCOL} if actor in (REGISTRY, ROUTING) else {}  # see `guarded`
             reply = getattr(handle, method).remote(*arguments, **guard)
-            return await (_unless_it_hangs(handle, reply) if actor == REGISTRY else reply)
+            return await (_await_registry_reply(handle, reply) if actor == REGISTRY else reply)
     except RayActorError as error:
         reason = f"the actor is not running or cannot be reached ({type(error).__name__})"
-        raise Unreachable(actor_in_words(actor), reason) from error
+        raise Unreachable(describe_actor(actor), reason) from error
     except TimeoutError as error:
         raise Unreachable(
-            actor_in_words(actor), f"no response to the {method!r} request within {seconds:g} s"
+            describe_actor(actor), f"no response to the {method!r} request within {seconds:g} s"
         ) from error
     except RayError as error:
-        raise cause_of(error, actor) from error
+        raise to_raylite_error(error, actor) from error
 
 
 peers: Final = ray_peers(call_process)
@@ -66,11 +68,11 @@ call: Final = peers.call
 """Calls a method of a named actor, which may be a hosted primary or replica. See `Peers.call`."""
 
 
-def _look_up(actor: str) -> Any:
+def _look_up_handle(actor: str) -> Any:
     """Return the named actor's handle. Start the registry if a process killed it and then failed to restart it."""
     if not ray.is_initialized():  # asked for an actor, Ray would start a cluster by itself
         raise Unreachable(
-            actor_in_words(actor),
+            describe_actor(actor),
             "the actor cannot be reached, because this process has disconnected from the Ray cluster",
             "Connect to raylite again.",
         )
@@ -79,27 +81,27 @@ def _look_up(actor: str) -> Any:
     except ValueError:
         plan = nodes.load_plan() if actor == REGISTRY else None
         if plan is None:
-            raise Unreachable(actor_in_words(actor), NOT_RUNNING) from None
+            raise Unreachable(describe_actor(actor), NOT_RUNNING_REASON) from None
         return launch.start_registry(plan, call_process)
 
 
-async def _unless_it_hangs(registry: Any, reply: Any) -> Any:
+async def _await_registry_reply(registry: Any, reply: Any) -> Any:
     """Return the registry's reply. Raise `Unreachable` if this process of the registry hangs and has been replaced."""
     waiting = asyncio.ensure_future(reply)
     try:
         while not (await asyncio.wait([waiting], timeout=limits.REGISTRY_WAIT_SECONDS))[0]:
-            check = _shared_check(registry)  # it needs Ray's head, and the reply does not
+            check = _shared_hang_check(registry)  # it needs Ray's head, and the reply does not
             await asyncio.wait([waiting, check], return_when=asyncio.FIRST_COMPLETED)
             if check.done() and check.result():
                 raise Unreachable(
-                    actor_in_words(REGISTRY), "the actor did not respond and has been restarted"
+                    describe_actor(REGISTRY), "the actor did not respond and has been restarted"
                 )
         return waiting.result()
     finally:
         waiting.cancel()
 
 
-def _shared_check(registry: Any) -> asyncio.Task[bool]:
+def _shared_hang_check(registry: Any) -> asyncio.Task[bool]:
     """Return the task that checks whether the registry hangs, and start it if necessary.
 
     All waiting calls share the task. It outlives them, because a replacement must not stop midway.
@@ -120,13 +122,13 @@ async def _check_registry(registry: Any) -> bool:
 
 
 async def _replace_if_hung(registry: Any) -> bool:
-    plan = await via_head(nodes.load_plan)
+    plan = await run_head_request(nodes.load_plan)
     if plan is None:
         return False
     # Most processes never need the supervisor. Importing it takes too long for an event loop.
     await to_daemon_thread(lambda: importlib.import_module("raylite.actors.registry.supervision.supervisor"))
     from raylite.actors.registry.supervision.liveness import ActorFailure, FailureDetector  # noqa: PLC0415
-    from raylite.actors.registry.supervision.supervisor import registry_failure  # noqa: PLC0415
+    from raylite.actors.registry.supervision.supervisor import detect_registry_failure  # noqa: PLC0415
 
     async def responds() -> bool:
         with contextlib.suppress(RayError):  # another process has replaced the actor, or it has died
@@ -146,7 +148,7 @@ async def _replace_if_hung(registry: Any) -> bool:
             restarts.report(REGISTRY, failure.cause)
 
     detector = FailureDetector(launch.RayCluster(plan.settings, call_process), lambda: plan.sites)
-    failure = await registry_failure(detector, responds, plan.members, inspect)
+    failure = await detect_registry_failure(detector, responds, plan.members, inspect)
     if failure is not None:
-        await via_head(replace, failure)
+        await run_head_request(replace, failure)
     return failure is not None

@@ -48,7 +48,7 @@ def _is_own_address(text: str) -> bool:
     return not (address.is_unspecified or address.is_multicast)
 
 
-def environment(ip: str) -> dict[str, str]:
+def node_environment(ip: str) -> dict[str, str]:
     """Return the variables that a node needs to listen on `ip`. Without them Ray replaces loopback."""
     return {_MULTI_NODE_VARIABLE: "0" if ip == LOOPBACK else "1"}
 
@@ -60,9 +60,9 @@ def listening_on(ip: str) -> Generator[None]:
     The setting is undone afterwards, because the process may join a multi-node cluster later.
     """
     variable = os.environ.get(_MULTI_NODE_VARIABLE)
-    os.environ.update(environment(ip))
+    os.environ.update(node_environment(ip))
     try:
-        with ray_private.constant("ENABLE_RAY_CLUSTER", ip != LOOPBACK):
+        with ray_private.override_constant("ENABLE_RAY_CLUSTER", ip != LOOPBACK):
             yield
     finally:
         if variable is None:
@@ -71,7 +71,7 @@ def listening_on(ip: str) -> Generator[None]:
             os.environ[_MULTI_NODE_VARIABLE] = variable
 
 
-def joinable(address: str) -> str:
+def joinable_address(address: str) -> str:
     """Spell a loopback "host:port" so that any Ray driver can join it. Return other addresses unchanged.
 
     Ray replaces exactly "127.0.0.1" and "localhost" with the machine's outward address, where a loopback
@@ -81,8 +81,8 @@ def joinable(address: str) -> str:
     return f"{_LOOPBACK_ALIAS}:{port}" if host in (LOOPBACK, "localhost") else address
 
 
-def is_published_loopback(address: str) -> bool:
-    """Return whether an address has the loopback spelling "127.0.0.01", which `joinable` produces."""
+def is_loopback_alias(address: str) -> bool:
+    """Return whether an address has the loopback spelling "127.0.0.01", which `joinable_address` produces."""
     return address.rpartition(":")[0] == _LOOPBACK_ALIAS
 
 
@@ -94,8 +94,10 @@ def _without_usage_stats(command: list[str]) -> list[str]:
     return [command[0], "-P", *command[1:script], launcher, *command[script:]]
 
 
-def _discoverable(command: list[str]) -> list[str]:
-    """Give the raylet the `joinable` address of its head, because `ray.init("auto")` reads it from that command."""
+def _with_joinable_gcs_address(command: list[str]) -> list[str]:
+    """Give the raylet the `joinable_address` address of its head, because `ray.init("auto")` reads it from that
+    command.
+    """
     if os.environ.get("RAY_USE_TLS", "0").lower() in ("1", "true"):
         return command  # certificates name the usual spelling
     usual, alias = (f"--gcs-address={host}:" for host in (LOOPBACK, _LOOPBACK_ALIAS))
@@ -117,7 +119,8 @@ def _without_port_wait(command: list[str]) -> list[str]:
 def adjusted_commands() -> AbstractContextManager[None]:
     """Adjust the commands of the dashboard and the raylet of a node that this process starts inside the block."""
     return ray_private.adjusted_commands(
-        dashboard=_without_usage_stats, raylet=lambda command: _without_port_wait(_discoverable(command))
+        dashboard=_without_usage_stats,
+        raylet=lambda command: _without_port_wait(_with_joinable_gcs_address(command)),
     )
 
 

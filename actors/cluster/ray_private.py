@@ -117,7 +117,7 @@ def actor_death(hex_id: str) -> tuple[str, str] | None:
 
 def previous_death(hex_id: str) -> tuple[str, str] | None:
     """Return Ray's reason and message for the death of a restarted actor's previous process, or None."""
-    accessor, messages = _accessor(), _module("ray.core.generated.gcs_pb2")
+    accessor, messages = _global_state_accessor(), _module("ray.core.generated.gcs_pb2")
     raylet = _module("ray._raylet")
     record = messages.ActorTableData.FromString(accessor.get_actor_info(raylet.ActorID.from_hex(hex_id)))
     if not record.previous_incarnations:
@@ -133,7 +133,7 @@ def previous_death(hex_id: str) -> tuple[str, str] | None:
 
 def system_config() -> dict[str, Any]:
     """Return the settings that the head node was given with `--system-config`."""
-    return dict(json.loads(_accessor().get_system_config()))
+    return dict(json.loads(_global_state_accessor().get_system_config()))
 
 
 def gcs_storage() -> str:
@@ -144,7 +144,7 @@ def gcs_storage() -> str:
     ).decode()
 
 
-def _accessor() -> Any:
+def _global_state_accessor() -> Any:
     return _module("ray._private.state").state._connect_and_get_accessor()
 
 
@@ -160,7 +160,7 @@ def draining_nodes() -> dict[str, int]:
     return dict(_module("ray._private.state").state.get_draining_nodes())
 
 
-def share_definition(task: Any) -> None:
+def share_task_definition(task: Any) -> None:
     """Make Ray store a remote function once. Otherwise each `ray.remote` call adds a copy to the GCS."""
     task._uuid = _SHARED_UUID
 
@@ -197,7 +197,7 @@ def resolve_address(address: str) -> str:
 
 
 @contextmanager
-def constant(name: str, value: object) -> Generator[None]:
+def override_constant(name: str, value: object) -> Generator[None]:
     """Override a setting that Ray read from the environment when it was imported, inside the block."""
     constants = _module("ray._private.ray_constants")
     previous = getattr(constants, name)
@@ -227,7 +227,7 @@ def adjusted_commands(**adjustments: Callable[[list[str]], list[str]]) -> Genera
         services.start_ray_process = start
 
 
-def has_started(temp_dir: str) -> bool:
+def has_node_started(temp_dir: str) -> bool:
     """Return whether `ray start` has brought up the whole node that has this temporary directory."""
     return Path(temp_dir, "ray_current_cluster").exists()
 

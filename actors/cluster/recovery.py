@@ -13,7 +13,7 @@ from raylite.actors.cold import marker, names
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.catch_up import open_archive
 from raylite.actors.cold.folder_store import open_store
-from raylite.actors.cold.marker import Marker
+from raylite.actors.cold.marker import OwnerMarker
 from raylite.actors.cold.recovery import archive_recovery_entry, plan_recovery
 from raylite.actors.cold.snapshot import SnapshotUpload
 from raylite.actors.platform.machine import boottime, token_hex
@@ -33,23 +33,23 @@ def begin(directory: DataDirectory, address: str, disks: Iterable[DirectoryConte
         NotAllowed: A data directory has any other file of a system.
         Corrupt: The store has no catalogue.
     """
-    held = (directory.contents(), *disks)
+    held = (directory.read_contents(), *disks)
     begun = next((one.record for one in held if one.record and one.record.rebuilt), None)
     _check_no_other_system(held, begun)
     if begun is None:
         begun = _successor_record(address)
-        directory.set_cold(address)
+        directory.set_cold_address(address)
     directory.store_metadata(begun, None, 0)
     return begun
 
 
-def take_over(record: SystemRecord, address: str) -> None:
+def take_over_cold_storage(record: SystemRecord, address: str) -> None:
     """Mark cold storage as this system's, and write the state with which the catalogue's new log begins. Idempotent.
 
     Raises `ForeignDirectory` if another system was rebuilt from the store. The store's errors propagate.
     """
     assert record.rebuilt is not None, "the system was rebuilt from a store"
-    mark = Marker(record.system_id, record.registry_id)
+    mark = OwnerMarker(record.system_id, record.registry_id)
     marker.take_over(open_store(address), mark, record.predecessor)
     archive = open_archive(address, record.system_id, record.registry_id)
     archive_recovery_entry(archive, record.rebuilt, SnapshotUpload(token_hex(8), boottime))

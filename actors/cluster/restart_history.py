@@ -11,7 +11,7 @@ from ray.exceptions import RayError
 
 from raylite.actors.cluster import ray_private
 from raylite.actors.platform.executor import DaemonExecutor
-from raylite.policies.restarts import Restart, recent, with_restart
+from raylite.policies.restarts import Restart, recent_restarts, with_restart
 
 _KEY: Final = b"restarts"
 _DECODER: Final = msgspec.msgpack.Decoder(tuple[Restart, ...])
@@ -25,7 +25,7 @@ Two processes can still overwrite each other's, but the log has every restart.
 def read() -> tuple[Restart, ...]:
     """Return the recent restarts, newest first. Blocks."""
     stored = ray_private.kv_get(_KEY)
-    return recent(_DECODER.decode(stored), time.time()) if stored else ()
+    return recent_restarts(_DECODER.decode(stored), time.time()) if stored else ()
 
 
 def add(restart: Restart) -> None:

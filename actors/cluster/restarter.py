@@ -25,15 +25,15 @@ from ray.exceptions import ActorAlreadyExistsError, RayError
 from raylite.actors.cluster import job_environment, ray_private
 from raylite.actors.platform import log, machine
 from raylite.policies.backoff import Backoff
-from raylite.policies.restarts import Cause, cause_of_death
+from raylite.policies.restarts import RestartCause, cause_of_death
 from raylite.policies.system import NAMESPACE
 
 ray: Any = _ray  # Ray leaves parts of its API untyped
 
-_PREFIX: Final = "recipe/"
-_CHECK_SECONDS: Final = 0.04
+_RECIPE_KEY_PREFIX: Final = "recipe/"
+_DEATH_CHECK_SECONDS: Final = 0.04
 """Interval at which the states that Ray has sent to this process are checked. That costs no request."""
-_SCAN_SECONDS: Final = 0.5
+_RECIPE_SCAN_SECONDS: Final = 0.5
 """Interval at which the GCS is asked for new recipes."""
 BACKOFF: Final = Backoff(0.5, 30.0)
 """Delays of the restarts of an actor that keeps failing soon after its start. Its first restart is immediate."""
@@ -49,7 +49,7 @@ class Recipe(NamedTuple):
     arguments: tuple[object, ...]
 
 
-class Actors(Protocol):
+class RestarterBackend(Protocol):
     """What the restarter needs of Ray. Every method but `is_known_alive` and `is_known_dead` blocks."""
 
     def keys(self, prefix: bytes) -> list[bytes]:
@@ -86,8 +86,8 @@ class Actors(Protocol):
         """Kill an actor."""
 
 
-class RayActors:
-    """Implements the restarter's port `Actors` with Ray."""
+class RayRestarterBackend:
+    """Implements the restarter's port `RestarterBackend` with Ray."""
 
     keys, get = staticmethod(ray_private.kv_keys), staticmethod(ray_private.kv_get)
     put, delete = staticmethod(ray_private.kv_put), staticmethod(ray_private.kv_delete)
@@ -118,7 +118,7 @@ class RayActors:
         ray.kill(handle)
 
 
-RAY: Final[Actors] = RayActors()
+RAY: Final[RestarterBackend] = RayRestarterBackend()
 
 
 @lru_cache(maxsize=64)
@@ -127,33 +127,33 @@ def _actor_class(kind: type) -> Any:
     return ray.remote(kind)
 
 
-def start(recipe: Recipe, actors: Actors = RAY) -> Any:
+def start(recipe: Recipe, actors: RestarterBackend = RAY) -> Any:
     """Start an actor that is restarted after a failure. Return None if another actor has the name. Blocks."""
     handle = actors.create(recipe)
     if handle is not None:
-        key = f"{_PREFIX}{recipe.options['name']}/{actors.id_of(handle)}"
+        key = f"{_RECIPE_KEY_PREFIX}{recipe.options['name']}/{actors.id_of(handle)}"
         actors.put(key.encode(), cloudpickle.dumps(recipe))
     return handle
 
 
-def cancel(name: str, actors: Actors = RAY) -> None:
+def cancel(name: str, actors: RestarterBackend = RAY) -> None:
     """Keep the named actor from being restarted, even if it has died already. Blocks."""
-    for key in actors.keys(f"{_PREFIX}{name}/".encode()):
+    for key in actors.keys(f"{_RECIPE_KEY_PREFIX}{name}/".encode()):
         actors.delete(key)
 
 
-def with_recipe(prefix: str, actors: Actors = RAY) -> set[str]:
+def names_with_recipe(prefix: str, actors: RestarterBackend = RAY) -> set[str]:
     """Return the names with this prefix that have a recipe. Ray does not list an actor that awaits its restart."""
-    return {_parse(key)[0] for key in actors.keys(f"{_PREFIX}{prefix}".encode())}
+    return {_parse_recipe_key(key)[0] for key in actors.keys(f"{_RECIPE_KEY_PREFIX}{prefix}".encode())}
 
 
-def has_recipe(name: str, actors: Actors = RAY) -> bool:
+def has_recipe(name: str, actors: RestarterBackend = RAY) -> bool:
     """Return whether the named actor runs or awaits its restart. Blocks."""
-    return bool(actors.keys(f"{_PREFIX}{name}/".encode()))
+    return bool(actors.keys(f"{_RECIPE_KEY_PREFIX}{name}/".encode()))
 
 
 @dataclass(slots=True)
-class _Watched:
+class _WatchedProcess:
     """One process of an actor. `handle` is None if the process died unobserved. Times are those of `boottime`."""
 
     handle: Any
@@ -169,56 +169,60 @@ class Restarter:
         actors: Ray.
     """
 
-    def __init__(self, report: Callable[[str, Cause, str], None], actors: Actors = RAY) -> None:
-        self._report, self._actors = report, actors
-        self._watched: dict[bytes, _Watched] = {}
-        self._failures: dict[str, int] = {}
+    def __init__(
+        self, report: Callable[[str, RestartCause, str], None], actors: RestarterBackend = RAY
+    ) -> None:
+        self._report, self._backend = report, actors
+        self._watched_processes: dict[bytes, _WatchedProcess] = {}
+        self._failure_counts: dict[str, int] = {}
 
     def run(self) -> NoReturn:
         """Watch the actors on this thread. While the head is down, the thread blocks."""
         while True:
             with contextlib.suppress(RayError):  # the next scan repeats what was left undone
-                self.scan()
-            for _ in range(round(_SCAN_SECONDS / _CHECK_SECONDS)):
-                time.sleep(_CHECK_SECONDS)
+                self.scan_recipes()
+            for _ in range(round(_RECIPE_SCAN_SECONDS / _DEATH_CHECK_SECONDS)):
+                time.sleep(_DEATH_CHECK_SECONDS)
                 with contextlib.suppress(RayError):
                     self.check()
 
-    def scan(self) -> None:
+    def scan_recipes(self) -> None:
         """Follow the actors of new recipes, and handle those that have died unobserved."""
-        keys = self._actors.keys(_PREFIX.encode())
-        self._watched = {key: self._watched[key] for key in keys if key in self._watched}
-        names = {_parse(key)[0] for key in keys}
-        self._failures = {name: count for name, count in self._failures.items() if name in names}
+        keys = self._backend.keys(_RECIPE_KEY_PREFIX.encode())
+        self._watched_processes = {
+            key: self._watched_processes[key] for key in keys if key in self._watched_processes
+        }
+        names = {_parse_recipe_key(key)[0] for key in keys}
+        self._failure_counts = {name: count for name, count in self._failure_counts.items() if name in names}
         for key in keys:
-            if key not in self._watched:
-                name, actor_id = _parse(key)
-                handle = self._actors.follow(name)
-                is_same = handle is not None and self._actors.id_of(handle) == actor_id
-                self._watched[key] = _Watched(handle if is_same else None)
+            if key not in self._watched_processes:
+                name, actor_id = _parse_recipe_key(key)
+                handle = self._backend.follow(name)
+                is_same = handle is not None and self._backend.id_of(handle) == actor_id
+                self._watched_processes[key] = _WatchedProcess(handle if is_same else None)
         self.check()
 
     def check(self) -> None:
         """Handle the deaths that Ray has announced, once their restarts are due."""
         now = machine.boottime()
-        for key, one in [*self._watched.items()]:
-            if one.handle is None or self._actors.is_known_dead(one.handle):
+        for key, one in [*self._watched_processes.items()]:
+            if one.handle is None or self._backend.is_known_dead(one.handle):
                 if now >= (one.restart_at or 0.0):
                     self._handle_death(key, one, now)
-            elif one.alive_at is None and self._actors.is_known_alive(one.handle):
+            elif one.alive_at is None and self._backend.is_known_alive(one.handle):
                 one.alive_at = now
 
     def _count_failure(self, name: str, *, is_first: bool) -> float:
         """Count a failure of an actor, and return the delay of its restart in seconds."""
-        earlier = 0 if is_first else self._failures.get(name, 0)
-        self._failures[name] = earlier + 1
+        earlier = 0 if is_first else self._failure_counts.get(name, 0)
+        self._failure_counts[name] = earlier + 1
         return BACKOFF.delay(earlier - 1, machine.here.random()) if earlier else 0.0
 
-    def _handle_death(self, key: bytes, process: _Watched, now: float) -> None:
-        name, actor_id = _parse(key)
-        death = self._actors.death(actor_id)
+    def _handle_death(self, key: bytes, process: _WatchedProcess, now: float) -> None:
+        name, actor_id = _parse_recipe_key(key)
+        death = self._backend.death(actor_id)
         if death is None:  # the GCS has freed the name, but has not recorded the death yet
-            del self._watched[key]  # the next scan looks again
+            del self._watched_processes[key]  # the next scan looks again
             return
         reason, message = death
         cause = cause_of_death(reason)
@@ -227,13 +231,13 @@ class Restarter:
             process.restart_at = now + self._count_failure(name, is_first=has_run)
             if now < process.restart_at:
                 return
-        recipe = self._actors.get(key) if cause else None
+        recipe = self._backend.get(key) if cause else None
         successor = self._start(name, recipe) if recipe else None
         # A successor comes first, so that a crash of this process cannot lose the recipe.
-        is_wanted = self._actors.delete(key)
-        del self._watched[key]
+        is_wanted = self._backend.delete(key)
+        del self._watched_processes[key]
         if successor is not None and not is_wanted:
-            self._actors.kill(successor)  # `cancel` came in between, and may have missed the successor
+            self._backend.kill(successor)  # `cancel` came in between, and may have missed the successor
         elif cause and is_wanted:
             self._report(name, cause, message)
 
@@ -243,7 +247,7 @@ class Restarter:
         A recipe that does not work here, such as a gateway's on a node without its packages, is logged and given up.
         """
         try:
-            return start(cast("Recipe", cloudpickle.loads(recipe)), self._actors)
+            return start(cast("Recipe", cloudpickle.loads(recipe)), self._backend)
         except RayError:
             raise
         except Exception as error:  # noqa: BLE001 - each new restarter would crash on this recipe too
@@ -253,6 +257,6 @@ class Restarter:
             return None
 
 
-def _parse(key: bytes) -> tuple[str, str]:
-    name, _, actor_id = key.decode().removeprefix(_PREFIX).rpartition("/")
+def _parse_recipe_key(key: bytes) -> tuple[str, str]:
+    name, _, actor_id = key.decode().removeprefix(_RECIPE_KEY_PREFIX).rpartition("/")
     return name, actor_id

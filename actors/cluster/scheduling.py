@@ -8,18 +8,18 @@ from typing import Any
 
 from raylite.actors.cluster import nodes
 from raylite.policies.errors import Unreachable
-from raylite.policies.placement.storage_nodes import node_choices, serving_nodes
-from raylite.policies.system import STORAGE_LABEL, Node, Site, Suitability
+from raylite.policies.placement.storage_nodes import ranked_node_groups, serving_nodes
+from raylite.policies.system import STORAGE_LABEL, FollowerSite, Node, NodeSuitability
 
 
-def on_held_nodes(
+def options_for_held_nodes(
     region: str = "",
     avoid: str = "",
     *,
     strictly: bool = False,
     node: str = "",
     off_head: bool = True,
-    sites: Sequence[Site] = (),
+    sites: Sequence[FollowerSite] = (),
 ) -> dict[str, Any]:
     """Return actor options that keep the actor on the nodes that raylite holds. Blocks.
 
@@ -28,7 +28,7 @@ def on_held_nodes(
     gone, Ray gives the actor up, and raylite starts it again with new options.
 
     Args:
-        region: See `node_choices`, also for `avoid`, `strictly` and `off_head`.
+        region: See `ranked_node_groups`, also for `avoid`, `strictly` and `off_head`.
         avoid: A node to avoid.
         strictly: Whether to prefer another region to the node `avoid`.
         node: The node to use if raylite holds it and it is not draining.
@@ -43,13 +43,13 @@ def on_held_nodes(
     alive = [one for one in alive if one.id not in incompatible] or alive
     serving = serving_nodes(alive, held, labelled=plan is not None and plan.goal.labelled)
     if not serving:
-        raise no_usable_node()
-    choices = node_choices(serving, region, avoid, strictly=strictly, off_head=off_head)
+        raise no_usable_node_error()
+    choices = ranked_node_groups(serving, region, avoid, strictly=strictly, off_head=off_head)
     named = [one for one in alive if one.id == node and node in held and not one.draining]
     first = named or [random.choice(choices[0])]
     return {
-        "label_selector": _selector(first),
-        "fallback_strategy": [{"label_selector": _selector(group)} for group in choices],
+        "label_selector": _label_selector(first),
+        "fallback_strategy": [{"label_selector": _label_selector(group)} for group in choices],
     }
 
 
@@ -57,11 +57,11 @@ def storage_nodes() -> list[Node]:
     """Return the live nodes that have a follower, without those that raylite should leave. Blocks."""
     plan, alive = nodes.load_plan(), nodes.live_nodes()
     held = {site.node for site in plan.sites} if plan else set[str]()
-    kept = [one for one in alive if one.id in held and one.suitability < Suitability.EXCLUDED]
+    kept = [one for one in alive if one.id in held and one.suitability < NodeSuitability.EXCLUDED]
     return kept or serving_nodes(alive, held)
 
 
-def no_usable_node() -> Unreachable:
+def no_usable_node_error() -> Unreachable:
     """Return the error for a cluster whose live nodes are all excluded or draining."""
     return Unreachable(
         "the Ray cluster",
@@ -70,5 +70,5 @@ def no_usable_node() -> Unreachable:
     )
 
 
-def _selector(group: Sequence[Node]) -> dict[str, str]:
+def _label_selector(group: Sequence[Node]) -> dict[str, str]:
     return {nodes.NODE_LABEL: f"in({','.join(sorted(one.id for one in group))})"}

@@ -12,17 +12,17 @@ from typing import Any
 import ray as _ray
 
 from raylite.actors.cluster import handle_cache, head, nodes, ray_actors
-from raylite.actors.cluster.head import via_head
+from raylite.actors.cluster.head import run_head_request
 from raylite.actors.platform import log
 from raylite.actors.ports.peers import Peers
-from raylite.actors.ports.rpc import Call
+from raylite.actors.ports.rpc import ActorCall
 from raylite.policies import limits
 from raylite.policies.system import ROUTING
 
 ray: Any = _ray  # Ray leaves parts of its API untyped
 
 
-def ray_peers(call_process: Call) -> Peers:
+def ray_peers(call_process: ActorCall) -> Peers:
     """Return `Peers` that ask the routing actor for endpoints while Ray's head is slow."""
     return Peers(call_process, _is_lookup_slow)
 
@@ -33,10 +33,10 @@ def _is_lookup_slow(actor: str) -> bool:
     return head.watch.is_slow and cache.get(actor) is None and cache.get(ROUTING) is not None
 
 
-class RaySurroundings:
+class RayActorEnvironment:
     """Gives an actor access to Ray and its own process. Implements `Surroundings`, and is pickled with the actor."""
 
-    def __init__(self, call_process: Call) -> None:
+    def __init__(self, call_process: ActorCall) -> None:
         self._call_process = call_process
 
     @cached_property
@@ -48,15 +48,15 @@ class RaySurroundings:
         """Return the address at which other nodes reach this node."""
         return str(ray.util.get_node_ip_address())
 
-    async def keep_spare(self, marker: Path) -> None:
+    async def ensure_spare_worker(self, marker: Path) -> None:
         """Have Ray keep an idle worker process on this node."""
-        await ray_actors.keep_spare(marker, partial(via_head, nodes.run_in_new_worker))
+        await ray_actors.ensure_spare_worker(marker, partial(run_head_request, nodes.run_in_new_worker))
 
-    def gauge(self, name: str, value: float, **tags: str) -> None:
+    def set_gauge(self, name: str, value: float, **tags: str) -> None:
         """Set a metric that Ray exports."""
         ray_actors.set_gauge(name, value, tags)
 
-    def keep_log(self, folder: Path, actor: str) -> None:
+    def start_log_file(self, folder: Path, actor: str) -> None:
         """Write this process's log to a file in `folder`."""
         log.start(folder, actor)
 

@@ -12,17 +12,17 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 import msgspec
 
 from raylite.actors.cluster import nodes, ray_actors
-from raylite.actors.cluster.scheduling import no_usable_node
-from raylite.actors.ports.cluster import Survey
+from raylite.actors.cluster.scheduling import no_usable_node_error
+from raylite.actors.ports.cluster import DiskSurvey
 from raylite.actors.startup.data_directory import DirectoryContents, JournalDirectory
 from raylite.policies.errors import Corrupt, UnsupportedVersion
 from raylite.policies.limits import FOLLOWERS
 from raylite.policies.placement.followers import place_followers
 from raylite.policies.placement.storage_nodes import (
+    EMPTY_NODE_GOAL,
     FULL_GROWTH,
-    HELD_NODES,
-    NO_GOAL,
-    Growth,
+    HELD_NODES_SCOPE,
+    NodeGrowth,
     SurveyScope,
     next_goal,
     nodes_to_take,
@@ -30,10 +30,10 @@ from raylite.policies.placement.storage_nodes import (
 )
 from raylite.policies.system import (
     STORAGE_LABEL,
+    FollowerSite,
     Node,
     NodeGoal,
     Settings,
-    Site,
     SystemRecord,
     follower_name,
     follower_number,
@@ -41,7 +41,7 @@ from raylite.policies.system import (
 
 Disks = Mapping[str, DirectoryContents]
 """The contents of each node's data directory, by node id. Nodes that could not be scanned are missing."""
-_LEFT_WORKERS = (
+_UNUSED_WORKERS_WARNING = (
     "raylite did not take the workers that Ray's autoscaler manages, so it may tolerate the loss of fewer nodes. "
     f"To store data there, run `raylite rebalance`, or give the storage nodes the label {STORAGE_LABEL}=true."
 )
@@ -50,13 +50,13 @@ _LEFT_WORKERS = (
 def choose_sites(
     nodes: Sequence[Node],
     disks: Disks,
-    known: Iterable[Site],
+    known: Iterable[FollowerSite],
     virtual: Sequence[str],
     *,
     spare: bool = False,
-    goal: NodeGoal = NO_GOAL,
-    growth: Growth = FULL_GROWTH,
-) -> tuple[Site, ...]:
+    goal: NodeGoal = EMPTY_NODE_GOAL,
+    growth: NodeGrowth = FULL_GROWTH,
+) -> tuple[FollowerSite, ...]:
     """Return where followers run: beside each journal, on each node that raylite takes, and at least five in all.
 
     A known follower whose journal is on none of these disks stays where it was started, if that node is in `disks`.
@@ -69,7 +69,7 @@ def choose_sites(
         virtual: The regions that share one node.
         spare: Whether to make up for followers that are not placed. Otherwise they count, since they may return.
         goal: See `NodeGoal`.
-        growth: See `Growth`.
+        growth: See `NodeGrowth`.
 
     Raises:
         Corrupt: Two disks have the journal of one follower, and it is not known which of them the follower uses.
@@ -93,7 +93,7 @@ def choose_sites(
 
 def sites_at_start(
     nodes: Sequence[Node], disks: Disks, virtual: Sequence[str], *, spare: bool, take_autoscaled: bool
-) -> tuple[tuple[Site, ...], NodeGoal]:
+) -> tuple[tuple[FollowerSite, ...], NodeGoal]:
     """Return the sites and the goal of a system that starts. See `choose_sites`.
 
     A program may start raylite at any moment, when the autoscaler's workers are there for its tasks. Such a start takes
@@ -110,9 +110,9 @@ def sites_at_start(
     if not take_autoscaled and has_others and any(site.node in optional for site in sites):
         others = {node: one for node, one in disks.items() if node not in optional}
         sites = choose_sites(nodes, others, (), virtual, spare=spare)
-        warnings.warn(_LEFT_WORKERS, RuntimeWarning, stacklevel=2)
+        warnings.warn(_UNUSED_WORKERS_WARNING, RuntimeWarning, stacklevel=2)
     if not sites:
-        raise no_usable_node()
+        raise no_usable_node_error()
     held = {site.node for site in sites}
     goal = next_goal(nodes, held)
     absent = max(0, FOLLOWERS - len(sites))  # nodes with empty disks may replace their nodes later
@@ -135,7 +135,7 @@ def scan_at_start(data_dir: str, failed: dict[str, str]) -> tuple[list[Node], di
     return [one for one in alive if one in usable or one.id in found], found
 
 
-def without_foreign(disks: Disks, record: SystemRecord) -> tuple[Disks, tuple[str, ...]]:
+def exclude_foreign_disks(disks: Disks, record: SystemRecord) -> tuple[Disks, tuple[str, ...]]:
     """Return the data directories that are empty or belong to this system, and a problem for each of the others."""
     ours: dict[str, DirectoryContents] = {}
     problems: list[str] = []
@@ -152,13 +152,13 @@ def without_foreign(disks: Disks, record: SystemRecord) -> tuple[Disks, tuple[st
     return ours, tuple(problems)
 
 
-def next_follower_number(disks: Disks, known: Iterable[Site]) -> int:
+def next_follower_number(disks: Disks, known: Iterable[FollowerSite]) -> int:
     """Return the lowest number above those of all current and former followers."""
     used = [contents.next_follower - 1 for contents in disks.values()]
     used += [journal.number for contents in disks.values() for journal in contents.journals]
     for contents in disks.values():
         if contents.members is not None:
-            used += [follower_number(one.follower) for one in contents.members.everyone]
+            used += [follower_number(one.follower) for one in contents.members.all_members]
     used += [follower_number(site.follower) for site in known]
     return max(used, default=-1) + 1
 
@@ -170,7 +170,7 @@ def _journal_nodes(disks: Disks, before: Mapping[str, str], usable: Collection[s
     node with the fewest followers.
     """
     homes: dict[int, str] = {}
-    twice = {error.where: error for error in duplicate_journals(disks)}
+    twice = {error.where: error for error in duplicate_journal_errors(disks)}
     for number, found in sorted(_journal_locations(disks).items()):
         loads, there = Counter(homes.values()), [node for node, _ in found]
         had, problem = before.get(follower_name(number), ""), twice.get(follower_name(number))
@@ -182,7 +182,7 @@ def _journal_nodes(disks: Disks, before: Mapping[str, str], usable: Collection[s
     return homes
 
 
-def duplicate_journals(disks: Disks) -> list[Corrupt]:
+def duplicate_journal_errors(disks: Disks) -> list[Corrupt]:
     """Return an error for each follower whose journal exists on two disks."""
     found: list[Corrupt] = []
     for number, holders in sorted(_journal_locations(disks).items()):
@@ -204,17 +204,22 @@ def _journal_locations(disks: Disks) -> dict[int, list[tuple[str, JournalDirecto
     return holders
 
 
-def _in_virtual_region(site: Site, virtual: Sequence[str]) -> Site:
-    return Site(site.follower, site.node, virtual[follower_number(site.follower) % len(virtual)])
+def _in_virtual_region(site: FollowerSite, virtual: Sequence[str]) -> FollowerSite:
+    return FollowerSite(site.follower, site.node, virtual[follower_number(site.follower) % len(virtual)])
 
 
-Start = Callable[[Site], object]
+Start = Callable[[FollowerSite], object]
 """Starts a follower on the node that has, or gets, its directory."""
 
 
 def run_survey(
-    sites: Sequence[Site], settings: Settings, start: Start, *, spare: bool, scope: SurveyScope = HELD_NODES
-) -> Survey:
+    sites: Sequence[FollowerSite],
+    settings: Settings,
+    start: Start,
+    *,
+    spare: bool,
+    scope: SurveyScope = HELD_NODES_SCOPE,
+) -> DiskSurvey:
     """Start the followers that are on the nodes' disks and not among `sites`, and new ones where raylite needs them.
 
     A scan runs a task on the node, which resets the autoscaler's idle timer. A survey therefore scans as few nodes as
@@ -227,12 +232,12 @@ def run_survey(
     goal = NodeGoal(labelled=plan.goal.labelled) if scope.growth.full else plan.goal
     wanted = {node.id for node in nodes_to_take(alive, held, goal, scope.growth, scope.skipped)}
     if not (spare or wanted or scope.new or scope.growth.full):
-        return Survey(sites)
+        return DiskSurvey(sites)
     candidates = {node.id for node in usable_nodes(alive, labelled=goal.labelled)} if wanted else set[str]()
     due = held | {*scope.new} | (candidates - {*scope.skipped})
     scanned = [node for node in alive if node.id in due and not node.draining]
     disks = nodes.scan_disks(scanned, settings.data_dir, failed)
-    ours, _ = without_foreign(disks, plan.record)
+    ours, _ = exclude_foreign_disks(disks, plan.record)
     # If all held nodes drain, no scanned disk has the system's metadata.
     found = {**ours, "": DirectoryContents(members=plan.first_members, next_follower=plan.next_follower)}
     placed = choose_sites(alive, found, sites, settings.virtual, spare=spare, goal=goal, growth=scope.growth)
@@ -257,16 +262,18 @@ def run_survey(
 
     # A node that raylite does not need is no problem, unless it may have a missing journal.
     relevant = due if len(placed) < FOLLOWERS else held | wanted | {site.node for site in placed}
-    _, foreign = without_foreign({node: one for node, one in disks.items() if node in relevant}, plan.record)
+    _, foreign = exclude_foreign_disks(
+        {node: one for node, one in disks.items() if node in relevant}, plan.record
+    )
     problems = (
         *foreign,
         *describe_failures({node: why for node, why in failed.items() if node in relevant}),
-        *(f"{one.summary}. {one.advice}" for one in duplicate_journals(found)),
+        *(f"{one.summary}. {one.advice}" for one in duplicate_journal_errors(found)),
     )
     # A node with a journal that was not placed may be a draining node that has restarted, before Ray has noticed.
     numbers = {follower_number(site.follower) for site in placed}
     done = {node for node, one in found.items() if all(journal.number in numbers for journal in one.journals)}
-    return Survey(everybody, problems, tuple(node.id for node in scanned if node.id not in done))
+    return DiskSurvey(everybody, problems, tuple(node.id for node in scanned if node.id not in done))
 
 
 def describe_failures(failed: Mapping[str, str]) -> list[str]:
@@ -274,7 +281,7 @@ def describe_failures(failed: Mapping[str, str]) -> list[str]:
     return [f"node {node[:8]}: {why}" for node, why in sorted(failed.items())]
 
 
-def _start_at_site(site: Site, start: Start) -> None:
+def _start_at_site(site: FollowerSite, start: Start) -> None:
     """Start a follower at its site. First kill an actor that Ray still lists under the node's previous id."""
     running = ray_actors.find(site.follower)
     if running is not None and nodes.node_of(running) not in ("", site.node):

@@ -28,7 +28,7 @@ from raylite.actors.cluster import (
     survey,
     uv_run,
 )
-from raylite.actors.cold.recovery import rebuilt_base
+from raylite.actors.cold.recovery import recovered_log_base
 from raylite.actors.core import messages as m
 from raylite.actors.startup import cold_location, data_format
 from raylite.actors.startup.data_directory import DataDirectory, DirectoryContents
@@ -42,11 +42,19 @@ from raylite.policies.placement.followers import choose_followers
 from raylite.policies.quorum import Member, Members, majority
 from raylite.policies.rebuilt import Recovery
 from raylite.policies.regions import Regions
-from raylite.policies.system import REGISTRY, ROUTING, Node, RegistryPlan, Settings, Site, SystemRecord
+from raylite.policies.system import (
+    REGISTRY,
+    ROUTING,
+    FollowerSite,
+    Node,
+    RegistryPlan,
+    Settings,
+    SystemRecord,
+)
 from raylite.policies.versions import PROTOCOL
 
 OBJECT_STORE_BYTES = 80_000_000
-_CHECK_NODES = "Check that every node is running and can write to its data directory, then try again."
+_CHECK_NODES_ADVICE = "Check that every node is running and can write to its data directory, then try again."
 NODE_ENVIRONMENT = {
     "RAY_USAGE_STATS_ENABLED": "0",
     "RAY_USAGE_STATS_REPORT_URL": "disabled",
@@ -90,11 +98,11 @@ class ClusterFile(msgspec.Struct, frozen=True):
         """Whether the system has started, and the cluster's head accepts connections."""
         return not self.starting and is_listening(self.address)
 
-    def is_at(self, address: str) -> bool:
+    def matches_address(self, address: str) -> bool:
         """Return whether an address names this cluster's head or its dashboard, in any spelling of loopback."""
 
         def plain(text: str) -> str:
-            return ray_node.joinable(text.removeprefix("http://").rstrip("/"))
+            return ray_node.joinable_address(text.removeprefix("http://").rstrip("/"))
 
         return bool(address) and plain(address) in (plain(self.address), plain(self.dashboard))
 
@@ -170,9 +178,9 @@ def start_ray(address: str) -> None:
     ray_private.reread_settings()
     if address == "local":
         ip = ray_node.node_ip()
-        with ray_node.listening_on(ip), ray_node.adjusted_commands(), uv_run.unneeded():
+        with ray_node.listening_on(ip), ray_node.adjusted_commands(), uv_run.skip_environment_copy():
             _connect(address, {"object_store_memory": OBJECT_STORE_BYTES, "_node_ip_address": ip})
-    elif ray_node.is_published_loopback(address) or _is_loopback_only(address):
+    elif ray_node.is_loopback_alias(address) or _is_loopback_only(address):
         with ray_node.listening_on(ray_node.LOOPBACK):  # the usual spelling, which TLS certificates name
             _connect(f"{ray_node.LOOPBACK}:{address.rpartition(':')[2]}", {})
     else:
@@ -181,13 +189,13 @@ def start_ray(address: str) -> None:
 
 def _is_loopback_only(address: str) -> bool:
     """Return whether Ray would miss the cluster at `address` by replacing loopback with the outward address."""
-    is_replaced = ray_node.joinable(address) != address
+    is_replaced = ray_node.joinable_address(address) != address
     return is_replaced and is_listening(address) and not is_listening(ray_private.resolve_address(address))
 
 
 def _connect(address: str, options: dict[str, Any]) -> None:
     try:
-        with uv_run.connecting():
+        with uv_run.ray_init_context():
             nodes.connect(address, options)
     except Exception as error:  # Ray raises Exception itself when a node does not start in time
         versions = re.findall(r"Ray: (\S+)\s+Python: (\S+)", str(error))
@@ -202,16 +210,18 @@ def _connect(address: str, options: dict[str, Any]) -> None:
             ) from None
         if address == "local":
             advice = "Look for the cause in Ray's logs, by default in /tmp/ray/session_latest/logs."
-            raise Unreachable("Ray", f"could not start a local node: {_headline(error)}", advice) from error
+            raise Unreachable(
+                "Ray", f"could not start a local node: {_error_headline(error)}", advice
+            ) from error
         raise Unreachable(
             f"the Ray cluster at {address}",
-            f"could not connect: {_headline(error)}",
+            f"could not connect: {_error_headline(error)}",
             "Check that the cluster is running. If RAY_ADDRESS is set, it must be `auto` or the HOST:PORT "
             "of the head node (Ray's default port is 6379).",
         ) from error
 
 
-def _headline(error: Exception) -> str:
+def _error_headline(error: Exception) -> str:
     """Return the first line of Ray's message, without a last sentence that only introduces the following lines."""
     message = str(error).strip() or repr(error)
     line = message.splitlines()[0].rstrip()
@@ -226,7 +236,7 @@ def join(cluster: ClusterFile) -> None:
         os.environ["RAY_AUTH_MODE"] = "token"
         os.environ["RAY_AUTH_TOKEN"] = cluster.token
         ray_private.reread_token()
-    with uv_run.unneeded() if cluster.python_prefix == sys.prefix else nullcontext():
+    with uv_run.skip_environment_copy() if cluster.python_prefix == sys.prefix else nullcontext():
         start_ray(cluster.address)
 
 
@@ -277,11 +287,11 @@ def start_system(
     """
     checked_config(overrides, directory.read_config())  # fail before anything is changed
     if nodes.load_plan() is None:  # an earlier start may have been interrupted, even one of another system
-        for left_over in (*ray_actors.named_or_restarting("follower:"), REGISTRY, ROUTING):
+        for left_over in (*ray_actors.list_running_or_restarting("follower:"), REGISTRY, ROUTING):
             ray_actors.kill_named(left_over)
-    directory.await_journals()
+    directory.wait_for_journal_locks()
     live, held = read_disks(directory, virtual)
-    if all(one.record is None for one in (directory.contents(), *held.values())):
+    if all(one.record is None for one in (directory.read_contents(), *held.values())):
         cold_location.check_unclaimed(cold_location.choose_address(directory, cold))
     record = directory.ensure_record(held.values())
     key = derive_key((ray_private.cluster_token() or record.secret).encode(), record.system_id)
@@ -299,14 +309,14 @@ def start_system(
     # Only the first start needs every disk.
     required = len(others) if members is None else (len(others) + 1) // 2
     _store_metadata(others, directory, record, members, survey.next_follower_number(held, sites), required)
-    job_environment.choose()
+    job_environment.choose_runtime_env()
     preflight.check_nodes([one for one in live if one.id in {site.node for site in sites}], settings)
     started = {site.follower: launch.start_follower(site, settings, ray_calls.call_process) for site in sites}
     routing = launch.start_routing(ray_calls.call_process, sites=sites)
     ray_actors.successful_results([actor.endpoint.remote() for actor in started.values()])
     if members is None:
         if record.rebuilt is not None:
-            recovery.take_over(record, address)
+            recovery.take_over_cold_storage(record, address)
         members = _join_registry(others, directory, record, settings, sites, started)
     _bootstrap_registry(record, members, started)
     plan = RegistryPlan(
@@ -349,8 +359,8 @@ def recover_system(
     """
     live, held = read_disks(directory, virtual, needs_all=bool(discarded))
     if discarded:
-        directory.set_aside(discarded)
-        nodes.set_aside([] if virtual else live, str(directory.path), discarded)
+        directory.move_system_aside(discarded)
+        nodes.move_system_aside([] if virtual else live, str(directory.path), discarded)
         live, held = read_disks(directory, virtual)
     recovery.begin(directory, cold_location.choose_address(directory, cold), held.values())
     return start_system(
@@ -385,18 +395,20 @@ def read_disks(
         Unreachable: A disk failed or a node did not respond, and either no disk has a system or `needs_all` is set.
         UnsupportedVersion: A usable node has another version of raylite, or data of an unknown format.
     """
-    own = directory.contents()
+    own = directory.read_contents()
     failed: dict[str, str] = {}
     alive, held = survey.scan_at_start(str(directory.path), failed)
     if virtual:
-        return [Node(nodes.own_node(), virtual[0])], {nodes.own_node(): own}
+        return [Node(nodes.own_node_id(), virtual[0])], {nodes.own_node_id(): own}
     is_new = all(one.members is None for one in (own, *held.values()))
     for silent in {one.id for one in alive} - held.keys() - failed.keys():
         failed[silent] = f"the node did not list its data directory within {limits.NODE_SCAN_SECONDS:g} s"
     if failed and (is_new or needs_all):  # an unread disk may have the system's data
         reasons = "; ".join(survey.describe_failures(failed))
         raise Unreachable(
-            "the Ray cluster", f"the data directory of some nodes could not be read ({reasons})", _CHECK_NODES
+            "the Ray cluster",
+            f"the data directory of some nodes could not be read ({reasons})",
+            _CHECK_NODES_ADVICE,
         )
     # This directory need not be the one that this node's actors use, but it records the used follower numbers.
     return [one for one in alive if one.id in held], held | {"": msgspec.structs.replace(own, journals=())}
@@ -417,7 +429,7 @@ def _store_metadata(
     if kept < required:
         found = f"only {kept} of {len(live)} nodes stored the system's metadata (needed: {required})"
         raise Unreachable(
-            "the Ray cluster", "; ".join([found, *survey.describe_failures(failed)]), _CHECK_NODES
+            "the Ray cluster", "; ".join([found, *survey.describe_failures(failed)]), _CHECK_NODES_ADVICE
         )
 
 
@@ -426,7 +438,7 @@ def _join_registry(
     directory: DataDirectory,
     record: SystemRecord,
     settings: Settings,
-    sites: Sequence[Site],
+    sites: Sequence[FollowerSite],
     actors: Mapping[str, Any],
 ) -> Members:
     """Choose the first members of the catalogue's log. Store them on every node before the log is bootstrapped."""
@@ -444,7 +456,7 @@ def _join_registry(
             f"only {len(named)} of the {limits.FOLLOWERS} required followers could create "
             "a log for the catalogue of databases"
         )
-        raise Unreachable("the registry", reason, _CHECK_NODES)
+        raise Unreachable("the registry", reason, _CHECK_NODES_ADVICE)
     members = Members(tuple(named))
     directory.set_registry_members(members)
     _store_metadata(live, directory, record, members, 0, len(live))
@@ -457,17 +469,17 @@ def _bootstrap_registry(record: SystemRecord, members: Members, started: Mapping
     Every start does this, because an earlier start may have been interrupted. A follower that has the log already keeps
     its members. Raises `Unreachable` if no quorum accepts the request and no follower has any entry.
     """
-    base = rebuilt_base(record.rebuilt, members) if record.rebuilt else None
+    base = recovered_log_base(record.rebuilt, members) if record.rebuilt else None
     requests = {
         one.follower: m.Bootstrap(record.registry_id, one.incarnation, members, base)
         for one in members.current
     }
-    responses = _ask_followers({name: started[name] for name in requests if name in started}, requests)
+    responses = _call_followers({name: started[name] for name in requests if name in started}, requests)
     bootstrapped = sum(isinstance(one, m.Bootstrapped) for one in responses)
     if bootstrapped >= majority(len(requests)):
         return
-    data_format.check_followers(responses)
-    held = _ask_followers(started, dict.fromkeys(started, m.InspectLog(record.registry_id)))
+    data_format.check_follower_responses(responses)
+    held = _call_followers(started, dict.fromkeys(started, m.InspectLog(record.registry_id)))
     if not any(isinstance(one, m.LogStatus) and one.tail.sequence for one in held):
         raise Unreachable(
             "the registry",
@@ -478,7 +490,7 @@ def _bootstrap_registry(record: SystemRecord, members: Members, started: Mapping
         )
 
 
-def _ask_followers(
+def _call_followers(
     actors: Mapping[str, Any], messages: Mapping[str, m.Bootstrap | m.InspectLog]
 ) -> list[object]:
     calls = [actor.ask.remote(encode_payload(messages[name])) for name, actor in actors.items()]

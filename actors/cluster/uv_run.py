@@ -13,22 +13,22 @@ from typing import Final
 
 from raylite.actors.cluster import ray_private
 
-_SETTING: Final = "RAY_ENABLE_UV_RUN_RUNTIME_ENV"
-_open_blocks: Final[list[None]] = []
+_UV_RUN_VARIABLE: Final = "RAY_ENABLE_UV_RUN_RUNTIME_ENV"
+_active_skip_blocks: Final[list[None]] = []
 
 
 @contextmanager
-def unneeded() -> Generator[None]:
+def skip_environment_copy() -> Generator[None]:
     """Keep `ray.init` inside the block from copying the `uv run` environment. Child processes are not affected."""
-    _open_blocks.append(None)
+    _active_skip_blocks.append(None)
     try:
         yield
     finally:
-        _open_blocks.pop()
+        _active_skip_blocks.pop()
 
 
-def connecting() -> AbstractContextManager[None]:
+def ray_init_context() -> AbstractContextManager[None]:
     """Return the context for `ray.init`. A user's own value of Ray's variable takes precedence."""
-    if _open_blocks and _SETTING not in os.environ:
-        return ray_private.constant(_SETTING, False)
+    if _active_skip_blocks and _UV_RUN_VARIABLE not in os.environ:
+        return ray_private.override_constant(_UV_RUN_VARIABLE, False)
     return nullcontext()

@@ -9,14 +9,14 @@ from functools import partial
 from typing import Final, TypeVar
 
 from raylite.actors.cold.archive import Archive
-from raylite.actors.cold.connections import MARKER_SECONDS, connect
+from raylite.actors.cold.connections import MARKER_CACHE_SECONDS, connect
 from raylite.actors.cold.store import ObjectInfo, Store
 from raylite.actors.platform import machine
 from raylite.policies.errors import Error, Invalid, Overloaded, StorageFull, Unreachable
 from raylite.policies.system import Settings
 
 T = TypeVar("T")
-_MAX_JOBS: Final = 4096
+_MAX_WAITING_JOBS: Final = 4096
 """Limit on a database's waiting jobs of one kind. Only time travel has more than a few."""
 
 
@@ -42,29 +42,29 @@ class FencedStore:
 
     def put(self, name: str, data: bytes) -> None:
         """Create an object unless its name is taken. See `Store.put`."""
-        self._connected().put(name, data)
+        self._get_connected_store().put(name, data)
 
     def sync(self, name: str) -> None:
         """Make a listed object durable. See `Store.sync`."""
-        self._connected().sync(name)
+        self._get_connected_store().sync(name)
 
     def read(self, name: str, first: int = 0, size: int | None = None) -> bytes | None:
         """Return an object's bytes, or a range of them, or None if it is missing. See `Store.read`."""
-        return self._connected().read(name, first, size)
+        return self._get_connected_store().read(name, first, size)
 
     def list(self, prefix: str, after: str = "") -> list[ObjectInfo]:
         """List the objects under `prefix` whose names sort after `after`, in order of name."""
-        return self._connected().list(prefix, after)
+        return self._get_connected_store().list(prefix, after)
 
     def delete(self, name: str) -> None:
         """Delete an object, if it exists."""
-        self._connected().delete(name)
+        self._get_connected_store().delete(name)
 
     def now(self) -> float:
         """Return the time on the store's clock, in seconds since 1970."""
-        return self._connected().now()
+        return self._get_connected_store().now()
 
-    def _connected(self) -> Store:
+    def _get_connected_store(self) -> Store:
         if self._store is None and not self._is_fenced():
             self._store = self._connect()
         if self._store is None or self._is_fenced():
@@ -79,7 +79,7 @@ class ArchiveAccess:
         self.database_id, self._settings = database_id, settings
         self.is_fenced = False
 
-    def archive(self, marker_age_seconds: float = MARKER_SECONDS) -> Archive:
+    def archive(self, marker_age_seconds: float = MARKER_CACHE_SECONDS) -> Archive:
         """Return an archive for use by one thread at a time. Its first request checks the store's marker."""
         address = self._settings.cold
         connected = partial(connect, address, self._settings.system_id, marker_age_seconds)
@@ -92,14 +92,14 @@ class ArchiveAccess:
     def check_not_fenced(self) -> None:
         """Raise `Unreachable` if the access has been fenced."""
         if self.is_fenced:
-            raise _stopped()
+            raise _primary_stopped_error()
 
 
 class ArchiveWorker:
     """Runs one kind of blocking archive job for one database. It implements `UploadEnvironment`."""
 
     def __init__(self, access: ArchiveAccess, lane: Executor) -> None:
-        self._access, self._lane = access, lane
+        self._access, self._executor = access, lane
         self._jobs = 0
 
     def now(self) -> float:
@@ -126,14 +126,16 @@ class ArchiveWorker:
             try:
                 return job()
             except StoreFencedError:
-                raise _stopped() from None
+                raise _primary_stopped_error() from None
 
         self._access.check_not_fenced()
-        if self._jobs >= _MAX_JOBS:
-            raise Overloaded(f"{_MAX_JOBS:,} requests to cold storage are already waiting", _MAX_JOBS)
+        if self._jobs >= _MAX_WAITING_JOBS:
+            raise Overloaded(
+                f"{_MAX_WAITING_JOBS:,} requests to cold storage are already waiting", _MAX_WAITING_JOBS
+            )
         self._jobs += 1
         try:
-            return await asyncio.get_running_loop().run_in_executor(self._lane, checked)
+            return await asyncio.get_running_loop().run_in_executor(self._executor, checked)
         finally:
             self._jobs -= 1
 
@@ -147,5 +149,5 @@ def describe_problem(error: Error) -> str:
     return error.summary
 
 
-def _stopped() -> Unreachable:
+def _primary_stopped_error() -> Unreachable:
     return Unreachable("cannot use cold storage", "the primary stopped before it could send the request")

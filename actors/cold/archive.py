@@ -133,7 +133,7 @@ class Archive:
         Raises `BookmarkError` unless the archived log leads to the source's entry, because a snapshot that is
         ahead of the log would leave a gap before it.
         """
-        newest = next(self._manifests((), {}), None)
+        newest = next(self._read_manifests((), {}), None)
         self.plan(source.state.bookmark, corrupt)
         return write_snapshot(self.store, source, newest, snapshot_upload, corrupt)
 
@@ -142,16 +142,20 @@ class Archive:
     def snapshots(self) -> list[tuple[SnapshotName, ObjectInfo]]:
         """List the database's snapshots, oldest first. Objects with invalid names are skipped."""
         objects = self.store.list(names.snapshot_folder(self.database_id))
-        return [(name, one) for one in objects if (name := _parsed_snapshot(one.name))]
+        return [(name, one) for one in objects if (name := _try_parse_snapshot_name(one.name))]
 
-    def segments(self, since: Bookmark | None = None) -> list[tuple[SegmentName, ObjectInfo]]:
+    def list_segments(self, since: Bookmark | None = None) -> list[tuple[SegmentName, ObjectInfo]]:
         """List the log segments that end at or after the entry `since`.
 
         Objects with invalid names are skipped.
         """
         folder = names.log_folder(self.database_id)
         after = f"{folder}/{names.entry_prefix(since)}" if since else ""
-        return [(name, one) for one in self.store.list(folder, after) if (name := _parsed_segment(one.name))]
+        return [
+            (name, one)
+            for one in self.store.list(folder, after)
+            if (name := _try_parse_segment_name(one.name))
+        ]
 
     def inspect(self) -> ArchiveState | None:
         """Find out how far the archive can restore the database. Return None if it has no snapshot yet.
@@ -169,7 +173,7 @@ class Archive:
                 # gap.
                 return self._inspect_once(corrupt) if archive_state and archive_state.gap else archive_state
             except Corrupt as error:
-                if error.where in corrupt or _parsed_segment(error.where) is None:
+                if error.where in corrupt or _try_parse_segment_name(error.where) is None:
                     raise
                 corrupt[error.where] = error.summary
 
@@ -182,8 +186,8 @@ class Archive:
         if goal.history != origin(self.database_id).history:
             raise BookmarkError(str(goal), "belongs to another database", "Use a bookmark of this database.")
         problems: dict[str, str] = {}
-        for manifest in self._manifests(without, problems, goal):
-            if chain := self.chain_to(manifest.state.bookmark, goal, without):
+        for manifest in self._read_manifests(without, problems, goal):
+            if chain := self.find_segment_chain(manifest.state.bookmark, goal, without):
                 return RestorePlan(goal, manifest, chain)
         if problems or without:
             reason = "too few objects are intact to restore the database to this bookmark"
@@ -209,18 +213,18 @@ class Archive:
         return None
 
     def _inspect_once(self, corrupt: dict[str, str]) -> ArchiveState | None:
-        archive_state = self._furthest_state(corrupt)
+        archive_state = self._find_furthest_state(corrupt)
         if archive_state and archive_state.chain.ranges:
             self.reader.verify(archive_state.chain.ranges[-1].segment)
         return archive_state
 
-    def _furthest_state(self, corrupt: dict[str, str]) -> ArchiveState | None:
+    def _find_furthest_state(self, corrupt: dict[str, str]) -> ArchiveState | None:
         """Return the archive's state from the snapshot whose log extends furthest, normally the newest snapshot."""
         best: ArchiveState | None = None
         problems = dict(corrupt)
         end_key = (0, 0, False)
-        for manifest in self._manifests(corrupt, problems):
-            listed = self.segments(manifest.state.bookmark)
+        for manifest in self._read_manifests(corrupt, problems):
+            listed = self.list_segments(manifest.state.bookmark)
             segments = ChainFinder(
                 [one for one, _ in listed if str(one) not in corrupt], self.reader.read_index
             )
@@ -228,7 +232,7 @@ class Archive:
             problems.update({str(name): text for name, text in segments.corrupt.items()})
             end_key = max([end_key, *(one.end_key for one, _ in listed)])
             if best is None or chain.end_key > best.chain.end_key:
-                best = self._state_of(manifest, chain, {str(name): one.size for name, one in listed})
+                best = self._build_state(manifest, chain, {str(name): one.size for name, one in listed})
             if best.chain.end_key >= end_key:
                 return msgspec.structs.replace(best, problems=tuple(problems.values()))
         if best is None:
@@ -237,7 +241,7 @@ class Archive:
                 raise Corrupt("cold storage", names.folder(self.database_id), reason)
             return None
         problem = f"the log in cold storage has a gap after {best.chain.end}"
-        after_gap = [name for name, _ in self.segments() if name.end_key > best.chain.end_key]
+        after_gap = [name for name, _ in self.list_segments() if name.end_key > best.chain.end_key]
         return msgspec.structs.replace(
             best,
             problems=(*problems.values(), problem),
@@ -247,9 +251,11 @@ class Archive:
     def _format_problems(self, problems: dict[str, str]) -> str:
         """List corrupt objects for another `Corrupt` error, with names relative to the database's folder."""
         folder = f"{names.folder(self.database_id)}/"
-        return "; ".join(without_prefix(problem).removeprefix(folder) for problem in problems.values())
+        return "; ".join(
+            strip_corruption_prefix(problem).removeprefix(folder) for problem in problems.values()
+        )
 
-    def _state_of(self, manifest: Manifest, chain: SegmentChain, sizes: dict[str, int]) -> ArchiveState:
+    def _build_state(self, manifest: Manifest, chain: SegmentChain, sizes: dict[str, int]) -> ArchiveState:
         last = self.last_complete_chunk(chain.ranges)
         state = manifest.state
         newest = (
@@ -258,7 +264,7 @@ class Archive:
         size = sum(sizes[str(segment_range.segment)] for segment_range in chain.ranges)
         return ArchiveState(newest, manifest, chain, size + manifest.tail_bytes)
 
-    def _manifests(
+    def _read_manifests(
         self, excluded: Collection[str], problems: dict[str, str], until: Bookmark | None = None
     ) -> Iterator[Manifest]:
         """Yield the readable manifests up to the entry `until` that need no `excluded` object, newest first."""
@@ -273,31 +279,31 @@ class Archive:
             if manifest.objects.isdisjoint(excluded):
                 yield manifest
 
-    def chain_to(
+    def find_segment_chain(
         self, start: Bookmark, goal: Bookmark, excluded: Collection[str] = ()
     ) -> SegmentChain | None:
         """Return a chain from the complete entry `start` to `goal` that avoids `excluded` segments, or None."""
-        listed = [name for name, _ in self.segments(start) if str(name) not in excluded]
-        chain = ChainFinder(listed, self.reader.read_index).chain_to(start, goal)
+        listed = [name for name, _ in self.list_segments(start) if str(name) not in excluded]
+        chain = ChainFinder(listed, self.reader.read_index).find_chain_to(start, goal)
         if chain is None or not chain.ranges:
             return chain if start == goal else None
         last = self.last_complete_chunk(chain.ranges[-1:])
         return chain if last and last.position == goal else None
 
 
-def without_prefix(summary: str) -> str:
+def strip_corruption_prefix(summary: str) -> str:
     """Shorten the summary of a `Corrupt` error in cold storage to "object: reason", to quote it in another."""
     return re.sub(r"^corrupt data in cold storage \((.*?)\): ", r"\1: ", summary)
 
 
-def _parsed_segment(name: str) -> SegmentName | None:
+def _try_parse_segment_name(name: str) -> SegmentName | None:
     try:
         return SegmentName.parse(name)
     except Corrupt:
         return None
 
 
-def _parsed_snapshot(name: str) -> SnapshotName | None:
+def _try_parse_snapshot_name(name: str) -> SnapshotName | None:
     try:
         return SnapshotName.parse(name)
     except Corrupt:

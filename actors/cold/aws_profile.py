@@ -12,7 +12,10 @@ from typing import Any, Final
 
 from raylite.policies.errors import ParameterError
 
-_FILES: Final = {"AWS_CONFIG_FILE": "~/.aws/config", "AWS_SHARED_CREDENTIALS_FILE": "~/.aws/credentials"}
+_AWS_CONFIG_FILES: Final = {
+    "AWS_CONFIG_FILE": "~/.aws/config",
+    "AWS_SHARED_CREDENTIALS_FILE": "~/.aws/credentials",
+}
 _PROFILE_VARIABLES: Final = ("AWS_PROFILE", "AWS_DEFAULT_PROFILE")
 _REGION_VARIABLES: Final = ("AWS_REGION", "AWS_DEFAULT_REGION")
 ENDPOINT_VARIABLES: Final = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
@@ -26,28 +29,32 @@ def store_options() -> dict[str, Any]:
     Raises:
         ParameterError: The chosen profile does not exist, or its file is malformed.
     """
-    files = [os.path.expanduser(os.environ.get(variable, path)) for variable, path in _FILES.items()]
-    if not _is_set(*_PROFILE_VARIABLES) and not any(map(os.path.isfile, files)):
+    files = [
+        os.path.expanduser(os.environ.get(variable, path)) for variable, path in _AWS_CONFIG_FILES.items()
+    ]
+    if not _is_any_variable_set(*_PROFILE_VARIABLES) and not any(map(os.path.isfile, files)):
         return {}
     session = importlib.import_module("botocore.session").get_session()  # the import takes 0.2 s
     try:
         profile = session.get_scoped_config()
-        endpoint = None if _is_set(*ENDPOINT_VARIABLES) else _endpoint(session, profile)
+        endpoint = (
+            None if _is_any_variable_set(*ENDPOINT_VARIABLES) else _resolve_s3_endpoint(session, profile)
+        )
     except (importlib.import_module("botocore.exceptions").BotoCoreError, ValueError) as error:
         raise ParameterError(
             f"the AWS profile cannot be read: {error}", "Check AWS_PROFILE and the files in ~/.aws."
         ) from error
     options: dict[str, Any] = {}
-    if profile.get("region") and not _is_set(*_REGION_VARIABLES):
+    if profile.get("region") and not _is_any_variable_set(*_REGION_VARIABLES):
         options["region"] = profile["region"]
     if endpoint:
         options["endpoint"] = endpoint
-    if profile and not _is_set("AWS_ACCESS_KEY_ID", "AWS_SKIP_SIGNATURE"):
-        options["credential_provider"] = lambda: _credentials(session)
+    if profile and not _is_any_variable_set("AWS_ACCESS_KEY_ID", "AWS_SKIP_SIGNATURE"):
+        options["credential_provider"] = lambda: _fetch_credentials(session)
     return options
 
 
-def _endpoint(session: Any, profile: dict[str, Any]) -> str | None:
+def _resolve_s3_endpoint(session: Any, profile: dict[str, Any]) -> str | None:
     """Return the endpoint that the profile configures for S3, or None if botocore would use Amazon's."""
     if not profile.keys() & {"endpoint_url", "services"}:
         return None  # a client takes time and memory to create
@@ -62,11 +69,11 @@ def _endpoint(session: Any, profile: dict[str, Any]) -> str | None:
     return None if endpoint == resolve(ignore_configured_endpoint_urls=True) else endpoint
 
 
-def _is_set(*variables: str) -> bool:
+def _is_any_variable_set(*variables: str) -> bool:
     return any(os.environ.get(variable) for variable in variables)
 
 
-def _credentials(session: Any) -> dict[str, Any]:
+def _fetch_credentials(session: Any) -> dict[str, Any]:
     """Fetch the profile's credentials. obstore calls this during a request, so the request's deadline applies."""
     credentials = session.get_credentials()
     if credentials is None:

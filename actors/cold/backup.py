@@ -11,10 +11,10 @@ import msgspec
 from raylite.actors.cold import marker, names
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.past import check_integrity
-from raylite.actors.cold.restore import map_ahead, restore
+from raylite.actors.cold.restore import map_with_read_ahead, restore
 from raylite.actors.cold.store import ObjectInfo, Store
-from raylite.actors.sqlite.engine import Extensions
-from raylite.actors.storage.files import RealFiles
+from raylite.actors.sqlite.engine import ExtensionFactories
+from raylite.actors.storage.files import RealFileSystem
 from raylite.policies.errors import Corrupt
 
 OnProgress = Callable[[int, int], None]
@@ -37,11 +37,11 @@ def copy_store(source: Store, target: Store, on_progress: OnProgress) -> int:
     missing = [[one for one in group if one.name not in existing] for group in (others, manifests)]
     size, copied_bytes = sum(one.size for group in missing for one in group), 0
     for group in missing:
-        for copied in map_ahead(partial(_copy_object, source, target), group):
+        for copied in map_with_read_ahead(partial(_copy_object, source, target), group):
             copied_bytes += copied
             on_progress(copied_bytes, size)
     for one in (
-        *source.list(marker.SUCCESSORS),
+        *source.list(marker.SUCCESSORS_FOLDER),
         ObjectInfo(marker.NAME, 0, 0.0),
     ):  # the first marker comes last, because a store without it has no owner
         _copy_object(source, target, one)
@@ -65,7 +65,9 @@ class VerifiedBackup(msgspec.Struct, frozen=True):
     problems: tuple[str, ...] = ()
 
 
-def verify_backup(store: Store, database_id: str, folder: Path, extensions: Extensions) -> VerifiedBackup:
+def verify_backup(
+    store: Store, database_id: str, folder: Path, extensions: ExtensionFactories
+) -> VerifiedBackup:
     """Restore a database's newest state into `folder` and run SQLite's integrity check.
 
     Raises the store's errors.
@@ -76,7 +78,7 @@ def verify_backup(store: Store, database_id: str, folder: Path, extensions: Exte
         if archive_state is None:
             return VerifiedBackup(database_id, problems=("no snapshot of this database was found",))
         archive_state.check_no_gap()
-        restore(archive, archive_state.newest.bookmark, RealFiles(), path)
+        restore(archive, archive_state.newest.bookmark, RealFileSystem(), path)
         problems = check_integrity(path, extensions)
         size = path.stat().st_size
     except Corrupt as error:

@@ -13,8 +13,8 @@ from raylite.actors.cold.restore import restore
 from raylite.actors.cold.segment_reader import SegmentReader
 from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.actors.platform.machine import boottime
-from raylite.actors.storage.files import RealFiles
-from raylite.actors.storage.generation import FileReplay, Generation
+from raylite.actors.storage.files import RealFileSystem
+from raylite.actors.storage.generation import DatabaseFileReplay, DatabaseGeneration
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import BookmarkError, Corrupt, Unreachable
 from raylite.policies.limits import COLD_CAUGHT_UP_SECONDS
@@ -30,7 +30,7 @@ def open_archive(address: str, system_id: str, database_id: str) -> Archive:
     return Archive(store, database_id)
 
 
-def catch_up_to(archive: Archive, generation: Generation, goal: Bookmark) -> Generation:
+def catch_up_to(archive: Archive, generation: DatabaseGeneration, goal: Bookmark) -> DatabaseGeneration:
     """Bring a database file to exactly `goal` from cold storage, and return its generation.
 
     Raise `Unreachable` if the archive does not have that entry.
@@ -41,7 +41,9 @@ def catch_up_to(archive: Archive, generation: Generation, goal: Bookmark) -> Gen
         raise Unreachable(f"cold storage {archive.store.address}", error.summary) from error
 
 
-def catch_up(archive: Archive, generation: Generation, until: Bookmark | None = None) -> Generation:
+def catch_up(
+    archive: Archive, generation: DatabaseGeneration, until: Bookmark | None = None
+) -> DatabaseGeneration:
     """Return a generation at or near the newest archived entry, or `generation` if it is up to date. Blocks.
 
     The log is applied to the existing file if it continues from there. Otherwise the whole file is restored.
@@ -65,8 +67,8 @@ def catch_up(archive: Archive, generation: Generation, until: Bookmark | None = 
             return generation
 
 
-def _apply_or_restore(archive: Archive, generation: Generation, goal: Bookmark) -> Generation:
-    chain = archive.chain_to(generation.applied, goal)
+def _apply_or_restore(archive: Archive, generation: DatabaseGeneration, goal: Bookmark) -> DatabaseGeneration:
+    chain = archive.find_segment_chain(generation.applied, goal)
     if chain is not None:
         try:
             return _apply_log(archive, generation, goal, chain)
@@ -77,18 +79,22 @@ def _apply_or_restore(archive: Archive, generation: Generation, goal: Bookmark) 
     )
 
 
-def _apply_log(archive: Archive, generation: Generation, goal: Bookmark, chain: SegmentChain) -> Generation:
+def _apply_log(
+    archive: Archive, generation: DatabaseGeneration, goal: Bookmark, chain: SegmentChain
+) -> DatabaseGeneration:
     reader = SegmentReader(archive.store)
-    with FileReplay(generation, goal) as replay:
+    with DatabaseFileReplay(generation, goal) as replay:
         for segment_range in chain.ranges:
             for encoded in reader.log_chunks(segment_range.segment, segment_range.after, segment_range.last):
                 replay.write(encoded)
     return generation
 
 
-def _restore(archive: Archive, generation: Generation, goal: Bookmark, reason: str) -> Generation:
-    fresh = Generation.create_empty(generation.directory, archive.database_id, reason)
-    fresh.set_goal(goal)
-    state = restore(archive, goal, RealFiles(), fresh.database)
-    fresh.set_applied(goal, IdempotencyKeys.decode(state.keys, goal.sequence))
+def _restore(
+    archive: Archive, generation: DatabaseGeneration, goal: Bookmark, reason: str
+) -> DatabaseGeneration:
+    fresh = DatabaseGeneration.create_empty(generation.directory, archive.database_id, reason)
+    fresh.set_goal_position(goal)
+    state = restore(archive, goal, RealFileSystem(), fresh.database)
+    fresh.set_applied_position(goal, IdempotencyKeys.decode(state.keys, goal.sequence))
     return fresh

@@ -61,14 +61,14 @@ class ChainFinder:
         self.corrupt: dict[SegmentName, str] = {}
         self._positions: dict[SegmentName, frozenset[bytes]] = {}
         self._names = sorted(names, key=lambda one: (one.after.epoch, one.after.sequence, one.end_key))
-        self._starts = [(one.after.epoch, one.after.sequence) for one in self._names]
-        self._farthest = list(accumulate((one.end_key[:2] for one in self._names), max))
+        self._start_positions = [(one.after.epoch, one.after.sequence) for one in self._names]
+        self._running_max_ends = list(accumulate((one.end_key[:2] for one in self._names), max))
 
     def longest_chain(self, start: Bookmark) -> SegmentChain:
         """Return the chain from the complete entry `start` that extends furthest."""
         return self._search(start, None)[0]
 
-    def chain_to(self, start: Bookmark, goal: Bookmark) -> SegmentChain | None:
+    def find_chain_to(self, start: Bookmark, goal: Bookmark) -> SegmentChain | None:
         """Return a chain from `start` that ends at the complete entry `goal`, or None if there is none."""
         if start.digest == goal.digest:
             return SegmentChain(start, (), (goal.epoch, goal.sequence, True))
@@ -91,11 +91,11 @@ class ChainFinder:
                     continue
                 range_to[segment_range.last.digest] = segment_range
                 if goal is not None and segment_range.last.digest == goal.digest:
-                    return _trace_back(start, segment_range.last, range_to, end), True
+                    return _build_chain_backwards(start, segment_range.last, range_to, end), True
                 stack.append(segment_range.last)
                 if end >= end_key:
                     best, end_key = segment_range.last, end
-        return _trace_back(start, best, range_to, end_key), False
+        return _build_chain_backwards(start, best, range_to, end_key), False
 
     def _ranges_from(
         self, position: Bookmark, goal: Bookmark | None
@@ -104,10 +104,10 @@ class ChainFinder:
         limit = (goal.epoch, goal.sequence, True) if goal else None
         ranges: list[tuple[SegmentRange, PositionKey]] = []
         for name in self._segments_covering(position):
-            if name.last.digest == position.digest or not self._contains(name, position):
+            if name.last.digest == position.digest or not self._segment_contains(name, position):
                 continue
             stops = [(name.last, name.end_key), *self._branch_points(name, position)]
-            if goal and limit and name.end_key >= limit and self._contains(name, goal):
+            if goal and limit and name.end_key >= limit and self._segment_contains(name, goal):
                 stops.append((goal, limit))
             ranges += [
                 (SegmentRange(name, position, one), end) for one, end in stops if not limit or end <= limit
@@ -117,27 +117,27 @@ class ChainFinder:
     def _segments_covering(self, position: Bookmark) -> Iterable[SegmentName]:
         """Yield the segments that start at or before `position` and end at or after it: two, unless some overlap."""
         here = (position.epoch, position.sequence)
-        at = bisect_right(self._starts, here) - 1
-        while at >= 0 and self._farthest[at] >= here:
+        at = bisect_right(self._start_positions, here) - 1
+        while at >= 0 and self._running_max_ends[at] >= here:
             if self._names[at].end_key[:2] >= here:
                 yield self._names[at]
             at -= 1
 
     def _branch_points(self, name: SegmentName, position: Bookmark) -> Iterable[tuple[Bookmark, PositionKey]]:
         """Yield the positions after `position`, inside the segment `name`, at which other segments start."""
-        first = bisect_left(self._starts, (position.epoch, position.sequence))
-        end = bisect_right(self._starts, name.end_key[:2])
+        first = bisect_left(self._start_positions, (position.epoch, position.sequence))
+        end = bisect_right(self._start_positions, name.end_key[:2])
         starts = {one.after.digest: one.after for one in self._names[first:end]}
         for digest in (position.digest, name.after.digest, name.last.digest):
             starts.pop(digest, None)
-        if not starts or not self._contains(name, position, needs_index=True):
+        if not starts or not self._segment_contains(name, position, needs_index=True):
             return
         index = self._read_index(name)
         for indexed in index.log_chunks[index.count_up_to(position) :]:
             if indexed.position.digest in starts:
                 yield indexed.position, (indexed.position.epoch, indexed.position.sequence, indexed.last)
 
-    def _contains(self, name: SegmentName, position: Bookmark, *, needs_index: bool = False) -> bool:
+    def _segment_contains(self, name: SegmentName, position: Bookmark, *, needs_index: bool = False) -> bool:
         if not needs_index and position.digest in (name.after.digest, name.last.digest):
             return True
         try:
@@ -153,7 +153,7 @@ class ChainFinder:
             return False
 
 
-def _trace_back(
+def _build_chain_backwards(
     start: Bookmark, end: Bookmark, range_to: dict[bytes, SegmentRange | None], end_key: PositionKey
 ) -> SegmentChain:
     ranges: list[SegmentRange] = []

@@ -21,7 +21,7 @@ T = TypeVar("T")
 VERSION: Final = 1
 CHECKSUM_BYTES: Final = 16
 _HEADER: Final = struct.Struct(">4sBxxxI")
-ENVELOPE_BYTES: Final = _HEADER.size + CHECKSUM_BYTES
+ENVELOPE_HEADER_BYTES: Final = _HEADER.size + CHECKSUM_BYTES
 _ZSTD_LEVEL: Final = 3
 
 
@@ -39,17 +39,17 @@ def encode_envelope(magic: bytes, body: msgspec.Struct, version: int = VERSION) 
 
 def envelope_size(magic: bytes, head: bytes, where: str) -> int:
     """Return the size of the envelope that starts with `head`. Raise `Corrupt` if the header is invalid."""
-    if len(head) < ENVELOPE_BYTES:
+    if len(head) < ENVELOPE_HEADER_BYTES:
         raise Corrupt("cold storage", where, f"the object's header is truncated ({len(head)} bytes)")
     actual_magic, _, length = _HEADER.unpack_from(head)
     if actual_magic != magic:
         raise Corrupt(
             "cold storage", where, f"the object starts with the wrong magic number (0x{actual_magic.hex()})"
         )
-    return ENVELOPE_BYTES + int(length)
+    return ENVELOPE_HEADER_BYTES + int(length)
 
 
-def version_of(data: bytes) -> int:
+def envelope_version(data: bytes) -> int:
     """Return the version of an envelope whose checksum has been verified."""
     return int(_HEADER.unpack_from(data)[1])
 
@@ -63,10 +63,13 @@ def decode_envelope(
     `max_version`.
     """
     size = envelope_size(magic, data, where)
-    body = data[ENVELOPE_BYTES:size]
-    if len(data) < size or checksum(data[: _HEADER.size] + body) != data[_HEADER.size : ENVELOPE_BYTES]:
+    body = data[ENVELOPE_HEADER_BYTES:size]
+    if (
+        len(data) < size
+        or checksum(data[: _HEADER.size] + body) != data[_HEADER.size : ENVELOPE_HEADER_BYTES]
+    ):
         raise Corrupt("cold storage", where, "header checksum mismatch")
-    check_stored(f"cold storage object {where}", version_of(data), max_version)
+    check_stored(f"cold storage object {where}", envelope_version(data), max_version)
     try:
         return msgspec.msgpack.decode(body, type=kind), size
     except (ValueError, RecursionError) as error:

@@ -8,21 +8,21 @@ from typing import Final
 
 from raylite.actors.cold import marker
 from raylite.actors.cold.folder_store import open_store
-from raylite.actors.cold.object_store import TimedStore
+from raylite.actors.cold.object_store import DeadlineStore
 from raylite.actors.cold.store import Store
 from raylite.actors.platform.machine import boottime
 from raylite.policies.errors import Error
 
-MARKER_SECONDS: Final = 5.0
+MARKER_CACHE_SECONDS: Final = 5.0
 """How long a check of the store's owner marker is cached, so that databases that start together share one."""
-_MAX_STORES: Final = 16
+_MAX_CACHED_STORES: Final = 16
 """The maximum number of stores in the cache. A process normally uses only one."""
 
 _lock: Final = threading.Lock()
 _checked_stores: Final[dict[tuple[str, str], tuple[Store, float]]] = {}
 
 
-def connect(address: str, system_id: str, max_age_seconds: float = MARKER_SECONDS) -> Store:
+def connect(address: str, system_id: str, max_age_seconds: float = MARKER_CACHE_SECONDS) -> Store:
     """Return the process's shared store, after checking that it belongs to this system. Blocks.
 
     A successful check that is younger than `max_age_seconds` is reused.
@@ -43,9 +43,9 @@ def connect(address: str, system_id: str, max_age_seconds: float = MARKER_SECOND
 
 def _check_marker(key: tuple[str, str], store: Store, now: float) -> Store:
     marker.upgrade(store, key[1])
-    if isinstance(store, TimedStore):  # simulated processes share this module, but must not share a check
+    if isinstance(store, DeadlineStore):  # simulated processes share this module, but must not share a check
         with _lock:
             _checked_stores[key] = store, now
-            if len(_checked_stores) > _MAX_STORES:
+            if len(_checked_stores) > _MAX_CACHED_STORES:
                 del _checked_stores[next(iter(_checked_stores))]
     return store

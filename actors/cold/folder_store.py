@@ -21,10 +21,15 @@ from typing import Final, TypeVar
 from obstore.store import LocalStore
 
 from raylite.actors.cold import marker
-from raylite.actors.cold.object_store import OPENERS, ObjectStore, TimedStore, translate_error
+from raylite.actors.cold.object_store import (
+    STORE_OPENERS_BY_SCHEME,
+    DeadlineStore,
+    ObjectStore,
+    translate_error,
+)
 from raylite.actors.cold.store import ObjectInfo, Store
 from raylite.actors.platform import machine
-from raylite.actors.platform.machine import token_hex, wall
+from raylite.actors.platform.machine import token_hex, wall_seconds
 from raylite.policies.errors import ParameterError, Unreachable
 from raylite.policies.limits import COLD_CALL_SECONDS, COLD_LEFTOVER_SECONDS
 
@@ -33,13 +38,13 @@ T = TypeVar("T")
 TEMPORARY: Final = "tmp"
 _MAX_DURABLE_FOLDERS: Final = 4096
 """Limit on the folders that are remembered as fsynced. Forgetting one costs another fsync."""
-_MARKER_BYTES: Final = 4096
+_MAX_MARKER_BYTES: Final = 4096
 """An upper bound on the size of a marker object."""
-_PAGE_OBJECTS: Final = 1000
+_OBJECTS_PER_LIST_PAGE: Final = 1000
 """The number of objects that a listing must return within one deadline."""
 
 
-class FolderSyncs:
+class FsyncCalls:
     """The fsync calls of a folder store, which a test can replace to count or fail them.
 
     They raise OSError.
@@ -54,7 +59,7 @@ class FolderSyncs:
         _fsync(path, os.O_RDONLY | os.O_DIRECTORY)
 
 
-class FolderStore(TimedStore):
+class FolderStore(DeadlineStore):
     """A `Store` in a local folder, which is created if necessary.
 
     If the fsync of a folder fails, the new object is removed again, so that nothing depends on an object that
@@ -64,7 +69,7 @@ class FolderStore(TimedStore):
     """
 
     def __init__(
-        self, path: Path, seconds: float = COLD_CALL_SECONDS, syncs: FolderSyncs | None = None
+        self, path: Path, seconds: float = COLD_CALL_SECONDS, syncs: FsyncCalls | None = None
     ) -> None:
         try:
             path.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -72,10 +77,10 @@ class FolderStore(TimedStore):
             raise translate_error(str(path), error) from error
         super().__init__(str(path), seconds)
         self._path = path
-        self._syncs = syncs or FolderSyncs()
+        self._fsync_calls = syncs or FsyncCalls()
         self._lock = threading.Lock()
         self._durable_folders: set[Path] = set()
-        self._marker, self._marker_path = b"", str(path / marker.NAME)
+        self._marker_content, self._marker_path = b"", str(path / marker.NAME)
         self._run(self._remove_stale_temporaries)
 
     def put(self, name: str, data: bytes) -> None:
@@ -87,7 +92,7 @@ class FolderStore(TimedStore):
 
         Its bytes and the parent folders were fsynced before the object got its name.
         """
-        self._run(lambda: self._syncs.folder((self._path / name).parent))
+        self._run(lambda: self._fsync_calls.folder((self._path / name).parent))
 
     def read(self, name: str, first: int = 0, size: int | None = None) -> bytes | None:
         """Return an object's bytes, or a range of them, or None if it is missing. See `Store.read`."""
@@ -107,10 +112,10 @@ class FolderStore(TimedStore):
 
     def list(self, prefix: str, after: str = "") -> list[ObjectInfo]:
         """List the objects under `prefix` whose names sort after `after`, in order of name."""
-        objects, found = self._objects(prefix.strip("/"), after), list[ObjectInfo]()
+        objects, found = self._scan_objects(prefix.strip("/"), after), list[ObjectInfo]()
         while True:
-            found += (page := self._run(lambda: [*islice(objects, _PAGE_OBJECTS)]))
-            if len(page) < _PAGE_OBJECTS:
+            found += (page := self._run(lambda: [*islice(objects, _OBJECTS_PER_LIST_PAGE)]))
+            if len(page) < _OBJECTS_PER_LIST_PAGE:
                 return sorted(found)
 
     def delete(self, name: str) -> None:
@@ -123,7 +128,7 @@ class FolderStore(TimedStore):
             raise ValueError(f"{name!r} is not a valid object name")
         return self._path / name
 
-    def _objects(self, folder: str, after: str) -> Iterator[ObjectInfo]:
+    def _scan_objects(self, folder: str, after: str) -> Iterator[ObjectInfo]:
         """Yield the objects in a folder and below. An object that is deleted meanwhile may be left out."""
         try:
             log_chunks = os.scandir(self._file(folder))
@@ -133,7 +138,7 @@ class FolderStore(TimedStore):
             for entry in log_chunks:
                 name = f"{folder}/{entry.name}" if folder else entry.name
                 if entry.is_dir():
-                    yield from self._objects(name, after)
+                    yield from self._scan_objects(name, after)
                 elif name > after:
                     with contextlib.suppress(FileNotFoundError):
                         status = entry.stat()
@@ -153,7 +158,7 @@ class FolderStore(TimedStore):
             found = _read_marker(self._marker_path)
         except (FileNotFoundError, NotADirectoryError):
             found = b""
-        if self._marker not in (b"", found):
+        if self._marker_content not in (b"", found):
             reason = (
                 "the marker file that identifies this storage is missing or has changed, "
                 "so the directory was replaced or its disk is not mounted"
@@ -163,7 +168,7 @@ class FolderStore(TimedStore):
                 reason,
                 "Mount the disk or put the original directory back, then try again.",
             )
-        self._marker = found
+        self._marker_content = found
 
     def _put(self, name: str, data: bytes) -> None:
         target, temporary = self._file(name), self._path / TEMPORARY / token_hex(8)
@@ -172,12 +177,12 @@ class FolderStore(TimedStore):
             with temporary.open("xb") as file:
                 undo.callback(_unlink_quietly, temporary)
                 file.write(data)
-            self._syncs.file(temporary)
+            self._fsync_calls.file(temporary)
             self._make_folder(target.parent)
             with contextlib.suppress(FileExistsError):
-                _link(temporary, target)
+                _create_hard_link(temporary, target)
                 undo.callback(_unlink_quietly, target)
-            self._syncs.folder(target.parent)
+            self._fsync_calls.folder(target.parent)
             undo.pop_all()
         _unlink_quietly(temporary)
 
@@ -187,7 +192,7 @@ class FolderStore(TimedStore):
             return
         self._make_folder(folder.parent)
         folder.mkdir(exist_ok=True)
-        self._syncs.folder(folder.parent)
+        self._fsync_calls.folder(folder.parent)
         with self._lock:
             if len(self._durable_folders) >= _MAX_DURABLE_FOLDERS:
                 self._durable_folders.clear()
@@ -200,11 +205,11 @@ class FolderStore(TimedStore):
             return
         for path in folder.iterdir():
             with contextlib.suppress(FileNotFoundError):
-                if path.stat().st_mtime < wall() - COLD_LEFTOVER_SECONDS:
+                if path.stat().st_mtime < wall_seconds() - COLD_LEFTOVER_SECONDS:
                     path.unlink()
 
 
-def _link(file: Path, name: Path) -> None:
+def _create_hard_link(file: Path, name: Path) -> None:
     """Give a file a second name. Raise `FileExistsError` if the name is taken."""
     try:
         os.link(file, name)
@@ -217,7 +222,7 @@ def _read_marker(path: str) -> bytes:
     """Read the marker in three system calls. This happens before and after every request."""
     descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
-        return os.read(descriptor, _MARKER_BYTES)
+        return os.read(descriptor, _MAX_MARKER_BYTES)
     finally:
         os.close(descriptor)
 
@@ -237,10 +242,10 @@ def open_store(address: str, seconds: float = COLD_CALL_SECONDS) -> Store:
     created.
     """
     scheme, separator, _ = address.partition("://")
-    if separator and scheme in OPENERS:
-        return OPENERS[scheme](address, seconds)
+    if separator and scheme in STORE_OPENERS_BY_SCHEME:
+        return STORE_OPENERS_BY_SCHEME[scheme](address, seconds)
     if separator or not Path(address).is_absolute():
-        schemes = ", ".join(f"{one}://" for one in OPENERS)
+        schemes = ", ".join(f"{one}://" for one in STORE_OPENERS_BY_SCHEME)
         raise ParameterError(
             f"{address!r} is not a valid location for cold storage",
             f"Use an absolute path or a URL ({schemes}).",
@@ -248,7 +253,7 @@ def open_store(address: str, seconds: float = COLD_CALL_SECONDS) -> Store:
     return FolderStore(Path(address), seconds)
 
 
-def open_existing(address: str, seconds: float = COLD_CALL_SECONDS) -> Store | None:
+def open_existing_store(address: str, seconds: float = COLD_CALL_SECONDS) -> Store | None:
     """Open a store only to read it, without creating or tidying its folder. Return None if there is no such folder."""
     if "://" in address:
         return open_store(address, seconds)

@@ -20,19 +20,19 @@ from raylite.actors.cold.manifest import LogTail, Manifest, SnapshotState, read_
 from raylite.actors.cold.store import fetch_object
 from raylite.policies.bookmark import Bookmark, extend, origin
 from raylite.policies.errors import BookmarkError, Corrupt, Unreachable
-from raylite.policies.limits import COLD_RUN_SECONDS
+from raylite.policies.limits import COLD_SNAPSHOT_TIMEOUT_SECONDS
 
 _PIN_MAGIC: Final = b"RLCP"
 
 
-class Pin(msgspec.Struct, frozen=True, array_like=True):
+class ForkPin(msgspec.Struct, frozen=True, array_like=True):
     """The content of a pin object, for operators only: the fork's id and the parent's bookmark."""
 
     fork_id: str
     parent: str
 
 
-def fork_base(fork_id: str, parent: Bookmark) -> Bookmark:
+def fork_start_position(fork_id: str, parent: Bookmark) -> Bookmark:
     """Return the position after which a fork's log starts: epoch 0, sequence 1, and a digest of the parent's bookmark.
 
     It differs from the origin, so that a file that was built from the empty database is never mistaken for
@@ -48,11 +48,11 @@ def fork(archive: Archive, fork_id: str, goal: Bookmark, clock: Callable[[], flo
     Nothing is copied, so the cost does not depend on the size of the database. The call is idempotent. Raises
     `BookmarkError` if the archive does not lead to `goal`, or no longer does once the pins are written.
     """
-    deadline = clock() + COLD_RUN_SECONDS
+    deadline = clock() + COLD_SNAPSHOT_TIMEOUT_SECONDS
     plan = archive.plan(goal)
     manifest = _fork_manifest(archive, plan, fork_id)
-    pin = encode_envelope(_PIN_MAGIC, Pin(fork_id, str(goal)))
-    for owner in sorted(manifest.owners):
+    pin = encode_envelope(_PIN_MAGIC, ForkPin(fork_id, str(goal)))
+    for owner in sorted(manifest.ancestor_ids):
         archive.store.put(names.pin_name(owner, fork_id), pin)
         # Without the pin, retention would delete objects that the fork needs.
         fetch_object(archive.store, names.pin_name(owner, fork_id))
@@ -60,7 +60,7 @@ def fork(archive: Archive, fork_id: str, goal: Bookmark, clock: Callable[[], flo
     if clock() > deadline:
         raise Unreachable(
             f"cold storage {archive.store.address}",
-            f"copying the database for a fork timed out after {COLD_RUN_SECONDS:g} s",
+            f"copying the database for a fork timed out after {COLD_SNAPSHOT_TIMEOUT_SECONDS:g} s",
         )
     return write_manifest(archive.store, manifest)
 
@@ -70,7 +70,7 @@ def _fork_manifest(archive: Archive, plan: RestorePlan, fork_id: str) -> Manifes
     last = archive.last_complete_chunk(ranges)
     time_us = last.time_us if last else parent.state.time_us
     tails, part = [*parent.tails], list[str]()
-    sizes = {str(name): one.size for name, one in archive.segments(plan.chain.start)} if ranges else {}
+    sizes = {str(name): one.size for name, one in archive.list_segments(plan.chain.start)} if ranges else {}
     after = plan.chain.start
     for segment_range in ranges:
         part.append(str(segment_range.segment))
@@ -81,7 +81,9 @@ def _fork_manifest(archive: Archive, plan: RestorePlan, fork_id: str) -> Manifes
                 LogTail(after, segment_range.last, tuple(part), sum(sizes.get(name, 0) for name in part))
             )
             after, part = segment_range.last, []
-    state = SnapshotState(fork_id, fork_base(fork_id, plan.goal), time_us, _database_pages(archive, plan))
+    state = SnapshotState(
+        fork_id, fork_start_position(fork_id, plan.goal), time_us, _database_pages(archive, plan)
+    )
     return Manifest(state, parent.chunks, tuple(tails), str(plan.goal))
 
 

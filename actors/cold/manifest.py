@@ -119,7 +119,7 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True):
         return names.union(*(one.segments for one in self.tails))
 
     @property
-    def owners(self) -> set[str]:
+    def ancestor_ids(self) -> set[str]:
         """The ids of the other databases whose objects the snapshot needs."""
         owners = {one.database_id for one in self.chunks}
         owners.update(SegmentName.parse(name).database_id for one in self.tails for name in one.segments)
@@ -157,7 +157,7 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True):
                 "cold storage", where, f"the snapshot's chunks do not add up to {state.database_pages} pages"
             )
         try:
-            _ = self.objects, self.owners  # both raise for an invalid object name
+            _ = self.objects, self.ancestor_ids  # both raise for an invalid object name
         except ParameterError as error:
             raise Corrupt(
                 "cold storage", where, f"the snapshot's metadata is invalid: {error.summary}"

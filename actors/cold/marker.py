@@ -17,17 +17,17 @@ from typing import Final
 
 import msgspec
 
-from raylite.actors.cold.codec import decode_object, encode_envelope, version_of
+from raylite.actors.cold.codec import decode_object, encode_envelope, envelope_version
 from raylite.actors.cold.store import Store
 from raylite.policies.errors import ForeignDirectory, NotAllowed, StorageFull, Unreachable
 from raylite.policies.versions import DATA_FORMAT
 
 NAME: Final = "system"
-SUCCESSORS: Final = "successors"
+SUCCESSORS_FOLDER: Final = "successors"
 _MAGIC: Final = b"RLCY"
 
 
-class Marker(msgspec.Struct, frozen=True, array_like=True):
+class OwnerMarker(msgspec.Struct, frozen=True, array_like=True):
     """Identifies a store's owner.
 
     `registry_id` is the id of the catalogue's database, or "" if it is unknown.
@@ -40,12 +40,12 @@ class Marker(msgspec.Struct, frozen=True, array_like=True):
 class _CurrentMarker(msgspec.Struct, frozen=True):
     """The current marker, the store's format version, and the object name for the next marker."""
 
-    marker: Marker
+    marker: OwnerMarker
     version: int
     next_name: str
 
 
-def claim(store: Store, marker: Marker) -> None:
+def claim(store: Store, marker: OwnerMarker) -> None:
     """Make this system the owner of a store that has none. A system does this once, when cold storage is enabled.
 
     Raises `ForeignDirectory` if another system owns the store, and the store's errors.
@@ -55,7 +55,7 @@ def claim(store: Store, marker: Marker) -> None:
     check(store, marker.system_id)
 
 
-def take_over(store: Store, marker: Marker, predecessor: str) -> None:
+def take_over(store: Store, marker: OwnerMarker, predecessor: str) -> None:
     """Transfer a store from `predecessor` to the system that was recovered from it. The call is idempotent.
 
     A system has at most one successor. Raises `ForeignDirectory` if a third system owns the store, and
@@ -85,7 +85,7 @@ def upgrade(store: Store, system_id: str) -> None:
         check(store, system_id)  # a recovered system may have taken that name first
 
 
-def owner(store: Store) -> Marker | None:
+def owner(store: Store) -> OwnerMarker | None:
     """Return the store's current marker, or None if the store has no owner.
 
     Raises `Corrupt` if the marker is corrupt, and `UnsupportedVersion` if the store has an unknown format.
@@ -94,23 +94,23 @@ def owner(store: Store) -> Marker | None:
     return None if current is None else current.marker
 
 
-def read(store: Store) -> Marker:
+def read(store: Store) -> OwnerMarker:
     """Return the store's current marker as `owner` does, but raise `Unreachable` if there is none."""
     return _require_current(store).marker
 
 
-def _encode(marker: Marker) -> bytes:
+def _encode(marker: OwnerMarker) -> bytes:
     return encode_envelope(_MAGIC, marker, DATA_FORMAT)
 
 
 def _read_current(store: Store) -> _CurrentMarker | None:
-    successors = store.list(SUCCESSORS)
+    successors = store.list(SUCCESSORS_FOLDER)
     name = successors[-1].name if successors else NAME
     data = store.read(name)
     if data is None:
         return None
-    marker = decode_object(_MAGIC, data, Marker, f"{store.address}/{name}", DATA_FORMAT)
-    return _CurrentMarker(marker, version_of(data), f"{SUCCESSORS}/{len(successors) + 1:08x}")
+    marker = decode_object(_MAGIC, data, OwnerMarker, f"{store.address}/{name}", DATA_FORMAT)
+    return _CurrentMarker(marker, envelope_version(data), f"{SUCCESSORS_FOLDER}/{len(successors) + 1:08x}")
 
 
 def _require_current(store: Store) -> _CurrentMarker:

@@ -18,16 +18,16 @@ PositionKey = tuple[int, int, bool]
 
 SNAPSHOT_CHUNK_DIGEST_BYTES: Final = 32
 DATABASES: Final = "databases"
-TIMES: Final = "times"
-_ID: Final = re.compile(r"[A-Za-z0-9_-]{1,128}")
-_UPLOAD_ID: Final = re.compile(r"[0-9a-f]{16}")
-_TIME: Final = re.compile(r"[0-9a-f]{16}")
-_SUFFIX_ENDS_ENTRY: Final = {"whole": True, "part": False}
+TIME_RECORDS_FOLDER: Final = "times"
+_DATABASE_ID_PATTERN: Final = re.compile(r"[A-Za-z0-9_-]{1,128}")
+_UPLOAD_ID_PATTERN: Final = re.compile(r"[0-9a-f]{16}")
+_TIMESTAMP_PATTERN: Final = re.compile(r"[0-9a-f]{16}")
+_ENDS_ENTRY_BY_SUFFIX: Final = {"whole": True, "part": False}
 
 
 def is_valid_database_id(text: str) -> bool:
     """Return whether `text` is a database id that is safe as one component of an object name."""
-    return _ID.fullmatch(text) is not None
+    return _DATABASE_ID_PATTERN.fullmatch(text) is not None
 
 
 def folder(database_id: str) -> str:
@@ -81,13 +81,13 @@ def fork_id_of_pin(pin: str) -> str:
     return pin.rpartition("/")[2]
 
 
-def time_name(seconds: float) -> str:
+def time_record_name(seconds: float) -> str:
     """Return the name of the empty object that records a time, in seconds since 1970."""
-    return f"{TIMES}/{int(seconds):016x}"
+    return f"{TIME_RECORDS_FOLDER}/{int(seconds):016x}"
 
 
-def parse_time_name(name: str) -> float:
-    """Return the time that `time_name` encoded in an object name. Raise `Corrupt` if the name is invalid."""
+def parse_time_record_name(name: str) -> float:
+    """Return the time that `time_record_name` encoded in an object name. Raise `Corrupt` if the name is invalid."""
     return float(_parse_time(name.rpartition("/")[2], name))
 
 
@@ -121,16 +121,16 @@ class SegmentName(msgspec.Struct, frozen=True):
     @classmethod
     def parse(cls, name: str) -> SegmentName:
         """Parse the object name of a log segment. Raise `Corrupt` if it is invalid."""
-        database_id, kind, rest = _split(name)
+        database_id, kind, rest = _split_object_name(name)
         parts = rest.split(".")
-        if kind != "log" or len(parts) != 4 or parts[3] not in _SUFFIX_ENDS_ENTRY:
+        if kind != "log" or len(parts) != 4 or parts[3] not in _ENDS_ENTRY_BY_SUFFIX:
             raise Corrupt("cold storage", name, "the object has an invalid name for a log segment")
         last, after = _parse_bookmark(parts[0], name), _parse_bookmark(parts[1], name)
         if (after.epoch, after.sequence) > (last.epoch, last.sequence) or after.digest == last.digest:
             raise Corrupt(
                 "cold storage", name, "the log segment's name gives an empty or reversed range of log entries"
             )
-        return cls(database_id, after, last, _parse_time(parts[2], name), _SUFFIX_ENDS_ENTRY[parts[3]])
+        return cls(database_id, after, last, _parse_time(parts[2], name), _ENDS_ENTRY_BY_SUFFIX[parts[3]])
 
 
 class SnapshotName(msgspec.Struct, frozen=True):
@@ -154,7 +154,7 @@ class SnapshotName(msgspec.Struct, frozen=True):
     @classmethod
     def parse(cls, name: str) -> SnapshotName:
         """Parse the object name of a manifest. Raise `Corrupt` if it is invalid."""
-        database_id, kind, rest = _split(name)
+        database_id, kind, rest = _split_object_name(name)
         parts = rest.split(".")
         if kind != "snapshots" or len(parts) != 2:
             raise Corrupt("cold storage", name, "the object has an invalid name for a snapshot")
@@ -169,7 +169,10 @@ class SnapshotChunkName(msgspec.Struct, frozen=True):
     digest: bytes
 
     def __post_init__(self) -> None:
-        if _UPLOAD_ID.fullmatch(self.upload_id) is None or len(self.digest) != SNAPSHOT_CHUNK_DIGEST_BYTES:
+        if (
+            _UPLOAD_ID_PATTERN.fullmatch(self.upload_id) is None
+            or len(self.digest) != SNAPSHOT_CHUNK_DIGEST_BYTES
+        ):
             raise ParameterError(
                 "cannot build an object name for a snapshot chunk from invalid parts "
                 f"(upload id {self.upload_id[:40]!r}, checksum of {len(self.digest)} bytes)"
@@ -179,7 +182,7 @@ class SnapshotChunkName(msgspec.Struct, frozen=True):
         return f"{snapshot_chunk_folder(self.database_id)}/{self.upload_id}/{self.digest.hex()}"
 
 
-def _split(name: str) -> tuple[str, str, str]:
+def _split_object_name(name: str) -> tuple[str, str, str]:
     parts = name.split("/")
     if len(parts) != 4 or parts[0] != DATABASES or not is_valid_database_id(parts[1]):
         raise Corrupt("cold storage", name, "the object has an invalid name for a snapshot or log segment")
@@ -194,6 +197,6 @@ def _parse_bookmark(text: str, name: str) -> Bookmark:
 
 
 def _parse_time(text: str, name: str) -> int:
-    if _TIME.fullmatch(text) is None:
+    if _TIMESTAMP_PATTERN.fullmatch(text) is None:
         raise Corrupt("cold storage", name, f"invalid timestamp {text[:40]!r} in the object name")
     return int(text, 16)

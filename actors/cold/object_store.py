@@ -48,21 +48,21 @@ T = TypeVar("T")
 
 _CLOCK_FOLDER: Final = "clock"
 _MAX_MESSAGE_CHARACTERS: Final = 300
-_RETRIES: Final = 3
-_PAGE_OBJECTS: Final = 1000
+_MAX_REQUEST_RETRIES: Final = 3
+_OBJECTS_PER_LIST_PAGE: Final = 1000
 _MAX_OFFSET: Final = 1 << 62
-_OS_ERROR: Final = re.compile(r"\(os error (\d+)\)")
-_PROVIDER_ERROR: Final = re.compile(r"<Code>(\w+)</Code>\s*<Message>([^<]*)</Message>")
-_NO_BUCKET: Final = re.compile(r"NoSuchBucket|ContainerNotFound|bucket does not exist")
+_OS_ERROR_PATTERN: Final = re.compile(r"\(os error (\d+)\)")
+_PROVIDER_ERROR_PATTERN: Final = re.compile(r"<Code>(\w+)</Code>\s*<Message>([^<]*)</Message>")
+_NO_BUCKET_PATTERN: Final = re.compile(r"NoSuchBucket|ContainerNotFound|bucket does not exist")
 _PRECONDITION_FAILED: Final = "412 Precondition Failed"
 _CONFLICT_BACKOFF: Final = Backoff(COLD_CONFLICT_SECONDS, COLD_CALL_SECONDS)
-_FULL_ERRNOS: Final = frozenset((errno.ENOSPC, errno.EDQUOT, errno.EFBIG))
+_DISK_FULL_ERRNOS: Final = frozenset((errno.ENOSPC, errno.EDQUOT, errno.EFBIG))
 _DENIED_ERRNOS: Final = frozenset((errno.EACCES, errno.EPERM, errno.EROFS))
-_REQUESTS: Final = DaemonExecutor(1024, "cold-storage")
+_REQUEST_EXECUTOR: Final = DaemonExecutor(1024, "cold-storage")
 """The threads that send requests. The callers' own pools keep their number far below this limit."""
 
 
-class TimedStore(Store):
+class DeadlineStore(Store):
     """The base class of stores whose calls run on pooled threads. `seconds` is the deadline of one call."""
 
     def __init__(self, address: str, seconds: float) -> None:
@@ -104,7 +104,7 @@ class TimedStore(Store):
             raise translate_error(self._address, error) from error
 
 
-class ObjectStore(TimedStore):
+class ObjectStore(DeadlineStore):
     """A `Store` on an `obstore` backend.
 
     `seconds` is the deadline of one call, including the client's retries.
@@ -160,7 +160,7 @@ class ObjectStore(TimedStore):
                 end = _MAX_OFFSET if size is None else first + size
                 return bytes(obstore.get_range(self._backend, name, start=first, end=end))
             except FileNotFoundError as error:
-                if _NO_BUCKET.search(str(error)):
+                if _NO_BUCKET_PATTERN.search(str(error)):
                     raise
                 return None
             except BaseError:
@@ -180,11 +180,13 @@ class ObjectStore(TimedStore):
 
         found: list[ObjectInfo] = []
         pages = iter(
-            obstore.list(self._backend, prefix or None, offset=after or None, chunk_size=_PAGE_OBJECTS)
+            obstore.list(
+                self._backend, prefix or None, offset=after or None, chunk_size=_OBJECTS_PER_LIST_PAGE
+            )
         )
         while page := self._run(lambda: next(pages, None)):  # each page has its own deadline
             found += [ObjectInfo(one["path"], one["size"], one["last_modified"].timestamp()) for one in page]
-            if len(page) < _PAGE_OBJECTS:  # only the last page is shorter
+            if len(page) < _OBJECTS_PER_LIST_PAGE:  # only the last page is shorter
                 break
         return sorted(found)
 
@@ -195,7 +197,7 @@ class ObjectStore(TimedStore):
             try:
                 obstore.delete(self._backend, name)
             except FileNotFoundError as error:
-                if _NO_BUCKET.search(str(error)):
+                if _NO_BUCKET_PATTERN.search(str(error)):
                     raise
 
         self._run(delete_if_present)
@@ -203,22 +205,24 @@ class ObjectStore(TimedStore):
 
 def translate_error(address: str, error: Exception) -> Error:
     """Convert an error of `obstore` or of the operating system into the matching raylite error."""
-    provider_error = _PROVIDER_ERROR.search(str(error))
-    text = f"{provider_error[1]}: {provider_error[2]}" if provider_error else _first_line(error, address)
-    found = _OS_ERROR.search(text)
+    provider_error = _PROVIDER_ERROR_PATTERN.search(str(error))
+    text = (
+        f"{provider_error[1]}: {provider_error[2]}" if provider_error else _first_error_line(error, address)
+    )
+    found = _OS_ERROR_PATTERN.search(text)
     number = error.errno if isinstance(error, OSError) and error.errno else int(found[1]) if found else 0
     if isinstance(error, PermissionDeniedError | UnauthenticatedError) or number in _DENIED_ERRNOS:
         return NotAllowed(
             f"access to cold storage {address} ({text})",
             "Check the credentials and permissions for cold storage.",
         )
-    if number in _FULL_ERRNOS:
+    if number in _DISK_FULL_ERRNOS:
         return StorageFull(f"cold storage {address}", text)
     return Unreachable(f"cold storage {address}", f"a request failed: {text}")
 
 
 @functools.lru_cache(maxsize=16)
-def open_remote(address: str, seconds: float = COLD_CALL_SECONDS) -> ObjectStore:
+def open_remote_store(address: str, seconds: float = COLD_CALL_SECONDS) -> ObjectStore:
     """Open the store at `s3://bucket/path`, `gs://bucket/path` or `az://container/path`, without sending a request.
 
     Credentials, regions and endpoints come from the environment, and for S3 also from the AWS profile. Raises
@@ -228,22 +232,24 @@ def open_remote(address: str, seconds: float = COLD_CALL_SECONDS) -> ObjectStore
     profile = aws_profile.store_options() if address.startswith("s3://") else {}
     allow_http = _allows_plain_http() or profile.get("endpoint", "").startswith("http://")
     options: ClientConfig = {"timeout": timedelta(seconds=seconds), "allow_http": allow_http}
-    retries: RetryConfig = {"max_retries": _RETRIES, "retry_timeout": timedelta(seconds=seconds)}
+    retries: RetryConfig = {"max_retries": _MAX_REQUEST_RETRIES, "retry_timeout": timedelta(seconds=seconds)}
     try:
         backend = from_url(address, client_options=options, retry_config=retries, **profile)
     except (BaseError, ValueError) as error:
         raise ParameterError(
-            f"cold storage {address} cannot be opened: {_first_line(error, address)}",
+            f"cold storage {address} cannot be opened: {_first_error_line(error, address)}",
             "Check the URL and the storage provider's environment variables.",
         ) from error
     return ObjectStore(address, backend, seconds + 1)
 
 
-OPENERS: Final[dict[str, Callable[[str, float], Store]]] = dict.fromkeys(("s3", "gs", "az"), open_remote)
+STORE_OPENERS_BY_SCHEME: Final[dict[str, Callable[[str, float], Store]]] = dict.fromkeys(
+    ("s3", "gs", "az"), open_remote_store
+)
 """The function that opens a store, for each URL scheme. The simulator adds a scheme of its own."""
 
 
-def _first_line(error: Exception, address: str) -> str:
+def _first_error_line(error: Exception, address: str) -> str:
     return describe_cause(error, address).partition("\n")[0][:_MAX_MESSAGE_CHARACTERS]
 
 
@@ -263,9 +269,9 @@ class DeadlineRunner:
     """
 
     def __init__(self, what: str, max_hanging: int = COLD_HANGING_CALLS) -> None:
-        self._description, self._max_hanging = what, max_hanging
+        self._description, self._max_hanging_calls = what, max_hanging
         self._lock = threading.Lock()
-        self._hanging = 0
+        self._hanging_call_count = 0
 
     def run(self, call: Callable[[], T], seconds: float) -> T:
         """Return the result of `call`, or raise its error.
@@ -273,12 +279,12 @@ class DeadlineRunner:
         Raise `Unreachable` if it takes longer than `seconds`.
         """
         with self._lock:
-            if self._hanging >= self._max_hanging:
+            if self._hanging_call_count >= self._max_hanging_calls:
                 raise Unreachable(
                     self._description,
-                    f"{self._hanging} earlier requests timed out and have still not returned",
+                    f"{self._hanging_call_count} earlier requests timed out and have still not returned",
                 )
-        running = BackgroundCall(call, self._ended, _REQUESTS.submit)
+        running = BackgroundCall(call, self._ended, _REQUEST_EXECUTOR.submit)
         if not running.done.wait(seconds) and self._abandon(running):
             raise Unreachable(self._description, f"no response within {seconds:g} s")
         return running.result()
@@ -289,17 +295,17 @@ class DeadlineRunner:
             if running.done.is_set():
                 return False
             running.is_abandoned = True
-            self._hanging += 1
+            self._hanging_call_count += 1
             return True
 
     def _ended(self, running: BackgroundCall[T]) -> None:
         with self._lock:
             running.done.set()
             if running.is_abandoned:
-                self._hanging -= 1
+                self._hanging_call_count -= 1
 
 
-def _done(running: BackgroundCall[T]) -> None:
+def _mark_call_done(running: BackgroundCall[T]) -> None:
     running.done.set()
 
 
@@ -315,7 +321,7 @@ class BackgroundCall(Generic[T]):
     def __init__(
         self,
         call: Callable[[], T],
-        ended: Callable[[BackgroundCall[T]], None] = _done,
+        ended: Callable[[BackgroundCall[T]], None] = _mark_call_done,
         start: Callable[[Callable[[], None]], object] = _start_thread,
     ) -> None:
         self.done = machine.here.event()

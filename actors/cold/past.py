@@ -14,9 +14,9 @@ from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.restore import restore
 from raylite.actors.platform.machine import token_hex
 from raylite.actors.sqlite.connection import heap_limit_bytes
-from raylite.actors.sqlite.engine import Engine, Extensions
+from raylite.actors.sqlite.engine import Engine, ExtensionFactories
 from raylite.actors.sqlite.snapshot import Snapshot
-from raylite.actors.storage.files import Files, RealFiles, translate_disk_full
+from raylite.actors.storage.files import FileSystem, RealFileSystem, translate_disk_full
 from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.config import DEFAULT_CONFIG, Config
@@ -24,9 +24,9 @@ from raylite.policies.errors import BookmarkError, Corrupt, StorageFull
 from raylite.policies.limits import COLD_CACHE_BYTES, COLD_LEFTOVER_SECONDS
 from raylite.policies.status import Verified
 
-_SUFFIX: Final = ".database"
+_CACHED_FILE_SUFFIX: Final = ".database"
 _PARTIAL_SUFFIX: Final = ".making"
-_IN_USE_SECONDS: Final = 60.0
+_EVICTION_GRACE_SECONDS: Final = 60.0
 """How long a requested file is safe from eviction for a full disk. A caller opens the file within this time."""
 
 
@@ -38,9 +38,9 @@ class PastStateCache:
     """
 
     def __init__(
-        self, directory: Path, files: Files, clock: Callable[[], float], limit: int = COLD_CACHE_BYTES
+        self, directory: Path, files: FileSystem, clock: Callable[[], float], limit: int = COLD_CACHE_BYTES
     ) -> None:
-        self._directory, self._files, self._clock, self._limit = directory, files, clock, limit
+        self._directory, self._files, self._clock, self._limit_bytes = directory, files, clock, limit
         files.make_directory(directory)
 
     def file(self, archive: Archive, goal: Bookmark) -> Path:
@@ -50,15 +50,17 @@ class PastStateCache:
         """
         if goal.history != origin(archive.database_id).history:
             raise BookmarkError(str(goal), "belongs to another database", "Use a bookmark of this database.")
-        path = self._directory / f"{archive.database_id}.{goal}{_SUFFIX}"
+        path = self._directory / f"{archive.database_id}.{goal}{_CACHED_FILE_SUFFIX}"
         if not self._touch(path):
             try:
-                self._build(archive, goal, path)
+                self._restore_file(archive, goal, path)
             except StorageFull:
-                if not self._evict(path, 0, _IN_USE_SECONDS):  # no other file could be evicted to free space
+                if not self._evict(
+                    path, 0, _EVICTION_GRACE_SECONDS
+                ):  # no other file could be evicted to free space
                     raise
-                self._build(archive, goal, path)
-            self._evict(path, self._limit)
+                self._restore_file(archive, goal, path)
+            self._evict(path, self._limit_bytes)
         return path
 
     def _touch(self, path: Path) -> bool:
@@ -68,7 +70,7 @@ class PastStateCache:
             return False
         return True
 
-    def _build(self, archive: Archive, goal: Bookmark, path: Path) -> None:
+    def _restore_file(self, archive: Archive, goal: Bookmark, path: Path) -> None:
         partial_path = path.with_name(f"{path.stem}.{token_hex(4)}{_PARTIAL_SUFFIX}")
         with contextlib.ExitStack() as undo:
             undo.callback(self._discard, partial_path)
@@ -91,7 +93,7 @@ class PastStateCache:
         for path in self._directory.iterdir():
             with contextlib.suppress(FileNotFoundError):
                 status = path.stat()
-                if path.suffix == _SUFFIX:
+                if path.suffix == _CACHED_FILE_SUFFIX:
                     found.append((status.st_mtime, path, status.st_size))
                 elif (
                     path.suffix == _PARTIAL_SUFFIX and status.st_mtime < self._clock() - COLD_LEFTOVER_SECONDS
@@ -107,13 +109,13 @@ class PastStateCache:
         return has_evicted
 
 
-def check_integrity(path: Path, extensions: Extensions) -> list[str]:
+def check_integrity(path: Path, extensions: ExtensionFactories) -> list[str]:
     """Return the problems that SQLite finds in a database file. The process keeps its configured heap limit.
 
     The check needs `extensions` for the virtual tables and SQL functions that the schema uses.
     """
     config = Config(sqlite_heap_bytes=heap_limit_bytes() or DEFAULT_CONFIG.sqlite_heap_bytes)
-    with closing(Engine.past_reader(path, config, extensions)) as engine:
+    with closing(Engine.past_state_reader(path, config, extensions)) as engine:
         return engine.integrity_check()
 
 
@@ -136,7 +138,9 @@ def copy_live_database(snapshot: Snapshot, folder: Path) -> Path:
     return folder / "live"
 
 
-def verify(archive: Archive, goal: Bookmark, live: Path, extensions: Extensions) -> Verified | Corrupt:
+def verify(
+    archive: Archive, goal: Bookmark, live: Path, extensions: ExtensionFactories
+) -> Verified | Corrupt:
     """Compare `live`, a copy of the database as of `goal`, with a restore from cold storage. Blocks.
 
     Returns `Corrupt` if SQLite finds `live` itself corrupt. The restore creates a second file of the same
@@ -144,7 +148,7 @@ def verify(archive: Archive, goal: Bookmark, live: Path, extensions: Extensions)
     """
     restored = live.with_name("restored")
     try:
-        restore(archive, goal, RealFiles(), restored)
+        restore(archive, goal, RealFileSystem(), restored)
     except Corrupt as error:
         return Verified(str(goal), 0, "", (error.summary,))
     found = _compare_files(goal, live, restored, extensions)
@@ -159,10 +163,12 @@ def verify(archive: Archive, goal: Bookmark, live: Path, extensions: Extensions)
     return found
 
 
-def _compare_files(goal: Bookmark, live: Path, restored: Path, extensions: Extensions) -> Verified:
+def _compare_files(goal: Bookmark, live: Path, restored: Path, extensions: ExtensionFactories) -> Verified:
     digest = blake2b(digest_size=16)
     different: list[int] = []
-    for number, (live_page, restored_page) in enumerate(zip(_pages(live), _pages(restored), strict=False), 1):
+    for number, (live_page, restored_page) in enumerate(
+        zip(_read_comparable_pages(live), _read_comparable_pages(restored), strict=False), 1
+    ):
         digest.update(restored_page)
         if live_page != restored_page:
             different.append(number)
@@ -178,7 +184,7 @@ def _compare_files(goal: Bookmark, live: Path, restored: Path, extensions: Exten
     return Verified(str(goal), sizes[1] // PAGE_SIZE, digest.hexdigest(), tuple(problems))
 
 
-def _pages(path: Path) -> Iterator[bytes]:
+def _read_comparable_pages(path: Path) -> Iterator[bytes]:
     with path.open("rb") as file:
         first = True
         while data := file.read(_READ_BYTES):

@@ -9,7 +9,7 @@ from raylite.actors.cold import pools
 from raylite.actors.cold.access import ArchiveAccess, ArchiveWorker
 from raylite.actors.cold.catch_up import catch_up
 from raylite.actors.storage.directory import DatabaseDirectory
-from raylite.actors.storage.generation import Generation
+from raylite.actors.storage.generation import DatabaseGeneration
 from raylite.policies.system import Settings
 
 
@@ -29,12 +29,12 @@ async def prefetch(settings: Settings, database_id: str, path: Path) -> None:
     def download() -> None:
         directory = DatabaseDirectory.claim(path, 0)
         try:
-            catch_up(access.archive(), Generation.begin(directory, database_id))
+            catch_up(access.archive(), DatabaseGeneration.begin(directory, database_id))
         finally:
             directory.release()
 
     try:
-        await ArchiveWorker(access, pools.restores()).run_in_thread(download)
+        await ArchiveWorker(access, pools.create_restore_lane()).run_in_thread(download)
     except asyncio.CancelledError:
         access.fence()
         raise

@@ -21,7 +21,7 @@ from raylite.actors.cold.segment_reader import SegmentReader
 from raylite.actors.cold.snapshot import SnapshotUpload
 from raylite.actors.cold.store import ObjectInfo, Store, fetch_object
 from raylite.actors.core.entry_writer import EntryWriter, NewChunk
-from raylite.actors.core.history import History
+from raylite.actors.core.history import LogHistory
 from raylite.actors.core.log_index import LogBase
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.errors import Corrupt
@@ -35,7 +35,10 @@ class RescueStore:
 
     def __init__(self, store: Store, database_id: str) -> None:
         self._store = store
-        self._log, self._staging = f"{names.log_folder(database_id)}/", f"{names.rescue_folder(database_id)}/"
+        self._log_prefix, self._staging_prefix = (
+            f"{names.log_folder(database_id)}/",
+            f"{names.rescue_folder(database_id)}/",
+        )
 
     @property
     def address(self) -> str:
@@ -58,9 +61,9 @@ class RescueStore:
     def list(self, prefix: str, after: str = "") -> list[ObjectInfo]:
         """List the objects under `prefix` whose names sort after `after`, in order of name."""
         found = {one.name: one for one in self._store.list(prefix, after)}
-        if f"{prefix}/" == self._log:
-            for one in self._store.list(self._staging.rstrip("/"), self._staged_name(after)):
-                name = one.name.replace(self._staging, self._log)
+        if f"{prefix}/" == self._log_prefix:
+            for one in self._store.list(self._staging_prefix.rstrip("/"), self._staged_name(after)):
+                name = one.name.replace(self._staging_prefix, self._log_prefix)
                 found.setdefault(name, msgspec.structs.replace(one, name=name))
         return [found[name] for name in sorted(found)]
 
@@ -73,16 +76,17 @@ class RescueStore:
         """Return the time on the store's clock, in seconds since 1970."""
         return self._store.now()
 
-    def discard(self) -> None:
+    def discard_staged(self) -> None:
         """Delete all staged segments, newest first, so that an interruption leaves no gap."""
-        for one in reversed(self._store.list(self._staging.rstrip("/"))):
+        for one in reversed(self._store.list(self._staging_prefix.rstrip("/"))):
             self._store.delete(one.name)
 
     @property
-    def last_staged(self) -> tuple[int, int]:
+    def last_staged_entry(self) -> tuple[int, int]:
         """The epoch and sequence number of the last staged entry."""
         found = [
-            one.name.replace(self._staging, self._log) for one in self._store.list(self._staging.rstrip("/"))
+            one.name.replace(self._staging_prefix, self._log_prefix)
+            for one in self._store.list(self._staging_prefix.rstrip("/"))
         ]
         ends = [names.SegmentName.parse(one).last for one in found]
         return max([(one.epoch, one.sequence) for one in ends], default=(0, 0))
@@ -92,7 +96,7 @@ class RescueStore:
 
         After an interruption, call it again.
         """
-        staged = [one.name for one in self._store.list(self._staging.rstrip("/"))]
+        staged = [one.name for one in self._store.list(self._staging_prefix.rstrip("/"))]
         for name in staged:
             self._copy_to_log(name)
         for name in staged:
@@ -100,7 +104,7 @@ class RescueStore:
 
     def _copy_to_log(self, name: str) -> None:
         """Copy a staged segment into the log and read it back. Replace a corrupt object of the same name."""
-        target, data = name.replace(self._staging, self._log), fetch_object(self._store, name)
+        target, data = name.replace(self._staging_prefix, self._log_prefix), fetch_object(self._store, name)
         segment = names.SegmentName.parse(target)
         self._store.put(target, data)
         try:
@@ -111,7 +115,7 @@ class RescueStore:
             SegmentReader(self._store).verify(segment)
 
     def _staged_name(self, name: str) -> str:
-        return name.replace(self._log, self._staging)
+        return name.replace(self._log_prefix, self._staging_prefix)
 
 
 def plan_recovery(archive: Archive) -> Rebuilt:
@@ -120,7 +124,7 @@ def plan_recovery(archive: Archive) -> Rebuilt:
     Raises `Corrupt` if the archive has a gap or no usable snapshot for its objects, and the store's errors.
     """
     archive_state = archive.inspect()
-    listed = archive.segments()
+    listed = archive.list_segments()
     epochs = [name.last.epoch for name, _ in listed] + [
         name.bookmark.epoch for name, _ in archive.snapshots()
     ]
@@ -151,18 +155,18 @@ def archive_recovery_entry(archive: Archive, rebuilt: Rebuilt, snapshot_upload: 
     archive.upload(after, [entry.source])
 
 
-def rebuilt_base(rebuilt: Rebuilt, members: Members) -> LogBase:
+def recovered_log_base(rebuilt: Rebuilt, members: Members) -> LogBase:
     """Return the base of the followers' new logs, which start after the recovery entry."""
     position = _recovery_entry(rebuilt).position
     return LogBase(position, members, (*rebuilt.epochs, (position.epoch, position.sequence)), rebuilt.time_us)
 
 
-def history_of(archive: Archive) -> History | None:
+def read_archived_history(archive: Archive) -> LogHistory | None:
     """Return the history that the archive holds, or None if the archive is empty or corrupt."""
     try:
         archive_state = archive.inspect()
         return (
-            History(archive_state.newest.bookmark, _epoch_table(archive, archive_state))
+            LogHistory(archive_state.newest.bookmark, _epoch_table(archive, archive_state))
             if archive_state
             else None
         )

@@ -20,11 +20,18 @@ from raylite.actors.cold.names import SegmentName
 from raylite.actors.cold.object_store import BackgroundCall
 from raylite.actors.cold.segment_reader import SegmentReader
 from raylite.actors.cold.snapshot import read_snapshot_chunk
-from raylite.actors.core.chunk import Chunk, decode_header, decode_pages, describe, outcomes_of, page_runs
+from raylite.actors.core.chunk import (
+    Chunk,
+    consecutive_page_runs,
+    decode_header,
+    decode_pages,
+    describe,
+    encoded_outcomes_of,
+)
 from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.actors.core.log_index import record_epoch
 from raylite.actors.platform import machine
-from raylite.actors.storage.files import Files, translate_disk_full
+from raylite.actors.storage.files import FileSystem, translate_disk_full
 from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.policies.backoff import Backoff
 from raylite.policies.bookmark import Bookmark
@@ -32,12 +39,12 @@ from raylite.policies.errors import BookmarkError, Corrupt, Unreachable
 from raylite.policies.limits import COLD_READS_AHEAD
 from raylite.policies.quorum import Members
 
-_MAGIC: Final = b"SQLite format 3\0"
-_RETRIES: Final = 5
-_BACKOFF: Final = Backoff(0.5, 8.0)
+_SQLITE_MAGIC: Final = b"SQLite format 3\0"
+_MAX_DOWNLOAD_RETRIES: Final = 5
+_DOWNLOAD_BACKOFF: Final = Backoff(0.5, 8.0)
 
 
-def restore(archive: Archive, goal: Bookmark, files: Files, path: Path) -> SnapshotState:
+def restore(archive: Archive, goal: Bookmark, files: FileSystem, path: Path) -> SnapshotState:
     """Write the database as of the complete entry `goal` to `path`, fsync the file, and return its state.
 
     An existing file is overwritten, and is useless after an error. Raises `BookmarkError` if the archive does
@@ -60,7 +67,7 @@ def restore(archive: Archive, goal: Bookmark, files: Files, path: Path) -> Snaps
             corrupt[error.where] = f"{error.where}: {error.reason}"
 
 
-def restore_by_plan(archive: Archive, plan: RestorePlan, files: Files, path: Path) -> SnapshotState:
+def restore_by_plan(archive: Archive, plan: RestorePlan, files: FileSystem, path: Path) -> SnapshotState:
     """Restore a file by one plan, as `restore` describes.
 
     Raise `Corrupt` with the name of the first bad object.
@@ -88,12 +95,12 @@ class _FileRestorer:
     `_position` is that of the last log chunk applied, in that chunk's own log.
     """
 
-    def __init__(self, archive: Archive, plan: RestorePlan, files: Files, descriptor: int) -> None:
+    def __init__(self, archive: Archive, plan: RestorePlan, files: FileSystem, descriptor: int) -> None:
         self._archive, self._plan, self._files, self._descriptor = archive, plan, files, descriptor
         state = plan.manifest.state
         self._position = state.bookmark
         self._time_us = state.time_us
-        self._pages = 0
+        self._page_count = 0
         self._epochs = list(state.epochs)
         self._members: Members | None = state.members
         self._keys = IdempotencyKeys.decode(state.keys, state.bookmark.sequence)
@@ -103,29 +110,31 @@ class _FileRestorer:
         for tail in self._plan.manifest.tails:
             self._apply_tail(tail)
         state = self._plan.manifest.state
-        if self._pages != state.database_pages:
+        if self._page_count != state.database_pages:
             raise Corrupt(
                 "cold storage",
                 str(state.name),
-                f"snapshot has {self._pages} pages, expected {state.database_pages}",
+                f"snapshot has {self._page_count} pages, expected {state.database_pages}",
             )
         self._position = state.bookmark
         for where, chunks in self._read_log(self._plan.chain.ranges):
             for encoded in chunks:
                 self._record_metadata(
-                    self._apply_log_chunk(encoded, where), outcomes_of(decode_header(encoded)[0])
+                    self._apply_log_chunk(encoded, where), encoded_outcomes_of(decode_header(encoded)[0])
                 )
         self._check_result()
         return SnapshotState(
-            state.database_id, self._position, self._time_us, self._pages, PAGE_SIZE, tuple(self._epochs),
+            state.database_id, self._position, self._time_us, self._page_count, PAGE_SIZE, tuple(self._epochs),
             self._members, self._keys.encode(),
         )  # fmt: skip
 
     def _write_snapshot_chunks(self) -> None:
         store = self._archive.store
-        for pages in map_ahead(lambda one: read_snapshot_chunk(store, one), self._plan.manifest.chunks):
-            self._files.pwrite(self._descriptor, pages, self._pages * PAGE_SIZE)
-            self._pages += len(pages) // PAGE_SIZE
+        for pages in map_with_read_ahead(
+            lambda one: read_snapshot_chunk(store, one), self._plan.manifest.chunks
+        ):
+            self._files.pwrite(self._descriptor, pages, self._page_count * PAGE_SIZE)
+            self._page_count += len(pages) // PAGE_SIZE
 
     def _apply_tail(self, tail: LogTail) -> None:
         self._position = tail.after
@@ -144,7 +153,7 @@ class _FileRestorer:
             )
             return str(segment_range.segment), list(chunks)
 
-        return map_ahead(read, ranges)
+        return map_with_read_ahead(read, ranges)
 
     def _apply_log_chunk(self, encoded: bytes, where: str) -> Chunk:
         chunk = describe(self._position, encoded)
@@ -155,11 +164,11 @@ class _FileRestorer:
             raise Corrupt("cold storage", where, error.reason) from error
         if pages.numbers and header.page_size != PAGE_SIZE:
             raise Corrupt("cold storage", where, f"log entry {chunk.position} has an unexpected page size")
-        for number, contents in page_runs(pages):
+        for number, contents in consecutive_page_runs(pages):
             self._files.pwrite(self._descriptor, contents, (number - 1) * PAGE_SIZE)
         if header.last and header.database_pages:
-            self._pages = header.database_pages
-            self._files.truncate(self._descriptor, self._pages * PAGE_SIZE)
+            self._page_count = header.database_pages
+            self._files.truncate(self._descriptor, self._page_count * PAGE_SIZE)
         return chunk
 
     def _record_metadata(self, chunk: Chunk, outcomes: bytes) -> None:
@@ -182,9 +191,9 @@ class _FileRestorer:
                 f"history up to bookmark {goal}",
                 f"the restore ended at a different bookmark, {self._position}",
             )
-        head = self._files.pread(self._descriptor, len(_MAGIC), 0)
+        head = self._files.pread(self._descriptor, len(_SQLITE_MAGIC), 0)
         size = self._files.size(self._descriptor)
-        if head != _MAGIC or size != self._pages * PAGE_SIZE:
+        if head != _SQLITE_MAGIC or size != self._page_count * PAGE_SIZE:
             raise Corrupt(
                 "cold storage",
                 f"history up to bookmark {goal}",
@@ -205,7 +214,9 @@ S = TypeVar("S")
 T = TypeVar("T")
 
 
-def map_ahead(job: Callable[[S], T], items: Iterable[S], width: int = COLD_READS_AHEAD) -> Iterator[T]:
+def map_with_read_ahead(
+    job: Callable[[S], T], items: Iterable[S], width: int = COLD_READS_AHEAD
+) -> Iterator[T]:
     """Yield `job(item)` for each item in order, with up to `width` jobs running or finished in advance.
 
     A job that finds the store unreachable is retried for a while, because its failure would waste all earlier
@@ -221,9 +232,9 @@ def map_ahead(job: Callable[[S], T], items: Iterable[S], width: int = COLD_READS
 
 
 def _with_retries(job: Callable[[S], T], item: S) -> T:
-    for attempt in range(_RETRIES):
+    for attempt in range(_MAX_DOWNLOAD_RETRIES):
         try:
             return job(item)
         except Unreachable:
-            machine.here.sleep(_BACKOFF.delay(attempt, machine.here.random()))
+            machine.here.sleep(_DOWNLOAD_BACKOFF.delay(attempt, machine.here.random()))
     return job(item)

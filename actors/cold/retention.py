@@ -48,7 +48,7 @@ class RetentionResult(msgspec.Struct, frozen=True):
     corrupt: tuple[str, ...] = ()
 
 
-class Retention:
+class RetentionPass:
     """Deletes the expired history of one database.
 
     Every entry stays restorable for `seconds`. `clock` returns seconds since 1970. `checked` names the
@@ -72,7 +72,7 @@ class Retention:
         self.checked = checked
 
     def delete_expired(self) -> RetentionResult:
-        """Delete the expired objects. See `trusted_time` for how their age is measured.
+        """Delete the expired objects. See `update_trusted_time` for how their age is measured.
 
         After an interruption, all retained history can be restored, and the next pass continues. Raises the
         store's errors.
@@ -84,7 +84,7 @@ class Retention:
                 problem=f"the clock of cold storage {self._store.address} differs from this node's clock by "
                 f"{skew:+.0f} s. Expired history is not deleted until the clocks agree"
             )
-        trusted = trusted_time(self._store, now)
+        trusted = update_trusted_time(self._store, now)
         if trusted is None:
             return RetentionResult()
         now = trusted
@@ -98,26 +98,26 @@ class Retention:
             return RetentionResult(problem=error.summary, corrupt=(error.where,))
         if archive_state is not None and archive_state.problems:
             return RetentionResult(problem="; ".join(archive_state.problems))
-        return self._remove(base, now)
+        return self._delete_expired_objects(base, now)
 
     def _base_snapshot(self, archive_state: ArchiveState | None, horizon: float) -> Manifest | None:
         """Return the newest snapshot that was written by `horizon` and from which the log leads to its end."""
         for name, one in reversed(self._archive.snapshots()):
             if archive_state is None or one.modified > horizon:
                 continue
-            listed = [segment for segment, _ in self._archive.segments(name.bookmark)]
+            listed = [segment for segment, _ in self._archive.list_segments(name.bookmark)]
             segments = ChainFinder(listed, self._archive.reader.read_index)
-            if segments.chain_to(name.bookmark, archive_state.newest.bookmark) is not None:
+            if segments.find_chain_to(name.bookmark, archive_state.newest.bookmark) is not None:
                 return read_manifest(self._store, name)
         return None
 
     def _has_older_objects(self, base: Manifest) -> bool:
         """Return whether any object precedes `base`, which must then be verified before that object is deleted."""
         return any(_precedes(name, base.end_key) for name, _ in self._archive.snapshots()) or any(
-            _precedes(name, base.end_key) for name, _ in self._archive.segments()
+            _precedes(name, base.end_key) for name, _ in self._archive.list_segments()
         )
 
-    def _remove(self, base: Manifest | None, now: float) -> RetentionResult:
+    def _delete_expired_objects(self, base: Manifest | None, now: float) -> RetentionResult:
         horizon = now - self._seconds
         snapshots = 0
         if base is not None:
@@ -127,14 +127,14 @@ class Retention:
                     snapshots += 1
         kept_from = str(base.state.name) if base else ""
         try:
-            needed = needed_objects(self._store, self._archive.database_id, now)
+            needed = find_needed_objects(self._store, self._archive.database_id, now)
         except Corrupt as error:
             return RetentionResult(
                 snapshots, kept_from=kept_from, problem=error.summary, corrupt=(error.where,)
             )
         if needed is None:
             return RetentionResult(snapshots, kept_from=kept_from)
-        segments = self._delete_unneeded(self._old_segments(base, horizon), needed)
+        segments = self._delete_unneeded(self._expired_segments(base, horizon), needed)
         snapshot_chunks = self._delete_unneeded(self._old_snapshot_chunks(now), needed)
         return RetentionResult(snapshots, segments, snapshot_chunks, kept_from)
 
@@ -144,12 +144,12 @@ class Retention:
             self._store.delete(one.name)
         return len(unneeded)
 
-    def _old_segments(self, base: Manifest | None, horizon: float) -> list[ObjectInfo]:
+    def _expired_segments(self, base: Manifest | None, horizon: float) -> list[ObjectInfo]:
         """Return the expired segments that precede all snapshots, including a recent snapshot of an old entry."""
         if base is None:
             return []
         floor = min(base.end_key, *(name.end_key for name, _ in self._archive.snapshots()))
-        listed = self._archive.segments()
+        listed = self._archive.list_segments()
         return [one for name, one in listed if _precedes(name, floor) and one.modified <= horizon]
 
     def _old_snapshot_chunks(self, now: float) -> list[ObjectInfo]:
@@ -157,7 +157,7 @@ class Retention:
         return [one for one in listed if one.modified <= now - COLD_GRACE_SECONDS]
 
 
-def trusted_time(store: Store, now: float) -> float | None:
+def update_trusted_time(store: Store, now: float) -> float | None:
     """Record the store's time once a day, and return the newest record that is at least a day old, or None.
 
     Retention measures ages from that time. If it used the clock directly, a clock that jumped forward would
@@ -165,8 +165,8 @@ def trusted_time(store: Store, now: float) -> float | None:
     """
     found: list[tuple[float, str]] = []
     has_recent_record = False
-    for one in store.list(names.TIMES):
-        recorded = names.parse_time_name(one.name)
+    for one in store.list(names.TIME_RECORDS_FOLDER):
+        recorded = names.parse_time_record_name(one.name)
         if recorded > now + 1:  # recorded by a clock that was ahead and has been corrected
             store.delete(one.name)
         elif one.modified > now - COLD_GRACE_SECONDS:
@@ -174,7 +174,7 @@ def trusted_time(store: Store, now: float) -> float | None:
         else:
             found.append((recorded, one.name))
     if not has_recent_record:
-        store.put(names.time_name(now), b"")
+        store.put(names.time_record_name(now), b"")
     for _, name in sorted(found)[:-1]:
         store.delete(name)
     return max(found)[0] if found else None
@@ -197,17 +197,17 @@ def _precedes(name: SnapshotName | SegmentName, end_key: PositionKey) -> bool:
     return name.end_key < end_key if isinstance(name, SnapshotName) else name.end_key <= end_key
 
 
-def needed_objects(store: Store, database_id: str, now: float) -> set[str] | None:
+def find_needed_objects(store: Store, database_id: str, now: float) -> set[str] | None:
     """Return the names of all objects that the manifests of a database or of its forks list.
 
     Returns None if that is unknown because a fork is being created. An old pin whose fork needs none of the
     database's objects is deleted. `now` is the store's time. Raises `Corrupt` if a manifest cannot be read.
     """
-    needed = listed_objects(store, database_id)
+    needed = objects_in_manifests(store, database_id)
     own = f"{names.folder(database_id)}/"
-    found = pins(store, database_id)
+    found = list_fork_pins(store, database_id)
     for pin in found:
-        named = listed_objects(store, names.fork_id_of_pin(pin.name))
+        named = objects_in_manifests(store, names.fork_id_of_pin(pin.name))
         if any(name.startswith(own) for name in named):
             needed |= named
         elif pin.modified > now - COLD_GRACE_SECONDS:
@@ -216,10 +216,10 @@ def needed_objects(store: Store, database_id: str, now: float) -> set[str] | Non
             store.delete(pin.name)
     # A fork that wrote its pin meanwhile may depend on a manifest that was read above, or was just deleted.
     known = {one.name for one in found}
-    return needed if all(one.name in known for one in pins(store, database_id)) else None
+    return needed if all(one.name in known for one in list_fork_pins(store, database_id)) else None
 
 
-def listed_objects(store: Store, database_id: str) -> set[str]:
+def objects_in_manifests(store: Store, database_id: str) -> set[str]:
     """Return the names of the objects that a database's manifests list.
 
     Raise `Corrupt` if one is unreadable.
@@ -230,7 +230,7 @@ def listed_objects(store: Store, database_id: str) -> set[str]:
     return found
 
 
-def pins(store: Store, database_id: str) -> list[ObjectInfo]:
+def list_fork_pins(store: Store, database_id: str) -> list[ObjectInfo]:
     """List the pins that forks have written into a database's archive."""
     return store.list(names.pin_folder(database_id))
 
@@ -245,29 +245,29 @@ def delete_archive(store: Store, database_id: str, now: float) -> bool:
     archive = Archive(store, database_id)
     owners: set[str] = set()
     for name, _ in archive.snapshots():
-        owners |= _owners(store, name)
+        owners |= _read_ancestor_ids(store, name)
     for name, _ in archive.snapshots():
         store.delete(str(name))
     # After an interruption here, the ancestors' own retention deletes the leftover pins.
     for owner in sorted(owners):
         store.delete(names.pin_name(owner, database_id))
-    needed = needed_objects(store, database_id, now)
+    needed = find_needed_objects(store, database_id, now)
     if needed is None:
         return False
-    kept = needed.union(one.name for one in pins(store, database_id))
+    kept = needed.union(one.name for one in list_fork_pins(store, database_id))
     for one in store.list(names.folder(database_id)):
         if one.name not in kept:
             store.delete(one.name)
     return not store.list(names.folder(database_id))
 
 
-def orphaned_forks(store: Store, known: Collection[str], now: float) -> set[str]:
+def find_orphaned_forks(store: Store, known: Collection[str], now: float) -> set[str]:
     """Return the ids of forks of the `known` databases that are not in `known` and are too old to be still starting.
 
     An old pin is deleted if its fork has no objects.
     """
     found: set[str] = set()
-    for pin in (pin for one in known for pin in pins(store, one)):
+    for pin in (pin for one in known for pin in list_fork_pins(store, one)):
         fork_id = names.fork_id_of_pin(pin.name)
         if pin.modified > now - COLD_GRACE_SECONDS:
             continue
@@ -278,12 +278,12 @@ def orphaned_forks(store: Store, known: Collection[str], now: float) -> set[str]
     return found
 
 
-def _owners(store: Store, name: SnapshotName) -> set[str]:
+def _read_ancestor_ids(store: Store, name: SnapshotName) -> set[str]:
     """Return the other databases whose objects a manifest lists.
 
     An unreadable one lists none, and is still deleted.
     """
     try:
-        return read_manifest(store, name).owners
+        return read_manifest(store, name).ancestor_ids
     except Corrupt:
         return set()

@@ -6,16 +6,18 @@ from typing import Final
 
 from raylite.actors.platform import machine
 
-_SPREAD_SECONDS: Final = 30.0
+_START_SPREAD_SECONDS: Final = 30.0
 """Databases that open together spread their overdue work over this time."""
 _MIN_DELAY_SECONDS: Final = 0.25
 """The minimum delay, which lets the query that woke the database run first."""
 
 
-def start_delay(overdue_seconds: float, period_seconds: float) -> float:
+def overdue_start_delay(overdue_seconds: float, period_seconds: float) -> float:
     """Return a random delay for periodic work that is overdue.
 
     The delay shrinks as the work falls further behind, so that a database that is only woken briefly still gets to it.
     """
     slack = max(0.0, 1.0 - overdue_seconds / period_seconds)
-    return min(_MIN_DELAY_SECONDS + _SPREAD_SECONDS * slack * machine.here.random(), 0.1 * period_seconds)
+    return min(
+        _MIN_DELAY_SECONDS + _START_SPREAD_SECONDS * slack * machine.here.random(), 0.1 * period_seconds
+    )

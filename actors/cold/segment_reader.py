@@ -14,7 +14,7 @@ from raylite.actors.cold.store import Store, fetch_object, fetch_range
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Corrupt
 
-_HEAD_BYTES: Final = 64 << 10
+_INITIAL_READ_BYTES: Final = 64 << 10
 _MAX_CACHED_SEGMENTS: Final = 16
 
 
@@ -85,11 +85,11 @@ class SegmentReader:
         return cached
 
     def _read(self, name: SegmentName) -> _CachedSegment:
-        head = self._store.read(str(name), 0, _HEAD_BYTES)
+        head = self._store.read(str(name), 0, _INITIAL_READ_BYTES)
         if head is None:
             raise Corrupt("cold storage", str(name), "object is missing")
         size = envelope_size(MAGIC, head, str(name))
-        if size > len(head) >= _HEAD_BYTES:
+        if size > len(head) >= _INITIAL_READ_BYTES:
             head += fetch_range(self._store, str(name), len(head), size - len(head))
         index, first = decode_index(head, str(name))
         _check_name(index, name)

@@ -23,7 +23,7 @@ from raylite.actors.cold.store import Store, fetch_range
 from raylite.actors.storage.wal_format import EMPTY_DATABASE, PAGE_SIZE
 from raylite.policies.bookmark import origin
 from raylite.policies.errors import Corrupt, Unreachable
-from raylite.policies.limits import COLD_CHUNK_BYTES, COLD_OBJECT_BYTES, COLD_RUN_SECONDS
+from raylite.policies.limits import COLD_CHUNK_BYTES, COLD_OBJECT_BYTES, COLD_SNAPSHOT_TIMEOUT_SECONDS
 
 _HEADER: Final = struct.Struct(f">4sBxxxI{CHECKSUM_BYTES}s")
 _MAGIC: Final = b"RLCC"
@@ -84,18 +84,18 @@ def write_snapshot(
     Memory holds only a few snapshot chunks. `basis` is the database's newest manifest at the start of the
     upload. Its snapshot chunks are reused for unchanged pages, except for those in `corrupt`. If the position
     already has a snapshot, that one is returned. Raises the store's errors, and `Unreachable` after
-    `COLD_RUN_SECONDS`. Retention later deletes the snapshot chunks of a failed upload.
+    `COLD_SNAPSHOT_TIMEOUT_SECONDS`. Retention later deletes the snapshot chunks of a failed upload.
     """
     state = source.state
     old = basis.chunks if basis else ()
     by_digest = {one.digest: one for one in old if str(one.name) not in corrupt}
-    deadline = upload.clock() + COLD_RUN_SECONDS
+    deadline = upload.clock() + COLD_SNAPSHOT_TIMEOUT_SECONDS
     chunks: list[SnapshotChunkRef] = []
     for first in range(1, state.database_pages + 1, SNAPSHOT_CHUNK_PAGES):
         if upload.clock() > deadline:
             raise Unreachable(
                 f"cold storage {store.address}",
-                f"uploading a snapshot timed out after {COLD_RUN_SECONDS:g} s",
+                f"uploading a snapshot timed out after {COLD_SNAPSHOT_TIMEOUT_SECONDS:g} s",
             )
         pages = _read_pages(source, first, min(SNAPSHOT_CHUNK_PAGES, state.database_pages + 1 - first))
         digest = blake2b(pages, digest_size=SNAPSHOT_CHUNK_DIGEST_BYTES).digest()
@@ -106,7 +106,8 @@ def write_snapshot(
         chunks.append(by_digest[digest])
     if upload.clock() > deadline:
         raise Unreachable(
-            f"cold storage {store.address}", f"uploading a snapshot timed out after {COLD_RUN_SECONDS:g} s"
+            f"cold storage {store.address}",
+            f"uploading a snapshot timed out after {COLD_SNAPSHOT_TIMEOUT_SECONDS:g} s",
         )
     return write_manifest(store, Manifest(state, tuple(chunks)))
 

@@ -31,7 +31,7 @@ def entry_at_time(archive: Archive, time_us: int, now_us: int) -> RestorePoint:
     if all retained entries are later, or if a wrong clock gave future timestamps to entries that may have
     existed by then. Raises `Corrupt` if the archive is empty, or has a gap before that time.
     """
-    archive_state = _inspect(archive)
+    archive_state = _require_archive_state(archive)
     newest = archive_state.newest
     is_now = (
         time_us >= now_us - FOLLOWER_CLOCK_SKEW_SECONDS * 1e6
@@ -50,9 +50,13 @@ def entry_at_time(archive: Archive, time_us: int, now_us: int) -> RestorePoint:
 
 
 def _search_by_time(archive: Archive, time_us: int) -> RestorePoint:
-    archive_state = _inspect(archive)
+    archive_state = _require_archive_state(archive)
     for name, _ in reversed(archive.snapshots()):
-        chain = _chain_to(archive, name, archive_state.newest.bookmark) if name.time_us <= time_us else None
+        chain = (
+            _find_chain_from_snapshot(archive, name, archive_state.newest.bookmark)
+            if name.time_us <= time_us
+            else None
+        )
         if chain and (found := _search_chain(archive, name, chain, time_us)):
             return found
     oldest = restorable_range(archive).oldest
@@ -65,16 +69,16 @@ def _search_by_time(archive: Archive, time_us: int) -> RestorePoint:
 
 def restorable_range(archive: Archive) -> RestorableRange:
     """Return the range of entries that the archive can restore. Raise `Corrupt` if the archive is empty."""
-    archive_state = _inspect(archive)
+    archive_state = _require_archive_state(archive)
     for name, _ in archive.snapshots():
-        chain = _chain_to(archive, name, archive_state.newest.bookmark)
+        chain = _find_chain_from_snapshot(archive, name, archive_state.newest.bookmark)
         if chain is not None:
             return RestorableRange(_oldest_entry(archive, name, chain), archive_state.newest)
     state = archive_state.manifest.state
     return RestorableRange(RestorePoint(state.bookmark, state.time_us), archive_state.newest)
 
 
-def _inspect(archive: Archive) -> ArchiveState:
+def _require_archive_state(archive: Archive) -> ArchiveState:
     archive_state = archive.inspect()
     if archive_state is None:
         raise Corrupt(
@@ -83,9 +87,9 @@ def _inspect(archive: Archive) -> ArchiveState:
     return archive_state
 
 
-def _chain_to(archive: Archive, name: SnapshotName, end: Bookmark) -> SegmentChain | None:
-    listed = [one for one, _ in archive.segments(name.bookmark)]
-    return ChainFinder(listed, archive.reader.read_index).chain_to(name.bookmark, end)
+def _find_chain_from_snapshot(archive: Archive, name: SnapshotName, end: Bookmark) -> SegmentChain | None:
+    listed = [one for one, _ in archive.list_segments(name.bookmark)]
+    return ChainFinder(listed, archive.reader.read_index).find_chain_to(name.bookmark, end)
 
 
 def _search_chain(

@@ -22,7 +22,7 @@ from raylite.policies.limits import (
     COLD_WAITING_BYTES,
 )
 
-_BACKOFF: Final = Backoff(COLD_RETRY_SECONDS, COLD_LONGEST_RETRY_SECONDS)
+_UPLOAD_BACKOFF: Final = Backoff(COLD_RETRY_SECONDS, COLD_LONGEST_RETRY_SECONDS)
 
 
 class UploadState(msgspec.Struct, frozen=True):
@@ -62,23 +62,25 @@ class UploadSchedule:
     def __init__(self, waiting_limit: int = COLD_WAITING_BYTES) -> None:
         self.archived: Bookmark | None = None
         self.waiting_bytes = 0
-        self._log_end: Bookmark | None = None
-        self._waiting_limit = waiting_limit
+        self._archived_log_end: Bookmark | None = None
+        self._max_waiting_bytes = waiting_limit
         self._waiting_since: float | None = None
         self._is_attempting = False
-        self._new_bytes = 0
-        self._new_since: float | None = None
+        self._bytes_since_attempt = 0
+        self._first_commit_since_attempt_at: float | None = None
         self._urgent_position: Bookmark | None = None
-        self._failures = 0
+        self._failure_count = 0
         self._retry_at = 0.0
         self._problem = ""
-        self._start_at = 0.0
+        self._deferred_until = 0.0
 
     def committed(self, size: int, now: float) -> None:
         """Record that another `size` bytes of log chunks are committed."""
         self.waiting_bytes += size
-        self._new_bytes += size
-        self._new_since = now if self._new_since is None else self._new_since
+        self._bytes_since_attempt += size
+        self._first_commit_since_attempt_at = (
+            now if self._first_commit_since_attempt_at is None else self._first_commit_since_attempt_at
+        )
         self._waiting_since = now if self._waiting_since is None else self._waiting_since
 
     def expedite(self, position: Bookmark) -> None:
@@ -86,18 +88,18 @@ class UploadSchedule:
         if not self.covers(position):
             self._urgent_position = position
 
-    def defer(self, until: float) -> None:
+    def defer_inspection(self, until: float) -> None:
         """Do not inspect the archive before `until`, unless an upload becomes urgent."""
-        self._start_at = until
+        self._deferred_until = until
 
-    def next_at(self) -> float | None:
+    def next_attempt_at(self) -> float | None:
         """Return the time at which the next attempt is due, or None if none is scheduled."""
         if self._is_attempting:
             return None
         if self._urgent_position or self.waiting_bytes >= COLD_SEGMENT_BYTES:
             return self._retry_at
         if self.archived is None:
-            return max(self._retry_at, self._start_at)
+            return max(self._retry_at, self._deferred_until)
         if self._waiting_since is None:
             return None
         return max(self._retry_at, self._waiting_since + COLD_SEGMENT_SECONDS)
@@ -105,19 +107,19 @@ class UploadSchedule:
     def begin(self, now: float) -> InspectArchive | UploadSegment | None:
         """Start the attempt that is due and return its action, or return None if none is due.
 
-        Report its result with `inspected`, `uploaded` or `failed`.
+        Report its result with `on_inspected`, `uploaded` or `failed`.
         """
-        due = self.next_at()
+        due = self.next_attempt_at()
         if due is None or due > now:
             return None
         self._is_attempting = True
-        self._new_bytes, self._new_since = 0, None
-        if self._log_end is None:
+        self._bytes_since_attempt, self._first_commit_since_attempt_at = 0, None
+        if self._archived_log_end is None:
             return InspectArchive()
         # after a failure, a smaller segment may upload in time
-        return UploadSegment(self._log_end, COLD_SEGMENT_BYTES >> min(self._failures, 2))
+        return UploadSegment(self._archived_log_end, COLD_SEGMENT_BYTES >> min(self._failure_count, 2))
 
-    def inspected(self, archived: Bookmark, end: Bookmark, waiting_bytes: int, now: float) -> None:
+    def on_inspected(self, archived: Bookmark, end: Bookmark, waiting_bytes: int, now: float) -> None:
         """Record that the log is archived up to the complete entry `archived`, and up to `end` within the next entry.
 
         `waiting_bytes` is the size of the committed log after that, or 0 if it is unknown. While bytes are
@@ -125,10 +127,10 @@ class UploadSchedule:
         upload.
         """
         self._is_attempting, self._retry_at = False, 0.0
-        self.archived, self._log_end = archived, end
+        self.archived, self._archived_log_end = archived, end
         self.waiting_bytes = max(self.waiting_bytes, waiting_bytes)
         if not self.waiting_bytes:
-            self._succeed()
+            self._record_success()
         elif self._waiting_since is None:
             self._waiting_since = now
 
@@ -138,10 +140,13 @@ class UploadSchedule:
         `complete` is the last complete entry among them. `drained` says that the upload included everything
         that was committed when the attempt began.
         """
-        self._succeed()
-        self._log_end, self.archived = end, complete or self.archived
+        self._record_success()
+        self._archived_log_end, self.archived = end, complete or self.archived
         if drained:
-            self.waiting_bytes, self._waiting_since = self._new_bytes, self._new_since
+            self.waiting_bytes, self._waiting_since = (
+                self._bytes_since_attempt,
+                self._first_commit_since_attempt_at,
+            )
         else:
             self.waiting_bytes = max(0, self.waiting_bytes - size)
         if self._urgent_position and (self.covers(self._urgent_position) or not size):
@@ -150,26 +155,26 @@ class UploadSchedule:
     def failed(self, reason: str, now: float, jitter: float) -> None:
         """Record a failed attempt, and delay the next one. `jitter` is a random number from 0 to 1."""
         self._is_attempting = False
-        self._retry_at = now + _BACKOFF.delay(self._failures, jitter)
-        self._failures += 1
+        self._retry_at = now + _UPLOAD_BACKOFF.delay(self._failure_count, jitter)
+        self._failure_count += 1
         self._problem = reason
         # A failed attempt may have uploaded something, so the next attempt inspects the archive first.
-        self._log_end = None
+        self._archived_log_end = None
 
     def restart(self) -> None:
         """Inspect the archive again, without waiting for the next retry."""
-        self._log_end, self._retry_at = None, 0.0
+        self._archived_log_end, self._retry_at = None, 0.0
 
     @property
     def refusal(self) -> Overloaded | None:
         """The error with which to reject writes because too many bytes await upload, or None."""
-        if self.waiting_bytes <= self._waiting_limit:
+        if self.waiting_bytes <= self._max_waiting_bytes:
             return None
         reason = self._problem or "uploads are slower than the writes"
         return Overloaded(
-            f"writes are paused because more than {self._waiting_limit:,} bytes are waiting for upload to "
+            f"writes are paused because more than {self._max_waiting_bytes:,} bytes are waiting for upload to "
             f"cold storage ({reason})",
-            self._waiting_limit,
+            self._max_waiting_bytes,
             "Try again when uploads have caught up. See `raylite status`.",
         )
 
@@ -186,8 +191,8 @@ class UploadSchedule:
             position.sequence,
         )
 
-    def _succeed(self) -> None:
+    def _record_success(self) -> None:
         self._is_attempting = False
-        self._failures = 0
+        self._failure_count = 0
         self._retry_at = 0.0
         self._problem = ""

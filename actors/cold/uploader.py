@@ -16,14 +16,14 @@ from raylite.actors.cold.archive import Archive, ArchiveState
 from raylite.actors.cold.segment import SegmentIndex
 from raylite.actors.cold.snapshot import SnapshotUpload
 from raylite.actors.cold.upload_schedule import InspectArchive, UploadSchedule, UploadSegment, UploadState
-from raylite.actors.core.chunk import decode_header, describe_all
+from raylite.actors.core.chunk import decode_header, parse_chunks_metadata
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Corrupt, Error, Unreachable
 from raylite.policies.limits import COLD_LOG_GAP_ATTEMPTS
 
 T = TypeVar("T")
 _FAILURE_PREFIX = "uploads to cold storage are failing: "
-_FRESH_SECONDS = 1.0
+_INSPECTION_VALID_SECONDS = 1.0
 """How long an inspection of the archive stays valid. An upload within this time does not list the archive."""
 
 
@@ -77,7 +77,7 @@ class ArchiveWatcher(Protocol):
         """Receive the result of a full inspection of the archive."""
         ...
 
-    def segment_added(self) -> None:
+    def on_segment_added(self) -> None:
         """Record that a log segment was uploaded without a full inspection of the archive."""
         ...
 
@@ -88,7 +88,7 @@ class Uploader:
     Attributes:
         gap: Set once the source has lacked the continuation of the archived log several times in a row. One
             failure is not enough, because the followers that have it may be briefly unreachable.
-        foreign: The archive's newest entry, if it is not in the source's history. See `may_change`.
+        foreign: The archive's newest entry, if it is not in the source's history. See `may_change_archive`.
     """
 
     def __init__(
@@ -99,7 +99,7 @@ class Uploader:
         on_archived: Callable[[Bookmark], None],
     ) -> None:
         self.schedule, self.gap = UploadSchedule(), asyncio.Event()
-        self._archive, self._source, self._environment, self._on_archived = (
+        self._archive, self._committed_log, self._environment, self._on_archived = (
             archive,
             source,
             environment,
@@ -108,19 +108,19 @@ class Uploader:
         self.foreign: Bookmark | None = None
         self.watcher: ArchiveWatcher | None = None
         self._inspected_at = -math.inf
-        self._wake = asyncio.Event()
-        self._attempt_ended = asyncio.Event()
-        self._last_us = self._missing_count = 0
+        self._wake_event = asyncio.Event()
+        self._attempt_ended_event = asyncio.Event()
+        self._last_us = self._missing_log_attempts = 0
 
     def committed(self, size: int) -> None:
         """Record that another `size` bytes of log chunks are committed.
 
         This is cheap enough for every commit.
         """
-        before = self.schedule.next_at()
+        before = self.schedule.next_attempt_at()
         self.schedule.committed(size, self._environment.now())
-        if self.schedule.next_at() != before:
-            self._wake.set()
+        if self.schedule.next_attempt_at() != before:
+            self._wake_event.set()
 
     def state(self) -> UploadState:
         """Return the status of the uploads, including any conflict with the archive's history."""
@@ -136,24 +136,24 @@ class Uploader:
         )
         return msgspec.structs.replace(state, problem=problem)
 
-    async def may_change(self, archive_state: ArchiveState | None) -> bool:
+    async def may_change_archive(self, archive_state: ArchiveState | None) -> bool:
         """Return whether the archive's newest entry is in this primary's log, and record it in `foreign` if not.
 
         Call this before adding to the archive or deleting from it.
         """
         ends = [archive_state.newest.bookmark] if archive_state else []
         if archive_state is None or archive_state.gap:
-            segments = await self._environment.run_in_thread(self._archive.segments)
+            segments = await self._environment.run_in_thread(self._archive.list_segments)
             ends += [name.last for name, _ in segments if name.ends_entry]
         newest = max(ends, default=None)
-        self.foreign = None if newest is None or await self._source.has(newest) else newest
+        self.foreign = None if newest is None or await self._committed_log.has(newest) else newest
         return self.foreign is None
 
     def resume(self) -> None:
         """Resume uploads at once, after a snapshot of this database has become the archive's newest state."""
         self.foreign = None
         self.schedule.restart()
-        self._wake.set()
+        self._wake_event.set()
 
     async def run(self) -> None:
         """Run uploads as they become due, until cancelled.
@@ -161,11 +161,11 @@ class Uploader:
         An error of the store is reported in the status.
         """
         while True:
-            self._wake.clear()
+            self._wake_event.clear()
             await self.step()
-            at = self.schedule.next_at()
+            at = self.schedule.next_attempt_at()
             seconds = None if at is None else max(0.0, at - self._environment.now())
-            await _wait_for_event(self._wake, seconds)
+            await _wait_for_event(self._wake_event, seconds)
 
     async def flush(self, position: Bookmark, seconds: float) -> None:
         """Wait until `run` has archived the log up to the committed entry `position`.
@@ -183,9 +183,9 @@ class Uploader:
                 advice = "" if self.foreign is None else "A retry fails until the conflict is resolved."
                 raise Unreachable(what, problem, advice)
             self.schedule.expedite(position)
-            self._wake.set()
-            self._attempt_ended.clear()
-            await _wait_for_event(self._attempt_ended, left)
+            self._wake_event.set()
+            self._attempt_ended_event.clear()
+            await _wait_for_event(self._attempt_ended_event, left)
 
     async def step(self) -> None:
         """Inspect the archive or upload one segment, if an attempt is due."""
@@ -199,14 +199,14 @@ class Uploader:
             if problem:
                 self.schedule.failed(problem, self._environment.now(), self._environment.jitter())
             self._archive.reader.clear_cache()  # an idle database must not keep segments in memory
-            self._attempt_ended.set()
+            self._attempt_ended_event.set()
 
     async def _attempt(self, action: InspectArchive | UploadSegment) -> str:
         """Inspect the archive or upload a segment. Return a description of the failure, or "" on success."""
-        is_fresh = self._environment.now() - self._inspected_at < _FRESH_SECONDS
+        is_fresh = self._environment.now() - self._inspected_at < _INSPECTION_VALID_SECONDS
         self._inspected_at = -math.inf
         try:
-            if isinstance(action, UploadSegment) and not self._source.waiting_bytes(action.after):
+            if isinstance(action, UploadSegment) and not self._committed_log.waiting_bytes(action.after):
                 # a flush uploaded these bytes before they were counted
                 self.schedule.uploaded(action.after, None, 0, drained=True)
                 return ""
@@ -215,14 +215,14 @@ class Uploader:
                 and await self._environment.run_in_thread(partial(self._has_other_uploader, action.after))
             ):
                 archive_state = await self._environment.run_in_thread(self._archive.inspect)
-                if not await self.may_change(archive_state):
+                if not await self.may_change_archive(archive_state):
                     return self.state().problem
                 if isinstance(action, InspectArchive):
                     await self._record_inspection(archive_state)
                     return ""
             await self._upload_segment(action)
             if self.watcher is not None and not is_fresh:
-                self.watcher.segment_added()
+                self.watcher.on_segment_added()
         except Error as error:
             return f"{_FAILURE_PREFIX}{describe_problem(error) if self.schedule.archived is None else error.summary}"
         return ""
@@ -230,11 +230,15 @@ class Uploader:
     def _has_other_uploader(self, end: Bookmark) -> bool:
         """Return whether another uploader has added a segment that reaches as far as this one's last."""
         end_key = (end.epoch, end.sequence, True)
-        return any(name.end_key >= end_key and name.last != end for name, _ in self._archive.segments(end))
+        return any(
+            name.end_key >= end_key and name.last != end for name, _ in self._archive.list_segments(end)
+        )
 
     async def _record_inspection(self, found: ArchiveState | None) -> None:
         archived, end = await self._environment.run_in_thread(partial(self._find_log_end, found))
-        self.schedule.inspected(archived, end, self._source.waiting_bytes(archived), self._environment.now())
+        self.schedule.on_inspected(
+            archived, end, self._committed_log.waiting_bytes(archived), self._environment.now()
+        )
         self._inspected_at = self._environment.now()
         self._on_archived(archived)
         if self.watcher is not None:
@@ -266,11 +270,11 @@ class Uploader:
                 action = msgspec.structs.replace(action, after=self.schedule.archived)
                 found, drained = await self._read_log_chunks(action)
         except Corrupt:
-            self._missing_count += 1
-            if self._missing_count >= COLD_LOG_GAP_ATTEMPTS:
+            self._missing_log_attempts += 1
+            if self._missing_log_attempts >= COLD_LOG_GAP_ATTEMPTS:
                 self.gap.set()
             raise
-        self._missing_count = 0
+        self._missing_log_attempts = 0
         if not found:
             self.schedule.uploaded(action.after, None, 0, drained=drained)
             return
@@ -284,7 +288,7 @@ class Uploader:
             self._on_archived(complete)
 
     def _upload(self, after: Bookmark, found: list[bytes]) -> tuple[list[bytes], SegmentIndex]:
-        chunks = until_clock_set_back(found, self._last_us)
+        chunks = chunks_before_clock_regression(found, self._last_us)
         return chunks, self._archive.append(after, chunks)
 
     async def _read_log_chunks(self, action: UploadSegment) -> tuple[list[bytes], bool]:
@@ -293,10 +297,10 @@ class Uploader:
         Reading stops there, because writes may never pause, and the chunks already read would wait meanwhile.
         """
         chunks: list[bytes] = []
-        position, size, end = action.after, 0, self._source.newest()
+        position, size, end = action.after, 0, self._committed_log.newest()
         while size < action.limit:
             try:
-                more = await self._source.read(position, action.limit - size)
+                more = await self._committed_log.read(position, action.limit - size)
             except Unreachable:
                 if not chunks:
                     raise
@@ -311,7 +315,7 @@ class Uploader:
         return chunks, False
 
 
-def until_clock_set_back(chunks: list[bytes], last_us: int) -> list[bytes]:
+def chunks_before_clock_regression(chunks: list[bytes], last_us: int) -> list[bytes]:
     """Return the leading log chunks whose timestamps do not decrease, because timestamps in a segment never do.
 
     If the first chunk is older than `last_us`, the last archived timestamp, return only that chunk's entry.
@@ -326,7 +330,7 @@ def until_clock_set_back(chunks: list[bytes], last_us: int) -> list[bytes]:
 
 
 def _last_position(after: Bookmark, chunks: list[bytes]) -> Bookmark:
-    return describe_all(after, chunks)[-1].position
+    return parse_chunks_metadata(after, chunks)[-1].position
 
 
 async def _wait_for_event(event: asyncio.Event, seconds: float | None) -> None:

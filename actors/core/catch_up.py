@@ -15,7 +15,7 @@ from raylite.actors.core.log_index import LogBase
 from raylite.actors.core.progress import PeerProgress, PeerState
 from raylite.actors.core.quorum import CommitIndex
 from raylite.actors.core.sending import AppendSender, SendAppend
-from raylite.actors.core.window import Window
+from raylite.actors.core.window import ChunkWindow
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.quorum import Member
 
@@ -47,11 +47,15 @@ class SendRebase(msgspec.Struct, frozen=True):
     base: LogBase
 
 
-class CatchUp:
+class PeerCatchUp:
     """Catches up a lagging peer: picks a follower to read from, and forwards the chunks that are in this log."""
 
     def __init__(
-        self, window: Window, peers: dict[str, PeerProgress], commit_index: CommitIndex, sender: AppendSender
+        self,
+        window: ChunkWindow,
+        peers: dict[str, PeerProgress],
+        commit_index: CommitIndex,
+        sender: AppendSender,
     ) -> None:
         self._window, self._peers = window, peers
         self._commit_index, self._sender = commit_index, sender
@@ -59,8 +63,8 @@ class CatchUp:
     def begin(self, peer: PeerProgress, after: Bookmark, now: float) -> list[FetchChunks]:
         """Fetch the chunks that follow `after` for this peer. If there is no source, the next tick retries."""
         peer.catch_up(after, now)
-        peer.matched = self._window.start
-        source = None if peer.disk_full else self._choose_source(peer, after)
+        peer.source_matched_position = self._window.start
+        source = None if peer.is_disk_full else self._choose_source(peer, after)
         if source is None:
             peer.record_failed_fetch()
             return []
@@ -77,8 +81,8 @@ class CatchUp:
 
     def on_appended(self, peer: PeerProgress, reply: m.Appended, now: float) -> list[FetchChunks]:
         """Continue the catch-up after an acknowledgement outside the window. Stale replies are ignored."""
-        probed = peer.state is PeerState.PROBING and peer.is_current(reply.number)
-        if probed or (peer.state is PeerState.CATCHING_UP and reply.position == peer.forwarded):
+        probed = peer.state is PeerState.PROBING and peer.is_sent_since_probe(reply.number)
+        if probed or (peer.state is PeerState.CATCHING_UP and reply.position == peer.forwarded_position):
             return self.begin(peer, reply.position, now)
         return []
 
@@ -87,7 +91,11 @@ class CatchUp:
     ) -> list[ForwardChunks]:
         """Forward the fetched chunks that are known to belong to this leader's log."""
         count = next(
-            (i for i, chunk in enumerate(chunks) if not self.is_in_own_log(chunk.position, peer.matched)),
+            (
+                i
+                for i, chunk in enumerate(chunks)
+                if not self.is_in_leader_log(chunk.position, peer.source_matched_position)
+            ),
             len(chunks),
         )
         if count == 0:
@@ -105,16 +113,18 @@ class CatchUp:
         peer.record_forward(self._sender.number, base.position, now)
         return [SendRebase(peer.id, self._sender.number, base)]
 
-    def rebased(self, peer: PeerProgress, reply: m.Rebased, now: float) -> Sequence[FetchChunks | SendAppend]:
+    def on_rebased(
+        self, peer: PeerProgress, reply: m.Rebased, now: float
+    ) -> Sequence[FetchChunks | SendAppend]:
         """Handle the reply to a rebase: send the peer the entries after its new base, if there are any."""
-        if peer.state is not PeerState.CATCHING_UP or not peer.is_current(reply.number):
+        if peer.state is not PeerState.CATCHING_UP or not peer.is_sent_since_probe(reply.number):
             return []
         peer.record_reply(now)
         ordinal = self._window.find(reply.position)
         if ordinal is None:
             return self.begin(peer, reply.position, now)
         peer.stream_from(ordinal, reply.position)
-        return self._sender.send_or_heartbeat(peer, now)
+        return self._sender.send_pending_or_heartbeat(peer, now)
 
     def _commit_position_for(self, chunks: Sequence[Chunk]) -> Bookmark:
         """Return the commit position to send with these chunks, capped at their last complete entry."""
@@ -130,12 +140,12 @@ class CatchUp:
             for one in self._peers.values()
             if one.member
             and one.member != peer.member
-            and one.acked >= needed
+            and one.acked_ordinal >= needed
             and one.state is PeerState.STREAMING
         ]
         return sources[self._sender.number % len(sources)] if sources else None
 
-    def is_in_own_log(self, position: Bookmark, matched: Bookmark) -> bool:
+    def is_in_leader_log(self, position: Bookmark, matched: Bookmark) -> bool:
         """Return whether a follower's position is certainly in this log. The two logs match up to `matched`."""
         before = (position.epoch, position.sequence) <= (matched.epoch, matched.sequence)
         return before or self._window.find(position) is not None

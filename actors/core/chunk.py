@@ -24,7 +24,7 @@ from raylite.policies.versions import check_stored
 VERSION = 2
 """The layout version of new chunks. Digests cover a chunk's bytes, so older chunks are never converted."""
 _HEADER = struct.Struct(">BBBBIQIQIIII")
-_LAST = 1
+_LAST_CHUNK_FLAG = 1
 
 
 class EntryKind(enum.IntEnum):
@@ -36,7 +36,7 @@ class EntryKind(enum.IntEnum):
     RESTORE = 4
 
 
-_KINDS = {int(kind): kind for kind in EntryKind}
+_ENTRY_KINDS_BY_NUMBER = {int(kind): kind for kind in EntryKind}
 
 
 class ChunkHeader(msgspec.Struct, frozen=True):
@@ -86,7 +86,8 @@ def encode(header: ChunkHeader, pages: ChunkPages) -> bytes:
     """Encode a log chunk."""
     count = len(pages.numbers)
     head = _HEADER.pack(
-        header.version, header.kind, _LAST if header.last else 0, 0, header.epoch, header.sequence, header.number,
+        header.version, header.kind, _LAST_CHUNK_FLAG if header.last else 0, 0, header.epoch,
+        header.sequence, header.number,
         header.time_us, header.page_size, header.database_pages, len(header.extra), count,
     )  # fmt: skip
     return b"".join((head, header.extra, struct.pack(f">{count}I", *pages.numbers), *pages.contents))
@@ -103,7 +104,7 @@ def decode_header(encoded: bytes | memoryview) -> tuple[ChunkHeader, int]:
     version, kind, flags, zero, epoch, sequence, number, time_us, page_size, database_pages, extra, count = (
         _HEADER.unpack_from(encoded)
     )
-    if not 1 <= version <= VERSION or kind not in _KINDS or flags & ~_LAST or zero:
+    if not 1 <= version <= VERSION or kind not in _ENTRY_KINDS_BY_NUMBER or flags & ~_LAST_CHUNK_FLAG or zero:
         where = _describe_location(epoch, sequence, number)
         raise Corrupt(
             "a chunk of a log entry",
@@ -120,8 +121,8 @@ def decode_header(encoded: bytes | memoryview) -> tuple[ChunkHeader, int]:
         )
     blob = bytes(encoded[_HEADER.size : _HEADER.size + extra])
     header = ChunkHeader(
-        _KINDS[kind],
-        flags == _LAST,
+        _ENTRY_KINDS_BY_NUMBER[kind],
+        flags == _LAST_CHUNK_FLAG,
         epoch,
         sequence,
         number,
@@ -172,7 +173,7 @@ def decode_pages(encoded: bytes | memoryview) -> tuple[ChunkHeader, ChunkPages]:
     )
 
 
-def page_runs(pages: ChunkPages) -> Iterator[tuple[int, bytes]]:
+def consecutive_page_runs(pages: ChunkPages) -> Iterator[tuple[int, bytes]]:
     """Yield each run of consecutive pages as its first page number and its concatenated contents."""
     first = 0
     for end, number in enumerate(pages.numbers, 1):
@@ -181,7 +182,7 @@ def page_runs(pages: ChunkPages) -> Iterator[tuple[int, bytes]]:
             first = end
 
 
-def outcomes_of(header: ChunkHeader) -> bytes:
+def encoded_outcomes_of(header: ChunkHeader) -> bytes:
     """Return the encoded idempotency keys and outcomes in a chunk's header, or empty bytes if it has none."""
     if header.kind is EntryKind.MEMBERS or not header.extra:
         return b""
@@ -204,7 +205,7 @@ def describe(previous: Bookmark, encoded: bytes | memoryview) -> Chunk:
     return Chunk(position, header.kind, header.number, header.last, len(encoded), header.time_us, members)
 
 
-def describe_all(previous: Bookmark, encoded: Iterable[bytes | memoryview]) -> list[Chunk]:
+def parse_chunks_metadata(previous: Bookmark, encoded: Iterable[bytes | memoryview]) -> list[Chunk]:
     """Return the metadata of the consecutive encoded chunks that follow `previous`. See `describe`."""
     chunks: list[Chunk] = []
     for one in encoded:
@@ -214,7 +215,7 @@ def describe_all(previous: Bookmark, encoded: Iterable[bytes | memoryview]) -> l
     return chunks
 
 
-def check_end(chunks: Sequence[Chunk], end: Bookmark) -> None:
+def check_end_position(chunks: Sequence[Chunk], end: Bookmark) -> None:
     """Raise `Corrupt` if there are chunks and they do not end at `end`, the position that their sender claims."""
     if chunks and chunks[-1].position != end:
         raise Corrupt(

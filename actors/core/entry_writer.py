@@ -50,22 +50,22 @@ class EntryWriter:
 
     Attributes:
         tail: The position after the last chunk.
-        last_complete: The position after the last complete entry. Any thread may read it.
+        last_entry_position: The position after the last complete entry. Any thread may read it.
     """
 
     def __init__(self, epoch: int, tail: Bookmark, tail_us: int, clock_us: Callable[[], int]) -> None:
-        self.epoch, self.tail, self.last_complete = epoch, tail, tail
+        self.epoch, self.tail, self.last_entry_position = epoch, tail, tail
         self._last_us = tail_us
         self._clock_us = clock_us
-        self._last_reading_us = 0
+        self._last_clock_reading_us = 0
 
     def empty(self, outcomes: bytes = b"", version: int = VERSION) -> NewChunk:
         """Create an entry without pages: the first of an epoch, or one that only logs idempotency keys."""
-        return self._entry_without_pages(EntryKind.EMPTY, outcomes, None, version)
+        return self._create_entry_without_pages(EntryKind.EMPTY, outcomes, None, version)
 
     def members(self, members: Members) -> NewChunk:
         """Create an entry that changes the membership."""
-        return self._entry_without_pages(EntryKind.MEMBERS, encode_members(members), members)
+        return self._create_entry_without_pages(EntryKind.MEMBERS, encode_members(members), members)
 
     def write(
         self,
@@ -86,7 +86,7 @@ class EntryWriter:
         """
         per_chunk = max(1, CHUNK_BYTES // page_size)
         count = -(-len(pages) // per_chunk)
-        sequence, time_us = self.tail.sequence + 1, self._timestamp_us()
+        sequence, time_us = self.tail.sequence + 1, self._next_timestamp_us()
         for number in range(count):
             part = pages[number * per_chunk : (number + 1) * per_chunk]
             last = number == count - 1
@@ -98,11 +98,11 @@ class EntryWriter:
             encoded = span.load()
             yield self._add_chunk(header, encoded, None, encoded if count == 1 else span)
 
-    def _entry_without_pages(
+    def _create_entry_without_pages(
         self, kind: EntryKind, extra: bytes, members: Members | None, version: int = VERSION
     ) -> NewChunk:
         header = ChunkHeader(
-            kind, True, self.epoch, self.tail.sequence + 1, 0, self._timestamp_us(), 0, 0, extra, version
+            kind, True, self.epoch, self.tail.sequence + 1, 0, self._next_timestamp_us(), 0, 0, extra, version
         )
         encoded = encode(header, ChunkPages((), ()))
         return self._add_chunk(header, encoded, members, encoded)
@@ -113,7 +113,7 @@ class EntryWriter:
         digest = extend(self.tail.digest, encoded)
         self.tail = Bookmark(self.epoch, header.sequence, self.tail.history, digest)
         if header.last:
-            self.last_complete = self.tail
+            self.last_entry_position = self.tail
         return NewChunk(
             self.tail,
             header.kind,
@@ -125,9 +125,9 @@ class EntryWriter:
             source=source,
         )
 
-    def _timestamp_us(self) -> int:
+    def _next_timestamp_us(self) -> int:
         reading_us = self._clock_us()
-        was_set_back = reading_us < self._last_reading_us - FOLLOWER_CLOCK_SKEW_SECONDS * 1e6 / 2
-        self._last_reading_us = reading_us
+        was_set_back = reading_us < self._last_clock_reading_us - FOLLOWER_CLOCK_SKEW_SECONDS * 1e6 / 2
+        self._last_clock_reading_us = reading_us
         self._last_us = reading_us if was_set_back else max(self._last_us, reading_us)
         return self._last_us

@@ -12,8 +12,8 @@ from collections.abc import Sequence
 import msgspec
 
 from raylite.actors.core import messages as m
-from raylite.actors.core.chunk import Chunk, check_end, describe_all
-from raylite.actors.core.history import History
+from raylite.actors.core.chunk import Chunk, check_end_position, parse_chunks_metadata
+from raylite.actors.core.history import LogHistory
 from raylite.actors.core.log import StoredLog
 from raylite.actors.core.log_effects import Store, StoreDiscarded, StoreDropped, StorePromise
 from raylite.actors.core.log_index import LogIndex, RecordLocation
@@ -76,7 +76,7 @@ class FollowerLog:
         wall_us: The follower's wall clock, as reported to leaders. The caller sets it.
     """
 
-    describe = staticmethod(describe_all)
+    describe = staticmethod(parse_chunks_metadata)
 
     def __init__(
         self,
@@ -96,7 +96,7 @@ class FollowerLog:
         self.promise_state = PromiseState(promised, started, lease_seconds)
         self.has_space = True
         self.wall_us = 0
-        self._on_demand = False
+        self._has_on_demand_leader = False
         self._joined_at = started
         self._unverified_since = started if recovered else None
 
@@ -129,7 +129,7 @@ class FollowerLog:
 
         The result is always 0 if the leader sends no periodic heartbeats, because its silence is normal.
         """
-        return 0.0 if self._on_demand else self.promise_state.lease_overdue_seconds(now)
+        return 0.0 if self._has_on_demand_leader else self.promise_state.lease_overdue_seconds(now)
 
     @property
     def expects_heartbeats(self) -> bool:
@@ -147,15 +147,15 @@ class FollowerLog:
                 self._joined_at = now
                 return [self._joined(to)]
             case m.InspectLog():
-                return [SendReply(to, self._status(now))]
+                return [SendReply(to, self._status_reply(now))]
             case m.Drop():
                 return self._drop(to, now)
             case _ if not self._has_log_for(message.incarnation):
-                return [SendReply(to, self._no_such_log(getattr(message, "number", 0)))]
+                return [SendReply(to, self._no_such_log_reply(getattr(message, "number", 0)))]
             case m.Bootstrap():
-                return self._bootstrap(message, to)
+                return self._handle_bootstrap(message, to)
             case m.Promise():
-                return self._promise(PendingPromise(message, to), now)
+                return self._handle_promise(PendingPromise(message, to), now)
             case m.Append():
                 return self._append(message, to, now)
             case m.ReadChunks():
@@ -168,9 +168,9 @@ class FollowerLog:
                 self.promise_state.release(message.epoch, now)
                 return [SendReply(to, m.LeaseReleased(self.database)), *self.tick(now)]
 
-    def conflicts_with(self, history: History) -> bool:
+    def conflicts_with(self, history: LogHistory) -> bool:
         """Return whether this log and a committed history have diverged, so that neither continues the other."""
-        own = History(self.committed, self.index.epochs)
+        own = LogHistory(self.committed, self.index.epochs)
         return history.contradicts(self.committed) or own.contradicts(history.end)
 
     def needs_new_incarnation(self, message: m.Join) -> bool:
@@ -188,7 +188,9 @@ class FollowerLog:
     def tick(self, now: float) -> list[Effect]:
         """Answer the deferred promise requests if the lease has expired. Call this at least ten times per lease."""
         return [
-            effect for request in self.promise_state.due(now) for effect in self._answer_promise(request, now)
+            effect
+            for request in self.promise_state.pop_due_requests(now)
+            for effect in self._answer_promise(request, now)
         ]
 
     # Joining, bootstrapping and dropping
@@ -196,18 +198,18 @@ class FollowerLog:
     def _has_log_for(self, incarnation: str) -> bool:
         return incarnation == self.incarnation and not (self.discarded or self.dropped)
 
-    def _no_such_log(self, number: int) -> m.NoSuchLog:
+    def _no_such_log_reply(self, number: int) -> m.NoSuchLog:
         return m.NoSuchLog(self.database, number, self.discarded, self.dropped)
 
     def _joined(self, to: object) -> SendReply:
         if not self._has_log_for(self.incarnation):
-            return SendReply(to, self._no_such_log(0))
+            return SendReply(to, self._no_such_log_reply(0))
         return SendReply(to, m.Joined(self.database, self.incarnation))
 
-    def _status(self, now: float) -> m.FromFollower:
+    def _status_reply(self, now: float) -> m.FromFollower:
         members, tail, lease = self.index.members, self.index.tail, self.lease_seconds(now)
         if members is None or not self._has_log_for(self.incarnation):
-            return self._no_such_log(0)
+            return self._no_such_log_reply(0)
         return m.LogStatus(
             self.database, self.incarnation, self.promised, tail, self.committed, members, lease
         )
@@ -226,7 +228,7 @@ class FollowerLog:
         self.stored.clear()
         return [StoreDiscarded()]
 
-    def _bootstrap(self, message: m.Bootstrap, to: object) -> list[Effect]:
+    def _handle_bootstrap(self, message: m.Bootstrap, to: object) -> list[Effect]:
         """Bootstrap the log. If it starts after a base, also promise the epoch of that entry."""
         followed = self._promise_if_higher(message.base.position.epoch) if message.base else []
         changes = self.stored.bootstrap(message.members, message.base)
@@ -234,7 +236,7 @@ class FollowerLog:
 
     # Promises
 
-    def _promise(self, request: PendingPromise, now: float) -> list[Effect]:
+    def _handle_promise(self, request: PendingPromise, now: float) -> list[Effect]:
         if request.message.epoch > self.promised and self.promise_state.defer_if_leased(request, now):
             return []
         return self._answer_promise(request, now)
@@ -242,23 +244,23 @@ class FollowerLog:
     def _answer_promise(self, request: PendingPromise, now: float) -> list[Effect]:
         epoch, number = request.message.epoch, request.message.number
         if epoch <= self.promised:
-            return [SendReply(request.to, self._stale_epoch(number))]
+            return [SendReply(request.to, self._stale_epoch_reply(number))]
         members = self.index.members
         if members is None:
             return [SendReply(request.to, m.NoSuchLog(self.database, number))]
         changes = self.promise_state.promise(epoch)
-        index, tail = self.index, self._promised_tail()
+        index, tail = self.index, self._tail_for_promise_reply()
         unverified_seconds = None if self._unverified_since is None else now - self._unverified_since
         answer = m.Promised(
             self.database, number, epoch, tail, self.committed, self.base, members, tuple(index.epochs),
-            index.tail_us, self.wall_us, unverified_seconds,
+            index.tail_timestamp_us, self.wall_us, unverified_seconds,
         )  # fmt: skip
         return [*changes, SendReply(request.to, answer)]
 
-    def _promised_tail(self) -> Bookmark:
+    def _tail_for_promise_reply(self) -> Bookmark:
         return self.index.tail
 
-    def _stale_epoch(self, number: int) -> m.StaleEpoch:
+    def _stale_epoch_reply(self, number: int) -> m.StaleEpoch:
         return m.StaleEpoch(self.database, number, self.promised)
 
     # Appends and reads
@@ -267,21 +269,21 @@ class FollowerLog:
         if message.epoch < self.promise_state.promised:
             return [SendReply(to, m.StaleEpoch(self.database, message.number, self.promised, self.committed))]
         chunks = self.describe(message.previous, message.chunks)
-        check_end(chunks, message.position)
+        check_end_position(chunks, message.position)
         effects: list[Effect] = []
         if message.epoch > self.promise_state.promised:
             effects += self._promise_if_higher(message.epoch)
         leased = self.promise_state.renew(message.epoch, message.directory, now)
-        self._on_demand = message.on_demand
+        self._has_on_demand_leader = message.on_demand
         start = self.stored.index.find(message.previous)
         if start is None:
-            return [*effects, SendReply(to, self._mismatch(message))]
+            return [*effects, SendReply(to, self._mismatch_reply(message))]
         try:
             effects += self.stored.extend(start, chunks, message.chunks)
         except Corrupt:
             if self.stored.would_truncate_committed(start, chunks):
                 # The leader lacks acknowledged writes, and this log may be their last copy.
-                return [*effects, SendReply(to, self._mismatch(message))]
+                return [*effects, SendReply(to, self._mismatch_reply(message))]
             return [*self._discard(), SendReply(to, m.NoSuchLog(self.database, message.number, True))]
         effects += self.stored.advance_commit(message)
         if self._unverified_since is not None and self._is_up_to_date(message):
@@ -311,7 +313,7 @@ class FollowerLog:
         return is_current and message.committed.epoch == message.epoch and self.committed == message.committed
 
     def _compact(self, message: m.Compact) -> list[Store]:
-        if self.conflicts_with(History(message.archived, message.epochs)):
+        if self.conflicts_with(LogHistory(message.archived, message.epochs)):
             return []
         return self.stored.compact(message.archived)
 
@@ -319,12 +321,12 @@ class FollowerLog:
         """Promise `epoch` if it is higher than the promised epoch. A message from its leader implies the promise."""
         return self.promise_state.promise(epoch) if epoch > self.promised else []
 
-    def _mismatch(self, message: m.Append) -> m.LogMismatch:
+    def _mismatch_reply(self, message: m.Append) -> m.LogMismatch:
         return m.LogMismatch(self.database, message.number, message.epoch, self.index.tail, self.committed)
 
     def _rebase(self, message: m.Rebase, to: object) -> list[Effect]:
         if message.epoch < self.promised:
-            return [SendReply(to, self._stale_epoch(message.number))]
+            return [SendReply(to, self._stale_epoch_reply(message.number))]
         changes = [*self._promise_if_higher(message.epoch), *self.stored.rebase(message.base)]
         position = message.base.position
         return [*changes, SendReply(to, m.Rebased(self.database, message.number, message.epoch, position))]
@@ -332,13 +334,13 @@ class FollowerLog:
     def _read(self, message: m.ReadChunks, to: object) -> Effect:
         after, index, chosen = message.after, self.index, self.stored.read(message.after, message.limit)
         if chosen is not None:
-            chunks, locations = index.chunks[chosen], index.locations[chosen]
+            chunks, locations = index.chunks[chosen], index.record_locations[chosen]
             return ReadIndexed(to, after, chunks, locations, index.tail, self.committed)
         if self.stored.unindexed_range_after(after):
             return ReadUnindexed(to, after, message.limit, index.tail, self.committed)
-        return SendReply(to, self.position_not_found(after))
+        return SendReply(to, self.position_not_found_reply(after))
 
-    def position_not_found(self, after: Bookmark) -> m.PositionNotFound:
+    def position_not_found_reply(self, after: Bookmark) -> m.PositionNotFound:
         """Return the reply to a read after a position that is not in the log. It states the range of the log."""
         start = self.stored.start if self.base.sequence else None
         return m.PositionNotFound(self.database, after, self.base, self.index.tail, start)
@@ -369,7 +371,7 @@ class PromiseState:
     def __init__(
         self, promised: int, started: float, lease_seconds: float = DEFAULT_CONFIG.lease_seconds
     ) -> None:
-        self._grant_seconds = max(lease_seconds, m.MIN_LEASE_SECONDS)
+        self._lease_duration_seconds = max(lease_seconds, m.MIN_LEASE_SECONDS)
         self.promised = promised
         self._lease = self._lease_at_start(started)
         self.waiting: list[PendingPromise] = []
@@ -395,7 +397,7 @@ class PromiseState:
         self.waiting.append(request)
         return True
 
-    def due(self, now: float) -> list[PendingPromise]:
+    def pop_due_requests(self, now: float) -> list[PendingPromise]:
         """Remove and return the deferred requests, highest epoch first, if the lease has expired."""
         if not self.waiting or now < self._lease.until:
             return []
@@ -409,7 +411,7 @@ class PromiseState:
         """
         if self.waiting:
             return False
-        self._lease = Lease(epoch, directory, now + self._grant_seconds)
+        self._lease = Lease(epoch, directory, now + self._lease_duration_seconds)
         return True
 
     def release(self, epoch: int, now: float) -> None:

@@ -14,7 +14,7 @@ from typing import Generic, TypeVar
 
 import msgspec
 
-from raylite.actors.core.history import History
+from raylite.actors.core.history import LogHistory
 from raylite.actors.core.leader import Leader
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
@@ -43,7 +43,7 @@ class CommitQueue(Generic[T]):
         self.bound = bound
         self.committed_sequence = -1
         self.error: Error | None = None
-        self._arrivals = 0
+        self._arrival_count = 0
         self._heap: list[tuple[int, int, T]] = []
 
     def __len__(self) -> int:
@@ -64,8 +64,8 @@ class CommitQueue(Generic[T]):
                 f"the primary already has {self.bound:,} responses that are waiting for a quorum of followers",
                 self.bound,
             )
-        self._arrivals += 1
-        heapq.heappush(self._heap, (sequence, self._arrivals, waiter))
+        self._arrival_count += 1
+        heapq.heappush(self._heap, (sequence, self._arrival_count, waiter))
         return False
 
     def committed(self, sequence: int) -> list[T]:
@@ -121,28 +121,28 @@ class HeldResponse(msgspec.Struct, frozen=True):
 class QueryGate:
     """Admits a primary's queries and releases their responses. After `end`, it releases only errors.
 
-    `awaiting_lease` holds responses that are committed but wait for the lease. The quorum check is cached until
-    `_next_check_at`.
+    `responses_awaiting_lease` holds responses that are committed but wait for the lease. The quorum check is cached
+    until `_next_quorum_check_at`.
     """
 
-    def __init__(self, name: str, leader: Leader, history: History) -> None:
+    def __init__(self, name: str, leader: Leader, history: LogHistory) -> None:
         self.name = name
         self._leader, self._history = leader, history
         # The read queue and the write queue hold WAITING_QUERIES each.
-        self._limit = 2 * limits.WAITING_QUERIES
+        self._max_admitted = 2 * limits.WAITING_QUERIES
         # Steps of open transactions may exceed the limit. The gate has a slot for every admitted query, because a
         # query that has already run can no longer be rejected.
-        self._queue: CommitQueue[HeldResponse] = CommitQueue(self._limit + limits.WAITING_QUERIES)
-        self.awaiting_lease: list[HeldResponse] = []
-        self._admitted = 0
-        self._next_check_at = -math.inf
-        self._responsive_count = 0
+        self._queue: CommitQueue[HeldResponse] = CommitQueue(self._max_admitted + limits.WAITING_QUERIES)
+        self.responses_awaiting_lease: list[HeldResponse] = []
+        self._admitted_count = 0
+        self._next_quorum_check_at = -math.inf
+        self._responsive_follower_count = 0
         self._stopped = False
 
     @property
-    def holds_responses(self) -> bool:
+    def has_held_responses(self) -> bool:
         """Whether a response waits for a commit or for the lease."""
-        return bool(self.awaiting_lease or self._queue)
+        return bool(self.responses_awaiting_lease or self._queue)
 
     # Admission
 
@@ -163,46 +163,46 @@ class QueryGate:
             StorageFull: The followers cannot store the pending entries, so even a read could not be answered.
         """
         if self._stopped:
-            raise self._not_primary()
-        if now >= self._next_check_at or self._leader.lacks_space:
+            raise self._not_primary_error()
+        if now >= self._next_quorum_check_at or self._leader.has_follower_low_on_space:
             self._check_quorum(now)
-        limit = self._queue.bound if in_transaction else self._limit
-        if self._admitted >= limit:
+        limit = self._queue.bound if in_transaction else self._max_admitted
+        if self._admitted_count >= limit:
             raise Overloaded(
                 f"database {self.name!r} has reached its limit of {limit:,} queries in flight",
                 limit,
             )
         if bookmark is not None:
             self._check_bookmark(bookmark, now)
-        self._admitted += 1
+        self._admitted_count += 1
 
     def release_slot(self) -> None:
         """Free the slot of an admitted query that has been answered or abandoned."""
-        self._admitted -= 1
+        self._admitted_count -= 1
 
     def _check_quorum(self, now: float) -> None:
         """Raise if too few followers are available to run a query."""
-        voters, self._next_check_at = self._leader.voters, now
-        self._responsive_count = voters.responsive_count(now)
-        if not voters.has_quorum(now):
-            raise self._no_quorum()
-        if self._leader.commit_index.uncommitted and not voters.can_store(now):
-            raise self._storage_full()
-        self._next_check_at = now + limits.QUORUM_CHECK_SECONDS
+        voters, self._next_quorum_check_at = self._leader.voters, now
+        self._responsive_follower_count = voters.responsive_count(now)
+        if not voters.has_responsive_quorum(now):
+            raise self._no_quorum_error()
+        if self._leader.commit_index.uncommitted and not voters.can_quorum_append(now):
+            raise self._storage_full_error()
+        self._next_quorum_check_at = now + limits.QUORUM_CHECK_SECONDS
 
-    def write_rejection(self, now: float) -> StorageFull | None:
+    def write_rejection_error(self, now: float) -> StorageFull | None:
         """Return the error for new writes if too few followers have disk space. Reads may still run."""
         return (
-            self._storage_full()
-            if self._leader.lacks_space and not self._leader.voters.has_space(now)
+            self._storage_full_error()
+            if self._leader.has_follower_low_on_space and not self._leader.voters.has_space(now)
             else None
         )
 
     def _check_bookmark(self, bookmark: Bookmark, now: float) -> None:
         """Validate a bookmark. A higher epoch indicates a newer primary, unless the lease is still valid."""
-        self._history.check_database(bookmark)
+        self._history.check_same_database(bookmark)
         if bookmark.epoch > self._leader.epoch and not self._leader.holds_lease(now):
-            raise self._not_primary()
+            raise self._not_primary_error()
         self._history.check(bookmark)
 
     # Releasing responses
@@ -210,7 +210,7 @@ class QueryGate:
     def finished(self, waiting: HeldResponse, now: float) -> list[Respond]:
         """Hold the response of a finished query until everything that it may have seen is committed."""
         if self._stopped:
-            return [self._fail(waiting)]
+            return [self._error_response(waiting)]
         if waiting.position.sequence <= self._leader.committed.sequence:
             return self._release([waiting], now)
         self._queue.wait(waiting.position.sequence, waiting)
@@ -222,7 +222,7 @@ class QueryGate:
 
     def release_if_leased(self, now: float) -> list[Respond]:
         """Release the responses that were waiting for the lease, if it is valid again."""
-        waiting, self.awaiting_lease = self.awaiting_lease, []
+        waiting, self.responses_awaiting_lease = self.responses_awaiting_lease, []
         return self._release(waiting, now)
 
     def tick(self, now: float) -> list[Respond]:
@@ -230,22 +230,24 @@ class QueryGate:
         with suppress(Error):
             self._check_quorum(now)
         late = [*self._queue.drop(lambda one: self._has_timed_out(one, now))]
-        late += [one for one in self.awaiting_lease if self._has_timed_out(one, now)]
-        self.awaiting_lease = [one for one in self.awaiting_lease if not self._has_timed_out(one, now)]
-        return [self._fail(one) for one in late]
+        late += [one for one in self.responses_awaiting_lease if self._has_timed_out(one, now)]
+        self.responses_awaiting_lease = [
+            one for one in self.responses_awaiting_lease if not self._has_timed_out(one, now)
+        ]
+        return [self._error_response(one) for one in late]
 
     def end(self) -> list[Respond]:
         """Fail all held responses: writes with `OutcomeUnknown`, reads with `NotPrimary`."""
         self._stopped = True
-        waiting = [*self._queue.close(self._not_primary()), *self.awaiting_lease]
-        self.awaiting_lease = []
-        return [self._fail(one) for one in waiting]
+        waiting = [*self._queue.close(self._not_primary_error()), *self.responses_awaiting_lease]
+        self.responses_awaiting_lease = []
+        return [self._error_response(one) for one in waiting]
 
     def _release(self, waiting: Sequence[HeldResponse], now: float) -> list[Respond]:
         """Release committed responses. Reads also need a valid lease, whereas a write's commit proves leadership."""
         reads = [one for one in waiting if not one.wrote]
         if reads and not self._leader.holds_lease(now):
-            self.awaiting_lease += reads
+            self.responses_awaiting_lease += reads
             waiting = [one for one in waiting if one.wrote]
         return [Respond(one.token, one.position, None) for one in waiting]
 
@@ -256,8 +258,8 @@ class QueryGate:
 
     # Errors
 
-    def _fail(self, waiting: HeldResponse) -> Respond:
-        error = self._outcome_unknown() if waiting.wrote else self._unavailable()
+    def _error_response(self, waiting: HeldResponse) -> Respond:
+        error = self._outcome_unknown() if waiting.wrote else self._unavailable_error()
         return Respond(waiting.token, waiting.position, error)
 
     def _outcome_unknown(self) -> OutcomeUnknown:
@@ -266,25 +268,31 @@ class QueryGate:
                 self.name,
                 "the database's primary stopped or was replaced before a quorum confirmed the write",
             )
-        low = ", ".join(self._leader.voters.low_space)
+        low = ", ".join(self._leader.voters.followers_low_on_space)
         full = f" (no disk space left on {low})" if low else ""
         return OutcomeUnknown(
             self.name, f"too few of the database's durability followers confirmed the write in time{full}"
         )
 
-    def _unavailable(self) -> Unavailable | StorageFull:
+    def _unavailable_error(self) -> Unavailable | StorageFull:
         if self._stopped:
-            return self._not_primary()
-        return self._storage_full() if self._leader.voters.low_space else self._no_quorum()
+            return self._not_primary_error()
+        return (
+            self._storage_full_error()
+            if self._leader.voters.followers_low_on_space
+            else self._no_quorum_error()
+        )
 
-    def _not_primary(self) -> NotPrimary:
+    def _not_primary_error(self) -> NotPrimary:
         return NotPrimary(self.name, self._leader.epoch)
 
-    def _no_quorum(self) -> NoQuorum:
-        return NoQuorum(self.name, self._responsive_count, majority(len(self._leader.members.current)))
+    def _no_quorum_error(self) -> NoQuorum:
+        return NoQuorum(
+            self.name, self._responsive_follower_count, majority(len(self._leader.members.current))
+        )
 
-    def _storage_full(self) -> StorageFull:
-        names = ", ".join(self._leader.voters.low_space)
+    def _storage_full_error(self) -> StorageFull:
+        names = ", ".join(self._leader.voters.followers_low_on_space)
         return StorageFull(
             f"the durability followers of database {self.name!r}", f"no disk space left on {names}"
         )

@@ -11,11 +11,11 @@ from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import BookmarkError
 from raylite.policies.limits import RECOVERY_EPOCHS, REMEMBERED_POSITIONS
 
-_ITEM_BYTES = 180
+_MEMORY_BYTES_PER_ITEM = 180
 """The approximate memory that the Python objects of one digest or epoch take."""
 
 
-class History:
+class LogHistory:
     """The digests of a log's recent entries, and a table of epochs that covers the older ones.
 
     Attributes:
@@ -36,9 +36,9 @@ class History:
     @property
     def memory_bytes(self) -> int:
         """An estimate of the history's size in memory."""
-        return (len(self._digests) + len(self._epochs)) * _ITEM_BYTES
+        return (len(self._digests) + len(self._epochs)) * _MEMORY_BYTES_PER_ITEM
 
-    def learn_epochs(self, epochs: Iterable[tuple[int, int]]) -> None:
+    def merge_epoch_table(self, epochs: Iterable[tuple[int, int]]) -> None:
         """Adopt a leader's table of epochs, and keep the local epochs that are newer."""
         reported = list(epochs)
         last = reported[-1] if reported else (0, 0)
@@ -53,7 +53,7 @@ class History:
         if len(self._digests) > REMEMBERED_POSITIONS:
             self._digests.popitem(last=False)
 
-    def check_database(self, bookmark: Bookmark) -> None:
+    def check_same_database(self, bookmark: Bookmark) -> None:
         """Raise `BookmarkError` if the bookmark belongs to another database."""
         if bookmark.history != self.end.history:
             raise BookmarkError(str(bookmark), "belongs to another database")
@@ -64,18 +64,19 @@ class History:
 
     def check(self, bookmark: Bookmark) -> None:
         """Raise `BookmarkError` if the bookmark is known not to be in this log."""
-        self.check_database(bookmark)
-        if not self.covers(bookmark) or not self._matches(bookmark):
+        self.check_same_database(bookmark)
+        if not self.covers(bookmark) or not self._matches_digest_or_epoch(bookmark):
             lost = "refers to a state that was lost when this database was rebuilt from cold storage"
             raise BookmarkError(
-                str(bookmark), lost if self._is_lost(bookmark) else "is not in this database's history"
+                str(bookmark),
+                lost if self._was_lost_in_rebuild(bookmark) else "is not in this database's history",
             )
 
     def contains(self, bookmark: Bookmark) -> bool:
         """Return whether the log has this entry. Without its digest, only the table of epochs decides."""
-        return self.covers(bookmark) and self._matches(bookmark)
+        return self.covers(bookmark) and self._matches_digest_or_epoch(bookmark)
 
-    def remembers(self, bookmark: Bookmark) -> bool:
+    def has_digest_for(self, bookmark: Bookmark) -> bool:
         """Return whether this entry's digest is still kept, which makes the result of `contains` exact."""
         return bookmark.sequence in self._digests
 
@@ -84,9 +85,13 @@ class History:
 
         Entries that an operator gave up with `raylite recover` do not count.
         """
-        return self.covers(committed) and not self._matches(committed) and not self._is_lost(committed)
+        return (
+            self.covers(committed)
+            and not self._matches_digest_or_epoch(committed)
+            and not self._was_lost_in_rebuild(committed)
+        )
 
-    def _is_lost(self, bookmark: Bookmark) -> bool:
+    def _was_lost_in_rebuild(self, bookmark: Bookmark) -> bool:
         """Return whether the entry was lost in a rebuild from cold storage, which leaves a gap in the epochs."""
         before = 0
         for epoch, first in self._epochs:
@@ -96,7 +101,7 @@ class History:
             before = epoch
         return False
 
-    def _matches(self, bookmark: Bookmark) -> bool:
+    def _matches_digest_or_epoch(self, bookmark: Bookmark) -> bool:
         digest = self._digests.get(bookmark.sequence)
         if digest is not None:
             return digest == bookmark.digest

@@ -87,7 +87,7 @@ class IdempotencyKeys:
         found = self._outcomes.get(key)
         return found[1][KEY_BYTES:] if found else None
 
-    def may_have_forgotten(self, since: int) -> bool:
+    def may_have_evicted_since(self, since: int) -> bool:
         """Return whether a key of an entry after the sequence number `since` may have been evicted."""
         return since < self.floor
 
@@ -114,14 +114,14 @@ class IdempotencyKeys:
                 f"sequence number {sequence}",
                 f"the data cannot be decoded: {error}",
             ) from error
-        _check(stored, sequence)
+        _check_stored_keys(stored, sequence)
         keys = cls(stored.floor)
         for at, keyed_outcome in stored.outcomes:
             keys.remember(at, (keyed_outcome,))
         return keys
 
 
-def _check(stored: _StoredKeys, sequence: int) -> None:
+def _check_stored_keys(stored: _StoredKeys, sequence: int) -> None:
     """Raise `Corrupt` unless the keys are unique and their sequence numbers ascend within `floor..sequence`."""
     sequences = [stored.floor, *(at for at, _ in stored.outcomes)]
     ascending = all(before <= after for before, after in pairwise(sequences))

@@ -16,13 +16,13 @@ from collections.abc import Sequence
 import msgspec
 
 from raylite.actors.core import messages as m
-from raylite.actors.core.catch_up import CatchUp, FetchChunks, ForwardChunks, SendRebase
+from raylite.actors.core.catch_up import FetchChunks, ForwardChunks, PeerCatchUp, SendRebase
 from raylite.actors.core.chunk import Chunk
 from raylite.actors.core.progress import PeerProgress, PeerState, follower_peer_id
 from raylite.actors.core.quorum import CommitIndex, Voters
-from raylite.actors.core.sending import DEFAULT_BOUNDS, AppendSender, FlowBounds, SendAppend
+from raylite.actors.core.sending import DEFAULT_FLOW_LIMITS, AppendSender, FlowLimits, SendAppend
 from raylite.actors.core.takeover import AdoptedLog
-from raylite.actors.core.window import Window
+from raylite.actors.core.window import ChunkWindow
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.limits import FOLLOWER_CLOCK_SKEW_SECONDS
 from raylite.policies.quorum import Member, Members, is_quorum
@@ -39,20 +39,21 @@ class MembershipChange:
 
     Attributes:
         target: The new member set, while its new followers are catching up.
-        _proposed: The membership whose entry has been requested but not yet written.
-        _uncommitted_ordinal: The ordinal at which the newest MEMBERS entry ends, or 0 once that entry is committed.
+        _proposed_members: The membership whose entry has been requested but not yet written.
+        _uncommitted_entry_ordinal: The ordinal at which the newest MEMBERS entry ends, or 0 once that entry is
+            committed.
         _awaits_first_commit: Nothing is committed in this epoch yet, so the only copy of the adopted log may be on a
             follower that is no longer a member.
-        _written_in_epoch: A MEMBERS entry has been written in this epoch.
+        _has_entry_in_epoch: A MEMBERS entry has been written in this epoch.
     """
 
     def __init__(self, voters: Voters, commit_index: CommitIndex) -> None:
         self._voters, self._commit_index = voters, commit_index
         self.target: tuple[Member, ...] = ()
-        self._proposed: Members | None = None
-        self._uncommitted_ordinal = 0
+        self._proposed_members: Members | None = None
+        self._uncommitted_entry_ordinal = 0
         self._awaits_first_commit = True
-        self._written_in_epoch = False
+        self._has_entry_in_epoch = False
 
     @property
     def pending_replacement(self) -> tuple[Member, Member] | None:
@@ -63,8 +64,8 @@ class MembershipChange:
     @property
     def in_progress(self) -> bool:
         """Whether a membership change may be unfinished or uncommitted, including one from an earlier leader."""
-        changes = self.target or self._proposed or self._voters.members.following
-        return bool(changes or self._uncommitted_ordinal or self._awaits_first_commit)
+        changes = self.target or self._proposed_members or self._voters.members.following
+        return bool(changes or self._uncommitted_entry_ordinal or self._awaits_first_commit)
 
     def change(self, following: tuple[Member, ...], now: float) -> list[ProposeMembers]:
         """Start to replace the members by `following`. New followers must first store every committed entry.
@@ -72,17 +73,17 @@ class MembershipChange:
         Nothing happens while another change is in the log. A change that still waits for its new followers is
         superseded by this one, or cancelled if `following` equals the current members.
         """
-        is_in_log = self._voters.members.following or self._proposed is not None
+        is_in_log = self._voters.members.following or self._proposed_members is not None
         if is_in_log or not self._commit_index.has_committed_in_epoch:
             return []
         self.target = following if following != self._voters.members.current else ()
-        self._voters.drop_former(following)
+        self._voters.drop_former_members(following)
         self._voters.add(following, now)
         return self.propose_if_caught_up()
 
     def propose_if_caught_up(self) -> list[ProposeMembers]:
         """Propose the joint membership if every new follower has stored all committed entries."""
-        if not self.target or self._proposed is not None or not self._are_newcomers_caught_up():
+        if not self.target or self._proposed_members is not None or not self._are_newcomers_caught_up():
             return []
         target, self.target = self.target, ()
         return self._propose(Members(self._voters.members.current, target))
@@ -93,8 +94,8 @@ class MembershipChange:
         One such entry per epoch is enough, because it reaches every follower.
         """
         if (
-            self._written_in_epoch
-            or self._proposed is not None
+            self._has_entry_in_epoch
+            or self._proposed_members is not None
             or not self._commit_index.has_committed_in_epoch
         ):
             return []
@@ -102,31 +103,33 @@ class MembershipChange:
 
     def written(self, members: Members, ordinal: int, now: float) -> None:
         """Switch to `members`, whose log entry is now in the window and ends at `ordinal`."""
-        self._written_in_epoch = True
-        self._proposed, self._uncommitted_ordinal = None, ordinal
+        self._has_entry_in_epoch = True
+        self._proposed_members, self._uncommitted_entry_ordinal = None, ordinal
         self._voters.set_members(members, now)
 
     def committed(self) -> list[ProposeMembers]:
         """Take the next step of the change, if any, after the commit index has advanced."""
         following = self._voters.members.following
-        if self._uncommitted_ordinal > self._commit_index.ordinal:
+        if self._uncommitted_entry_ordinal > self._commit_index.ordinal:
             return []
-        if not (self._uncommitted_ordinal or self.target or following or self._awaits_first_commit):
+        if not (self._uncommitted_entry_ordinal or self.target or following or self._awaits_first_commit):
             return []
-        self._uncommitted_ordinal, self._awaits_first_commit = 0, False
+        self._uncommitted_entry_ordinal, self._awaits_first_commit = 0, False
         if following:
-            return self._propose(Members(following)) if self._proposed is None else []
-        self._voters.drop_former(self.target)
+            return self._propose(Members(following)) if self._proposed_members is None else []
+        self._voters.drop_former_members(self.target)
         return self.propose_if_caught_up()
 
     def _are_newcomers_caught_up(self) -> bool:
         current = self._voters.members.current
         newcomers = [member for member in self.target if member not in current]
         committed = self._commit_index.ordinal
-        return self.target != current and all(self._voters.acked(one) >= committed for one in newcomers)
+        return self.target != current and all(
+            self._voters.acked_ordinal(one) >= committed for one in newcomers
+        )
 
     def _propose(self, members: Members) -> list[ProposeMembers]:
-        self._proposed = members
+        self._proposed_members = members
         return [ProposeMembers(members)]
 
 
@@ -160,42 +163,42 @@ class Leader:
         peers: The followers and replicas, by peer id.
         voters: The peers that count towards a quorum.
         commit_index: How far the log is committed.
-        lacks_space: A follower has reported low disk space, and has not yet reported free space again.
+        has_follower_low_on_space: A follower has reported low disk space, and has not yet reported free space again.
         clock_us: The offset from this process's monotonic clock to Unix time, in microseconds. None means that the
             local wall clock is used.
     """
 
     def __init__(
-        self, database: str, adopted: AdoptedLog, now: float, bounds: FlowBounds = DEFAULT_BOUNDS
+        self, database: str, adopted: AdoptedLog, now: float, bounds: FlowLimits = DEFAULT_FLOW_LIMITS
     ) -> None:
         self.database, self.epoch = database, adopted.epoch
         self.clock_us, self._clock_is_exact = adopted.clock_us, False
-        self.fenced = self.lacks_space = False
-        self.window = Window(adopted.tail)
+        self.is_fenced = self.has_follower_low_on_space = False
+        self.window = ChunkWindow(adopted.tail)
         self.peers: dict[str, PeerProgress] = {}
         self.voters = self._make_voters(adopted.members, now)
         # The adopted log may exist only on its source, and end with the entry that removes that follower.
         self.voters.add((adopted.source,), now)
         self.commit_index = CommitIndex(self.window, self.voters, adopted.committed, now)
-        self._membership = self._make_membership()
-        self._bounds = bounds
+        self._membership_change = self._make_membership_change()
+        self._flow_limits = bounds
         self._sender = self._make_sender()
         self._catch_up = self._make_catch_up()
 
     def _make_voters(self, members: Members, now: float) -> Voters:
         return Voters(members, self.peers, self.window, now)
 
-    def _make_replica(self, replica: str, committed: Bookmark, now: float) -> PeerProgress:
+    def _make_replica_peer(self, replica: str, committed: Bookmark, now: float) -> PeerProgress:
         return PeerProgress(replica, None, committed, now)
 
-    def _make_membership(self) -> MembershipChange:
+    def _make_membership_change(self) -> MembershipChange:
         return MembershipChange(self.voters, self.commit_index)
 
     def _make_sender(self) -> AppendSender:
-        return AppendSender(self.window, self.commit_index, self._bounds)
+        return AppendSender(self.window, self.commit_index, self._flow_limits)
 
-    def _make_catch_up(self) -> CatchUp:
-        return CatchUp(self.window, self.peers, self.commit_index, self._sender)
+    def _make_catch_up(self) -> PeerCatchUp:
+        return PeerCatchUp(self.window, self.peers, self.commit_index, self._sender)
 
     # State
 
@@ -207,20 +210,20 @@ class Leader:
     @property
     def is_changing_members(self) -> bool:
         """Whether a membership change is in progress, or the membership is not yet known to be committed."""
-        return self._membership.in_progress
+        return self._membership_change.in_progress
 
     @property
     def pending_replacement(self) -> tuple[Member, Member] | None:
         """The member to be replaced and its replacement, while the replacement is catching up. Otherwise None."""
-        return self._membership.pending_replacement
+        return self._membership_change.pending_replacement
 
     def is_progressing(self, newcomer: Member, now: float) -> bool:
         """Return whether a new follower is responsive and accepts appends."""
         peer = self.peers[follower_peer_id(newcomer)]
-        return peer.is_responsive(now) and not (peer.disk_full or peer.has_no_log)
+        return peer.is_responsive(now) and not (peer.is_disk_full or peer.has_no_log)
 
     @property
-    def is_repairing(self) -> bool:
+    def is_repairing_follower(self) -> bool:
         """Whether a follower is about to rejoin or to be replaced, for which this leader must keep running."""
         return self.is_changing_members or any(one.has_no_log for one in self.peers.values())
 
@@ -237,13 +240,13 @@ class Leader:
     @property
     def matching_followers(self) -> list[Member]:
         """The followers whose logs match this leader's at least up to the start of its window."""
-        return self.voters.with_acked(self.window.first)
+        return self.voters.followers_acked_through(self.window.first)
 
-    def is_stranded(self, now: float) -> bool:
+    def is_adopted_log_unavailable(self, now: float) -> bool:
         """Return whether a quorum reports that it lacks the adopted log, and no responsive follower has it."""
         there = [peer for peer in self.peers.values() if peer.member is not None and peer.connected]
         without = [peer.member for peer in there if peer.member and peer.state is PeerState.CATCHING_UP]
-        has_log = any(peer.acked >= self.window.first and peer.is_responsive(now) for peer in there)
+        has_log = any(peer.acked_ordinal >= self.window.first and peer.is_responsive(now) for peer in there)
         return not has_log and is_quorum(self.members, without)
 
     def has_committed(self, position: Bookmark, matched: Bookmark) -> bool:
@@ -251,13 +254,13 @@ class Leader:
 
         `matched` is the start of the window at the time when `matching_followers` was evaluated.
         """
-        return position.sequence <= self.committed.sequence and self._catch_up.is_in_own_log(
+        return position.sequence <= self.committed.sequence and self._catch_up.is_in_leader_log(
             position, matched
         )
 
     def holds_lease(self, now: float) -> bool:
         """Return whether the lease is valid, which proves that no other leader has committed anything yet."""
-        return not self.fenced and now < self.voters.leased_until()
+        return not self.is_fenced and now < self.voters.leased_until()
 
     # Events
 
@@ -266,25 +269,25 @@ class Leader:
         for chunk in chunks:
             self.window.add(chunk)
             if chunk.members is not None and chunk.last:
-                self._membership.written(chunk.members, self.window.end, now)
+                self._membership_change.written(chunk.members, self.window.end, now)
         return [ship for peer in self.peers.values() for ship in self._sender.send_pending(peer, now)]
 
     def change_members(self, following: tuple[Member, ...], now: float) -> Sequence[Effect]:
         """Start to replace the members by `following`, unless a change is in the log or nothing is committed yet."""
-        return self._membership.change(following, now)
+        return self._membership_change.change(following, now)
 
     def connected(self, peer_id: str, now: float) -> list[Effect]:
         """Handle a new connection to a follower by probing where its log ends."""
         peer = self.peers.get(peer_id)
-        return [] if peer is None else [self._sender.probe(peer, now)]
+        return [] if peer is None else [self._sender.send_probe(peer, now)]
 
     def follow(self, replica: str, committed: Bookmark, now: float) -> Sequence[Effect]:
         """Start replicating to a newly connected replica that has the log up to `committed`."""
-        peer = self.peers[replica] = self._make_replica(replica, committed, now)
+        peer = self.peers[replica] = self._make_replica_peer(replica, committed, now)
         ordinal = self.window.find(committed)
         if ordinal is not None:
             peer.stream_from(ordinal, committed)
-            return self._sender.send_or_heartbeat(peer, now)
+            return self._sender.send_pending_or_heartbeat(peer, now)
         if committed.sequence >= self.window.start.sequence:
             return self._diverge(peer)
         return self._catch_up.begin(peer, committed, now)
@@ -298,39 +301,39 @@ class Leader:
         if peer.member is None:
             del self.peers[peer_id]
 
-    def isolate(self, peer_id: str, committed: Bookmark, now: float) -> None:
+    def isolate_follower(self, peer_id: str, committed: Bookmark, now: float) -> None:
         """Stop replicating to a follower that has a committed entry which this log lacks, to preserve its log."""
         peer = self.peers[peer_id]
         peer.record_reply(now)
         peer.isolate(committed)
 
-    def chunks_unavailable(self, peer_id: str, first: int, now: float) -> Sequence[Effect]:
+    def on_chunks_unavailable(self, peer_id: str, first: int, now: float) -> Sequence[Effect]:
         """Fetch the chunks from ordinal `first` from a follower, because the caller no longer has their bytes."""
         peer = self.peers.get(peer_id)
         if peer is None:
             return []
         if first < self.window.first:
-            return [self._sender.probe(peer, now)]
+            return [self._sender.send_probe(peer, now)]
         return self._catch_up.begin(peer, self.window.position(first), now)
 
     def tick(self, now: float) -> list[Effect]:
         """Send due heartbeats, and retry overdue probes and fetches. Call this at least ten times per lease."""
-        self._set_clock(now)
-        self.lacks_space = any(peer.low_space for peer in self.peers.values())
+        self._update_clock_offset(now)
+        self.has_follower_low_on_space = any(peer.has_low_space for peer in self.peers.values())
         effects: list[Effect] = []
         for peer in self.peers.values():
-            if peer.is_stuck(now):
-                effects.append(self._sender.probe(peer, now))
-            elif self._wants_heartbeat(peer, now):
+            if peer.is_reply_overdue(now):
+                effects.append(self._sender.send_probe(peer, now))
+            elif self._is_heartbeat_due(peer, now):
                 effects.append(self._sender.heartbeat(peer, now))
-            elif peer.wants_fetch() and peer.position is not None:
+            elif peer.should_retry_fetch() and peer.position is not None:
                 effects += self._catch_up.begin(peer, peer.position, now)
         return effects
 
-    def _wants_heartbeat(self, peer: PeerProgress, now: float) -> bool:
-        return peer.wants_heartbeat(now)
+    def _is_heartbeat_due(self, peer: PeerProgress, now: float) -> bool:
+        return peer.is_heartbeat_due(now)
 
-    def _set_clock(self, now: float) -> None:
+    def _update_clock_offset(self, now: float) -> None:
         """Correct the clock offset from the median of the followers' clocks.
 
         Most clocks may have been wrong at the takeover, for example if all followers share a machine that had just
@@ -348,22 +351,22 @@ class Leader:
     def received(self, peer_id: str, reply: m.FromFollower, now: float) -> Sequence[Effect]:
         """Handle a peer's reply to an append or a rebase, and return the effects."""
         peer = self.peers.get(peer_id)
-        if peer is None or self.fenced:
+        if peer is None or self.is_fenced:
             return []
         match reply:
             case m.Appended() if reply.epoch == self.epoch and peer.conflict is None:
-                return self._appended(peer, reply, now)
+                return self._on_appended(peer, reply, now)
             case m.LogMismatch() if reply.epoch == self.epoch:
-                return self._mismatch(peer, reply, now)
+                return self._on_log_mismatch(peer, reply, now)
             case m.Rebased() if reply.epoch == self.epoch:
-                return self._catch_up.rebased(peer, reply, now)
+                return self._catch_up.on_rebased(peer, reply, now)
             case m.DiskFull() if reply.epoch == self.epoch:
-                return self._disk_full(peer, reply, now)
+                return self._on_disk_full(peer, reply, now)
             case m.NoSuchLog():
                 peer.has_no_log, peer.conflict = True, None
                 return []
             case m.StaleEpoch() if reply.epoch > self.epoch:
-                self.fenced = True
+                self.is_fenced = True
                 return [Fenced(reply.epoch)]
             case _:
                 return []
@@ -379,14 +382,14 @@ class Leader:
             case m.Chunks() if reply.after == peer.position:
                 return self._catch_up.forward(peer, reply, chunks, now)
             case m.PositionNotFound() if reply.after == peer.position:
-                return self._position_not_found(peer, reply, now)
+                return self._on_position_not_found(peer, reply, now)
             case m.Chunks() | m.PositionNotFound():  # the reply to an earlier fetch
                 return []
             case _:
                 peer.record_failed_fetch()
                 return []
 
-    def _position_not_found(
+    def _on_position_not_found(
         self, peer: PeerProgress, reply: m.PositionNotFound, now: float
     ) -> Sequence[Effect]:
         """Handle a fetch whose start position is not in the source's log, usually because it was compacted.
@@ -395,34 +398,34 @@ class Leader:
         log may end in the middle of the base entry itself.
         """
         lags = reply.after.sequence <= reply.base.sequence and reply.after != reply.base
-        compacted = lags and self._catch_up.is_in_own_log(reply.base, peer.matched)
-        if peer.member is None and (compacted or self._lacks(reply.after)):
+        compacted = lags and self._catch_up.is_in_leader_log(reply.base, peer.source_matched_position)
+        if peer.member is None and (compacted or self._is_outside_window(reply.after)):
             return self._diverge(peer)
         if peer.member is not None and compacted and reply.start is not None:
             return self._catch_up.rebase(peer, reply.start, now)
         peer.record_failed_fetch()
         return []
 
-    def _appended(self, peer: PeerProgress, reply: m.Appended, now: float) -> Sequence[Effect]:
-        peer.acknowledge(
+    def _on_appended(self, peer: PeerProgress, reply: m.Appended, now: float) -> Sequence[Effect]:
+        peer.record_ack(
             reply.number, now, leased=reply.leased, has_space=reply.has_space, wall_us=reply.wall_us
         )
-        self.lacks_space = self.lacks_space or not reply.has_space
+        self.has_follower_low_on_space = self.has_follower_low_on_space or not reply.has_space
         ordinal = self.window.find(reply.position)
         if ordinal is None:
             peer.acked_before_window = reply.position
             return self._catch_up.on_appended(peer, reply, now)
-        peer.acked = max(peer.acked, ordinal)
-        if peer.state is not PeerState.STREAMING and peer.is_current(reply.number):
+        peer.acked_ordinal = max(peer.acked_ordinal, ordinal)
+        if peer.state is not PeerState.STREAMING and peer.is_sent_since_probe(reply.number):
             peer.stream_from(ordinal, reply.position)
         effects: list[Effect] = []
         if peer.member is not None and ordinal > self.commit_index.ordinal:
             effects += self._advance_commit(now)
         effects += self._sender.send_pending(peer, now)
-        if not reply.bootstrapped and peer.member in self.members.everyone:
-            effects += self._membership.propose_current_members()
-        if self._membership.target:
-            effects += self._membership.propose_if_caught_up()
+        if not reply.bootstrapped and peer.member in self.members.all_members:
+            effects += self._membership_change.propose_current_members()
+        if self._membership_change.target:
+            effects += self._membership_change.propose_if_caught_up()
         return effects
 
     def _advance_commit(self, now: float) -> Sequence[Effect]:
@@ -430,16 +433,16 @@ class Leader:
         if not self.commit_index.advance(now):
             return []
         effects: list[Effect] = [Committed(self.commit_index.position)]
-        if self.window.size > self._bounds.window_bytes:
-            self.window.shrink(self._bounds.window_bytes, self.commit_index.ordinal)
+        if self.window.size > self._flow_limits.window_bytes:
+            self.window.shrink(self._flow_limits.window_bytes, self.commit_index.ordinal)
             effects += self._catch_up.begin_for_lagging_peers(now)
         for peer in self.peers.values():
             if peer.member is None and peer.state is PeerState.STREAMING:
-                effects += self._sender.send_or_heartbeat(peer, now)
-        return [*effects, *self._membership.committed()]
+                effects += self._sender.send_pending_or_heartbeat(peer, now)
+        return [*effects, *self._membership_change.committed()]
 
-    def _mismatch(self, peer: PeerProgress, reply: m.LogMismatch, now: float) -> Sequence[Effect]:
-        if not peer.is_current(reply.number):
+    def _on_log_mismatch(self, peer: PeerProgress, reply: m.LogMismatch, now: float) -> Sequence[Effect]:
+        if not peer.is_sent_since_probe(reply.number):
             return []
         peer.record_reply(now)
         peer.conflict = None
@@ -453,21 +456,21 @@ class Leader:
         after = max(reply.committed, reached, key=lambda position: position.sequence)
         return self._catch_up.begin(peer, after, now)
 
-    def _disk_full(self, peer: PeerProgress, reply: m.DiskFull, now: float) -> Sequence[Effect]:
+    def _on_disk_full(self, peer: PeerProgress, reply: m.DiskFull, now: float) -> Sequence[Effect]:
         """Handle a peer's full disk: probe its log once, then send only heartbeats until it reports free space."""
         peer.record_disk_full(now)
-        self.lacks_space = True
+        self.has_follower_low_on_space = True
         if (
             peer.state is PeerState.CATCHING_UP
             and peer.position is not None
-            and peer.is_current(reply.number)
+            and peer.is_sent_since_probe(reply.number)
         ):
             return self._catch_up.begin(peer, peer.position, now)
-        if peer.state is PeerState.STREAMING and peer.is_current(reply.number):
-            return [self._sender.probe(peer, now)]
+        if peer.state is PeerState.STREAMING and peer.is_sent_since_probe(reply.number):
+            return [self._sender.send_probe(peer, now)]
         return []
 
-    def _lacks(self, position: Bookmark) -> bool:
+    def _is_outside_window(self, position: Bookmark) -> bool:
         return self.window.find(position) is None
 
     def _diverge(self, peer: PeerProgress) -> list[Effect]:

@@ -40,7 +40,7 @@ class StoredLog:
 
     Attributes:
         index: The in-memory index of the newest part of the log.
-        unindexed: The committed ranges before the index.
+        unindexed_ranges: The committed ranges before the index.
         committed: The commit position. It lies within the index and never decreases. Entries up to it are never
             truncated.
         join_segment: The journal segment that records the follower's join.
@@ -48,47 +48,47 @@ class StoredLog:
     """
 
     def __init__(self, index: LogIndex, committed: Bookmark | None = None, *, join_segment: int = 0) -> None:
-        self.index, self.unindexed = index, list[UnindexedRange]()
+        self.index, self.unindexed_ranges = index, list[UnindexedRange]()
         self.committed = committed or index.base
         self.join_segment = self.base_segment = join_segment
 
     @property
     def base(self) -> Bookmark:
         """The position after which the log starts."""
-        return self.unindexed[0].start.position if self.unindexed else self.index.base
+        return self.unindexed_ranges[0].start.position if self.unindexed_ranges else self.index.base
 
     @property
     def start(self) -> LogBase | None:
         """The base of the whole log with its metadata, or None if the log has no members yet."""
-        return self.unindexed[0].start if self.unindexed else self.index.base_at(0)
+        return self.unindexed_ranges[0].start if self.unindexed_ranges else self.index.base_after_chunks(0)
 
     @property
     def oldest_segment(self) -> int | None:
         """The number of the journal segment with the log's first chunk, or None if the log has no chunks."""
-        if self.unindexed:
-            return self.unindexed[0].first
-        return self.index.locations[0].segment if self.index.locations else None
+        if self.unindexed_ranges:
+            return self.unindexed_ranges[0].first
+        return self.index.record_locations[0].segment if self.index.record_locations else None
 
-    def unindex_before(self, segment: int) -> None:
+    def unindex_before_segment(self, segment: int) -> None:
         """Drop the committed chunks before this segment from the index. They stay on disk."""
         index = self.index
-        if not index.locations or index.locations[0].segment >= segment:
+        if not index.record_locations or index.record_locations[0].segment >= segment:
             return
-        count = bisect_left(index.locations, segment, key=lambda location: location.segment)
-        count = index.entry_boundary(count)
+        count = bisect_left(index.record_locations, segment, key=lambda location: location.segment)
+        count = index.round_down_to_entry(count)
         while count and index.position(count).sequence > self.committed.sequence:
-            count = index.entry_boundary(count - 1)
-        start, end = index.first_base, index.base_at(count)
+            count = index.round_down_to_entry(count - 1)
+        start, end = index.base_with_earliest_members, index.base_after_chunks(count)
         if count and start and end:
-            first, last = index.locations[0].segment, index.locations[count - 1].segment
-            self.unindexed.append(UnindexedRange(start, end.position, first, last))
+            first, last = index.record_locations[0].segment, index.record_locations[count - 1].segment
+            self.unindexed_ranges.append(UnindexedRange(start, end.position, first, last))
             index.compact(count, end)
 
     def unindexed_range_after(self, position: Bookmark) -> UnindexedRange | None:
         """Return the unindexed range that holds the chunks after `position`, or None."""
         if position == self.index.base or position.sequence > self.index.base.sequence:
             return None
-        starts = ((part, part.start.position) for part in reversed(self.unindexed))
+        starts = ((part, part.start.position) for part in reversed(self.unindexed_ranges))
         return next((part for part, at in starts if at == position or at.sequence < position.sequence), None)
 
     def bootstrap(self, members: Members, base: LogBase | None) -> list[Store]:
@@ -118,10 +118,12 @@ class StoredLog:
         end = min(archived, self.committed, key=lambda position: position.sequence)
         base: LogBase | None = None
         if end.sequence < self.index.base.sequence:
-            passed = bisect_right(self.unindexed, end.sequence, key=lambda part: part.start.position.sequence)
-            base = self.unindexed[passed - 1].start if passed else None
-        elif (count := self.index.find(end)) is not None and self.index.entry_boundary(count) == count:
-            base = self.index.base_at(count)
+            passed = bisect_right(
+                self.unindexed_ranges, end.sequence, key=lambda part: part.start.position.sequence
+            )
+            base = self.unindexed_ranges[passed - 1].start if passed else None
+        elif (count := self.index.find(end)) is not None and self.index.round_down_to_entry(count) == count:
+            base = self.index.base_after_chunks(count)
         if base is None or base.position == self.base:
             return []
         self.start_after(base)
@@ -132,12 +134,14 @@ class StoredLog:
         count = self.index.find(base.position)
         if count is None and base.position.sequence <= self.index.base.sequence:
             passed = bisect_right(
-                self.unindexed, base.position.sequence, key=lambda part: part.start.position.sequence
+                self.unindexed_ranges, base.position.sequence, key=lambda part: part.start.position.sequence
             )
             if passed:
-                self.unindexed[:passed] = [msgspec.structs.replace(self.unindexed[passed - 1], start=base)]
+                self.unindexed_ranges[:passed] = [
+                    msgspec.structs.replace(self.unindexed_ranges[passed - 1], start=base)
+                ]
             return
-        self.unindexed = []
+        self.unindexed_ranges = []
         if count is None:
             self.index = LogIndex.starting_after(base)
         elif count:
@@ -146,13 +150,13 @@ class StoredLog:
 
     def clear(self) -> None:
         """Drop all entries and the membership of this log."""
-        self.index, self.unindexed = LogIndex(self.index.base, None), []
+        self.index, self.unindexed_ranges = LogIndex(self.index.base, None), []
         self.committed = self.index.base
 
     def extend(self, start: int, chunks: Sequence[Chunk], encoded: Sequence[bytes]) -> list[Store]:
         """Store `chunks` at index `start`, truncating a conflicting suffix. Raise `Corrupt` if it is committed."""
         index, effects = self.index, list[Store]()
-        kept = self._chunks_to_keep(start, chunks) if start < len(index.chunks) else start
+        kept = self._count_chunks_to_keep(start, chunks) if start < len(index.chunks) else start
         if kept < len(index.chunks):
             committed = index.find(self.committed)
             if committed is None or kept < committed:
@@ -173,7 +177,7 @@ class StoredLog:
         committed = self.index.chunks[start : self.index.find(self.committed) or 0]
         return any(old.position != new.position for old, new in zip(committed, chunks, strict=False))
 
-    def _chunks_to_keep(self, start: int, chunks: Sequence[Chunk]) -> int:
+    def _count_chunks_to_keep(self, start: int, chunks: Sequence[Chunk]) -> int:
         """Return how many chunks of the log to keep: all, or those before the first that differs from `chunks`."""
         for count, chunk in enumerate(self.index.chunks[start : start + len(chunks)], start):
             if chunk.position.digest != chunks[count - start].position.digest:
@@ -186,15 +190,15 @@ class StoredLog:
         if committed.sequence <= self.committed.sequence:
             return []
         if committed.sequence >= message.position.sequence:  # otherwise this append covers that whole entry
-            committed = self._committed_after(message)
+            committed = self._capped_commit_position(message)
             if committed.sequence <= self.committed.sequence:
                 return []
         self.committed = committed
         return [StoreCommitted(committed)]
 
-    def _committed_after(self, message: m.Append) -> Bookmark:
+    def _capped_commit_position(self, message: m.Append) -> Bookmark:
         """Return the leader's commit position, capped at the last complete entry that this append proves to match."""
-        shared = self.index.position(self.index.entry_boundary(self.index.find(message.position) or 0))
+        shared = self.index.position(self.index.round_down_to_entry(self.index.find(message.position) or 0))
         return shared if shared.sequence < message.committed.sequence else message.committed
 
     def read(self, after: Bookmark, limit: int) -> slice | None:
@@ -206,7 +210,7 @@ class StoredLog:
         start = self.index.find(after)
         if start is None:
             return None
-        size, end, whole = 0, start, self.index.entry_boundary(len(self.index.chunks))
+        size, end, whole = 0, start, self.index.round_down_to_entry(len(self.index.chunks))
         for chunk in self.index.chunks[start:whole]:
             size += chunk.size
             if end > start and size > limit:

@@ -31,7 +31,7 @@ class LogIndex:
     """The consecutive chunks that follow `base`.
 
     Only the last entry can be incomplete, and `tail` excludes it. The arguments `members`, `epochs` and `base_us`
-    describe the log up to the base (see `LogBase`). The caller that stores the chunks fills in `locations`.
+    describe the log up to the base (see `LogBase`). The caller that stores the chunks fills in `record_locations`.
     """
 
     def __init__(
@@ -43,12 +43,12 @@ class LogIndex:
         epochs: Iterable[tuple[int, int]] = (),
         base_us: int = 0,
     ) -> None:
-        self.base, self._base_us = base, base_us
+        self.base, self._base_timestamp_us = base, base_us
         self.chunks: list[Chunk] = []
-        self.locations: list[RecordLocation] = []
-        self._complete_chunks = self._compacted_chunks = 0
-        self._counts: dict[bytes, int] = {base.digest: 0}
-        self._members: list[tuple[int, Members]] = [] if members is None else [(-1, members)]
+        self.record_locations: list[RecordLocation] = []
+        self._complete_chunk_count = self._compacted_chunk_count = 0
+        self._chunk_counts_by_digest: dict[bytes, int] = {base.digest: 0}
+        self._membership_history: list[tuple[int, Members]] = [] if members is None else [(-1, members)]
         self.epochs: list[tuple[int, int]] = list(epochs)
         for chunk in chunks:
             self.append(chunk)
@@ -61,21 +61,21 @@ class LogIndex:
     @property
     def tail(self) -> Bookmark:
         """The position of the last complete entry, or `base` if there is none."""
-        return self.position(self._complete_chunks)
+        return self.position(self._complete_chunk_count)
 
     @property
-    def tail_us(self) -> int:
+    def tail_timestamp_us(self) -> int:
         """The timestamp of the entry at `tail`, or 0 if the log has never had an entry."""
-        return self._time_us(self._complete_chunks)
+        return self._time_us(self._complete_chunk_count)
 
     @property
     def members(self) -> Members | None:
         """The newest membership in the log, whether or not it is committed. Defaults to that of the base."""
-        return self._members[-1][1] if self._members else None
+        return self._membership_history[-1][1] if self._membership_history else None
 
     def bootstrap(self, members: Members) -> None:
         """Set the initial membership. Chunks that arrived earlier are kept."""
-        self._members.insert(0, (-1, members))
+        self._membership_history.insert(0, (-1, members))
 
     def position(self, count: int) -> Bookmark:
         """Return the position after the first `count` chunks."""
@@ -83,31 +83,33 @@ class LogIndex:
 
     def find(self, position: Bookmark) -> int | None:
         """Return the number of chunks up to and including `position`, or None if it is not in this index."""
-        end = self._counts.get(position.digest)
-        return None if end is None else end - self._compacted_chunks
+        end = self._chunk_counts_by_digest.get(position.digest)
+        return None if end is None else end - self._compacted_chunk_count
 
-    def entry_boundary(self, count: int) -> int:
+    def round_down_to_entry(self, count: int) -> int:
         """Round a number of chunks down to the end of a complete entry."""
         while count and not self.chunks[count - 1].last:
             count -= 1
         return count
 
-    def base_at(self, count: int) -> LogBase | None:
+    def base_after_chunks(self, count: int) -> LogBase | None:
         """Return the base after `count` chunks, which must end an entry. Return None if there are no members."""
         position = self.position(count)
-        members = next((one for end, one in reversed(self._members) if end < count), None)
+        members = next((one for end, one in reversed(self._membership_history) if end < count), None)
         if members is None:
             return None
         epochs = tuple(epoch for epoch in self.epochs if epoch[1] <= position.sequence)
         return LogBase(position, members, epochs, self._time_us(count))
 
     @property
-    def first_base(self) -> LogBase | None:
+    def base_with_earliest_members(self) -> LogBase | None:
         """The log's base. If the initial membership is unknown, it has the first membership in the log."""
-        return self.base_at(0) or (LogBase(self.base, self._members[0][1]) if self._members else None)
+        return self.base_after_chunks(0) or (
+            LogBase(self.base, self._membership_history[0][1]) if self._membership_history else None
+        )
 
     def _time_us(self, count: int) -> int:
-        return self.chunks[count - 1].time_us if count else self._base_us
+        return self.chunks[count - 1].time_us if count else self._base_timestamp_us
 
     def append(self, chunk: Chunk) -> None:
         """Append a chunk to the index. Raise `Corrupt` if it cannot follow the last chunk."""
@@ -126,33 +128,33 @@ class LogIndex:
             )
         self.chunks.append(chunk)
         count = len(self.chunks)
-        self._counts[position.digest] = count + self._compacted_chunks
+        self._chunk_counts_by_digest[position.digest] = count + self._compacted_chunk_count
         if chunk.last:
-            self._complete_chunks = count
+            self._complete_chunk_count = count
             if chunk.members is not None:
-                self._members.append((count - 1, chunk.members))
+                self._membership_history.append((count - 1, chunk.members))
         if not self.epochs or self.epochs[-1][0] != position.epoch:
             record_epoch(self.epochs, position)
 
     def compact(self, count: int, base: LogBase) -> None:
         """Drop the first `count` chunks, which end at `base`."""
         for position in (self.base, *(chunk.position for chunk in self.chunks[: count - 1])):
-            del self._counts[position.digest]
-        del self.chunks[:count], self.locations[:count]
-        self._compacted_chunks += count
-        self._complete_chunks -= count
-        self.base, self._base_us = base.position, base.time_us
-        later = [(at - count, members) for at, members in self._members if at >= count]
-        self._members = [(-1, base.members), *later]
+            del self._chunk_counts_by_digest[position.digest]
+        del self.chunks[:count], self.record_locations[:count]
+        self._compacted_chunk_count += count
+        self._complete_chunk_count -= count
+        self.base, self._base_timestamp_us = base.position, base.time_us
+        later = [(at - count, members) for at, members in self._membership_history if at >= count]
+        self._membership_history = [(-1, base.members), *later]
 
     def truncate(self, count: int) -> None:
         """Truncate the index to its first `count` chunks."""
         for chunk in self.chunks[count:]:
-            del self._counts[chunk.position.digest]
-        del self.chunks[count:], self.locations[count:]
-        self._complete_chunks = self.entry_boundary(count)
-        while self._members and self._members[-1][0] >= count:
-            self._members.pop()
+            del self._chunk_counts_by_digest[chunk.position.digest]
+        del self.chunks[count:], self.record_locations[count:]
+        self._complete_chunk_count = self.round_down_to_entry(count)
+        while self._membership_history and self._membership_history[-1][0] >= count:
+            self._membership_history.pop()
         end = self.position(count)
         while self.epochs and self.epochs[-1][1] > end.sequence:
             self.epochs.pop()

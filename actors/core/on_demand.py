@@ -12,16 +12,16 @@ from typing import Final
 from raylite.actors.core.leader import Effect, Leader
 from raylite.actors.core.progress import PeerProgress, PeerState
 from raylite.actors.core.quorum import Voters
-from raylite.actors.core.sending import FlowBounds
+from raylite.actors.core.sending import FlowLimits
 from raylite.actors.core.takeover import AdoptedLog
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.quorum import Member, Members
 
-RENEW_SECONDS: Final = 1.2
+LEASE_RENEWAL_MARGIN_SECONDS: Final = 1.2
 """The remaining lease time below which a read renews it. One read per second never waits, even across regions."""
 IDLE_WINDOW_BYTES: Final = 16 << 10
 """The size to which an idle leader shrinks its window. Peers that lag further catch up from a follower."""
-GUEST_BOUNDS: Final = FlowBounds(window_bytes=4 << 20, inflight_bytes=4 << 20)
+HOSTED_FLOW_LIMITS: Final = FlowLimits(window_bytes=4 << 20, inflight_bytes=4 << 20)
 """The flow limits of a hosted primary. A host has hundreds of windows, so each is smaller than a dedicated one."""
 
 
@@ -30,43 +30,43 @@ class OnDemandPeer(PeerProgress):
 
     def __init__(self, peer_id: str, member: Member | None, position: Bookmark, now: float) -> None:
         super().__init__(peer_id, member, position, now)
-        self._due_since = now
+        self._reply_due_since = now
 
     @property
-    def is_awaited(self) -> bool:
+    def is_reply_due(self) -> bool:
         """Whether a reply or a connection is due."""
-        return self._due_since < math.inf
+        return self._reply_due_since < math.inf
 
     def silence(self, now: float) -> float:
         """Return for how many seconds a reply has been due, or 0 if none is."""
-        return max(0.0, now - self._due_since)
+        return max(0.0, now - self._reply_due_since)
 
-    def expect(self, since: float) -> None:
+    def expect_reply_since(self, since: float) -> None:
         """Record that a reply has been due from the time `since`, unless the peer has replied after that time."""
-        if self.heard_at <= since:
-            self._due_since = min(self._due_since, since)
+        if self.last_reply_at <= since:
+            self._reply_due_since = min(self._reply_due_since, since)
 
     def presume_alive(self) -> None:
         """Reset the silence timer of a peer that answers the host's heartbeats, unless it still owes a reply."""
-        if not self._inflight and not self.has_no_log:
-            self._due_since = math.inf
+        if not self._inflight_messages and not self.has_no_log:
+            self._reply_due_since = math.inf
 
     def record_send(self, number: int, size: int, now: float) -> None:
         """Record that a message was sent, which makes a reply due."""
         super().record_send(number, size, now)
-        self._due_since = min(self._due_since, now)
+        self._reply_due_since = min(self._reply_due_since, now)
 
-    def acknowledge(
+    def record_ack(
         self, number: int, now: float, *, leased: bool, has_space: bool = True, wall_us: int = 0
     ) -> None:
         """Record an acknowledgement. Another reply is due only if more messages are in flight."""
-        super().acknowledge(number, now, leased=leased, has_space=has_space, wall_us=wall_us)
-        self._due_since = now if self._inflight else math.inf
+        super().record_ack(number, now, leased=leased, has_space=has_space, wall_us=wall_us)
+        self._reply_due_since = now if self._inflight_messages else math.inf
 
     def record_reply(self, now: float) -> None:
         """Record a reply that is not an acknowledgement. Another reply is then due."""
         super().record_reply(now)
-        self._due_since = now
+        self._reply_due_since = now
 
 
 class _OnDemandVoters(Voters):
@@ -78,18 +78,18 @@ class OnDemandLeader(Leader):
     """A leader without periodic heartbeats. It renews its lease on demand, and needs no `tick` while idle."""
 
     def __init__(
-        self, database: str, adopted: AdoptedLog, now: float, bounds: FlowBounds = GUEST_BOUNDS
+        self, database: str, adopted: AdoptedLog, now: float, bounds: FlowLimits = HOSTED_FLOW_LIMITS
     ) -> None:
         super().__init__(database, adopted, now, bounds)
-        self._renew_at = -math.inf
+        self._renew_lease_at = -math.inf
 
     def _make_voters(self, members: Members, now: float) -> Voters:
         return _OnDemandVoters(members, self.peers, self.window, now)
 
-    def _make_replica(self, replica: str, committed: Bookmark, now: float) -> PeerProgress:
+    def _make_replica_peer(self, replica: str, committed: Bookmark, now: float) -> PeerProgress:
         return OnDemandPeer(replica, None, committed, now)
 
-    def has_work(self, now: float) -> bool:
+    def needs_tick(self, now: float) -> bool:
         """Return whether `tick` must keep running. A silent peer does not require it, as the host watches that peer."""
         return self.is_changing_members or any(
             (peer.has_no_log and peer.connected) or (peer.is_responsive(now) and self._needs_messages(peer))
@@ -98,33 +98,33 @@ class OnDemandLeader(Leader):
 
     def renew(self, now: float) -> list[Effect]:
         """Start a round of heartbeats if the lease has lapsed or is about to."""
-        if now >= self._renew_at:
-            self._renew_at = self.voters.leased_until() - RENEW_SECONDS
-        return self.contact_followers(now) if now >= self._renew_at else []
+        if now >= self._renew_lease_at:
+            self._renew_lease_at = self.voters.leased_until() - LEASE_RENEWAL_MARGIN_SECONDS
+        return self.contact_followers(now) if now >= self._renew_lease_at else []
 
     def contact_followers(self, now: float) -> list[Effect]:
         """Send a message to each follower that has not had one recently, and expect the absent ones to connect."""
-        self.expect_absent(now)
+        self.expect_followers_to_connect(now)
         effects: list[Effect] = []
         for peer in self.peers.values():
-            if peer.is_stuck(now):
-                effects.append(self._sender.probe(peer, now))
-            elif peer.member is not None and peer.wants_heartbeat(now):
+            if peer.is_reply_overdue(now):
+                effects.append(self._sender.send_probe(peer, now))
+            elif peer.member is not None and peer.is_heartbeat_due(now):
                 effects.append(self._sender.heartbeat(peer, now))
         return effects
 
-    def expect_absent(self, now: float) -> None:
+    def expect_followers_to_connect(self, now: float) -> None:
         """Start the silence timer of each disconnected follower, because there is now something to send to it."""
         for peer in self.peers.values():
             if peer.state is PeerState.DISCONNECTED and isinstance(peer, OnDemandPeer):
-                peer.expect(now)
+                peer.expect_reply_since(now)
 
-    def spread_commit(self, now: float) -> list[Effect]:
+    def broadcast_commit_position(self, now: float) -> list[Effect]:
         """Send the commit position to the peers that lack it, without waiting for the next tick."""
         return [
             self._sender.heartbeat(peer, now)
             for peer in self.peers.values()
-            if peer.state is PeerState.STREAMING and peer.sent_commit != self.committed
+            if peer.state is PeerState.STREAMING and peer.sent_commit_position != self.committed
         ]
 
     def follower(self, name: str) -> list[OnDemandPeer]:
@@ -138,18 +138,20 @@ class OnDemandLeader(Leader):
     def tick(self, now: float) -> list[Effect]:
         """Run the timers as `Leader.tick` does. The last tick before an idle period also shrinks the window."""
         effects = super().tick(now)
-        if self.window.size > IDLE_WINDOW_BYTES and not self.has_work(now):
+        if self.window.size > IDLE_WINDOW_BYTES and not self.needs_tick(now):
             self.window.shrink(IDLE_WINDOW_BYTES, self.commit_index.ordinal)
             effects += self._catch_up.begin_for_lagging_peers(now)
         return effects
 
-    def _wants_heartbeat(self, peer: PeerProgress, now: float) -> bool:
-        return peer.wants_heartbeat(now) and peer.is_responsive(now) and self._needs_messages(peer)
+    def _is_heartbeat_due(self, peer: PeerProgress, now: float) -> bool:
+        return peer.is_heartbeat_due(now) and peer.is_responsive(now) and self._needs_messages(peer)
 
     def _needs_messages(self, peer: PeerProgress) -> bool:
         """Return whether the peer owes a reply, lacks an entry or the commit position, or is short of disk space."""
-        if isinstance(peer, OnDemandPeer) and peer.is_awaited:
+        if isinstance(peer, OnDemandPeer) and peer.is_reply_due:
             return True
         return peer.connected and (
-            peer.state is not PeerState.STREAMING or peer.sent_commit != self.committed or peer.low_space
+            peer.state is not PeerState.STREAMING
+            or peer.sent_commit_position != self.committed
+            or peer.has_low_space
         )

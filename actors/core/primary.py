@@ -22,11 +22,11 @@ from raylite.actors.core import messages as m
 from raylite.actors.core import takeover as take
 from raylite.actors.core.chunk import Chunk
 from raylite.actors.core.gate import HeldResponse, QueryGate, Respond
-from raylite.actors.core.history import History
+from raylite.actors.core.history import LogHistory
 from raylite.actors.core.leader import Leader, ProposeMembers
 from raylite.actors.core.on_demand import OnDemandLeader
 from raylite.actors.core.progress import follower_peer_id
-from raylite.actors.core.sending import DEFAULT_BOUNDS, FlowBounds
+from raylite.actors.core.sending import DEFAULT_FLOW_LIMITS, FlowLimits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.config import DEFAULT_CONFIG
 from raylite.policies.errors import (
@@ -35,7 +35,7 @@ from raylite.policies.errors import (
 from raylite.policies.quorum import Member, Members
 
 
-class Phase(enum.Enum):
+class PrimaryPhase(enum.Enum):
     """The phases of a primary, in order."""
 
     TAKING_OVER = enum.auto()
@@ -63,7 +63,7 @@ Effect = lead.Effect | take.RequestPromise | BeginEpoch | StartReplay | Respond
 class PrimaryCore:
     """The state machine of one primary of one database. `queries` is None until the takeover succeeds.
 
-    With `on_demand` the primary sends no periodic heartbeats, and needs `tick` only while `has_work`.
+    With `on_demand` the primary sends no periodic heartbeats, and needs `tick` only while `needs_tick`.
     """
 
     def __init__(
@@ -74,22 +74,22 @@ class PrimaryCore:
         directory: str,
         *,
         jitter: float,
-        bounds: FlowBounds = DEFAULT_BOUNDS,
+        bounds: FlowLimits = DEFAULT_FLOW_LIMITS,
         lease_seconds: float = DEFAULT_CONFIG.lease_seconds,
         on_demand: bool = False,
     ) -> None:
         self.on_demand = on_demand
         self.database, self.name, self.directory = database, name, directory
-        self.phase = Phase.TAKING_OVER
-        self._bounds = bounds
+        self.phase = PrimaryPhase.TAKING_OVER
+        self._flow_limits = bounds
         self._lease_seconds = lease_seconds
         self.takeover = self._make_takeover(members, jitter)
         self.leader: lead.Leader | None = None
-        self.history: History | None = None
+        self.history: LogHistory | None = None
         self.queries: QueryGate | None = None
-        self._connected: set[str] = set()
-        self._stranded_at = math.inf
-        self._proposed: list[Effect] = []
+        self._connected_peer_ids: set[str] = set()
+        self._adopted_log_unavailable_since = math.inf
+        self._deferred_proposals: list[Effect] = []
 
     @property
     def epoch(self) -> int:
@@ -102,10 +102,10 @@ class PrimaryCore:
         return self.leader.members if self.leader else self.takeover.members
 
     @property
-    def contacts(self) -> tuple[Member, ...]:
+    def followers_to_connect(self) -> tuple[Member, ...]:
         """The followers to connect to, including those that are about to become members."""
         if self.leader is None:
-            return self.takeover.members.everyone
+            return self.takeover.members.all_members
         return tuple(peer.member for peer in self.leader.peers.values() if peer.member is not None)
 
     @property
@@ -113,13 +113,13 @@ class PrimaryCore:
         """The newest entry that this primary knows to be committed."""
         return self.leader.committed if self.leader else None
 
-    def has_work(self, now: float) -> bool:
+    def needs_tick(self, now: float) -> bool:
         """Return whether `tick` is needed. Only another event can change the result from False to True."""
-        if self.phase is Phase.OVER:
+        if self.phase is PrimaryPhase.OVER:
             return False
-        if self.phase is not Phase.OPEN or not isinstance(self.leader, OnDemandLeader):
+        if self.phase is not PrimaryPhase.OPEN or not isinstance(self.leader, OnDemandLeader):
             return True
-        return (self.queries is not None and self.queries.holds_responses) or self.leader.has_work(now)
+        return (self.queries is not None and self.queries.has_held_responses) or self.leader.needs_tick(now)
 
     # Events of an on-demand primary. They have no effect on one that sends periodic heartbeats.
 
@@ -133,21 +133,21 @@ class PrimaryCore:
         leader = self._on_demand_leader()
         return [*leader.contact_followers(now)] if leader else []
 
-    def spread_commit(self, now: float) -> list[Effect]:
+    def broadcast_commit_position(self, now: float) -> list[Effect]:
         """Send peers the commit position, and start timing out disconnected followers. Call this before compaction."""
         leader = self._on_demand_leader()
         if leader is None:
             return []
-        leader.expect_absent(now)
-        return [*leader.spread_commit(now)]
+        leader.expect_followers_to_connect(now)
+        return [*leader.broadcast_commit_position(now)]
 
-    def follower_silent(self, name: str, since: float) -> None:
+    def on_follower_silent(self, name: str, since: float) -> None:
         """Record that a follower has not responded to the host's heartbeat since this time."""
         leader = self._on_demand_leader()
         for peer in leader.follower(name) if leader else ():
-            peer.expect(since)
+            peer.expect_reply_since(since)
 
-    def follower_responds(self, name: str) -> None:
+    def on_follower_responsive(self, name: str) -> None:
         """Record that a follower responds to the host's heartbeat."""
         leader = self._on_demand_leader()
         for peer in leader.follower(name) if leader else ():
@@ -155,17 +155,19 @@ class PrimaryCore:
 
     def _on_demand_leader(self) -> OnDemandLeader | None:
         return (
-            self.leader if isinstance(self.leader, OnDemandLeader) and self.phase is not Phase.OVER else None
+            self.leader
+            if isinstance(self.leader, OnDemandLeader) and self.phase is not PrimaryPhase.OVER
+            else None
         )
 
     # Replication events
 
     def begin(self, adopted: take.AdoptedLog, now: float) -> list[Effect]:
         """Start to lead from the adopted log, and commit the first entry of the new epoch."""
-        self.phase = Phase.COMMITTING
+        self.phase = PrimaryPhase.COMMITTING
         self.leader = self._make_leader(adopted, now)
-        self.history = History(adopted.tail, adopted.epochs)
-        self.queries = self._make_queries(self.leader, self.history)
+        self.history = LogHistory(adopted.tail, adopted.epochs)
+        self.queries = self._make_query_gate(self.leader, self.history)
         probes: list[Effect] = []
         # A promise has already told where the follower's log ends, so a probe would only add a round trip.
         matching = {
@@ -173,7 +175,7 @@ class PrimaryCore:
             for one, reported in self.takeover.promises.items()
             if reported.tail == adopted.tail
         }
-        for peer in sorted(self._connected):
+        for peer in sorted(self._connected_peer_ids):
             if self.on_demand and peer in matching and peer in self.leader.peers:
                 self.leader.peers[peer].stream_from(0, adopted.tail)
             else:
@@ -182,41 +184,43 @@ class PrimaryCore:
 
     def connected(self, peer_id: str, now: float) -> list[Effect]:
         """Handle a new connection to a follower."""
-        self._connected.add(peer_id)
-        if self.phase is Phase.OVER:
+        self._connected_peer_ids.add(peer_id)
+        if self.phase is PrimaryPhase.OVER:
             return []
         if self.leader:
-            return self._with_consequences(self.leader.connected(peer_id, now), now)
-        found = [one for one in self.members.everyone if follower_peer_id(one) == peer_id]
+            return self._expand_leader_effects(self.leader.connected(peer_id, now), now)
+        found = [one for one in self.members.all_members if follower_peer_id(one) == peer_id]
         return [effect for one in found for effect in self.takeover.connected(one)]
 
     def lost(self, peer_id: str) -> None:
         """Handle the loss of a connection to a follower or replica."""
-        self._connected.discard(peer_id)
+        self._connected_peer_ids.discard(peer_id)
         if self.leader:
             self.leader.lost(peer_id)
 
     def follow(self, replica: str, committed: Bookmark, now: float) -> list[Effect]:
         """Start streaming to a replica. Raise `NotPrimary` if this primary is not ready or has been replaced."""
-        is_leading = self.phase in (Phase.REPLAYING, Phase.OPEN) and committed.epoch <= self.epoch
+        is_leading = (
+            self.phase in (PrimaryPhase.REPLAYING, PrimaryPhase.OPEN) and committed.epoch <= self.epoch
+        )
         if self.leader is None or not is_leading:
             raise NotPrimary(self.name, self.epoch)
-        return self._with_consequences(self.leader.follow(replica, committed, now), now)
+        return self._expand_leader_effects(self.leader.follow(replica, committed, now), now)
 
     def received(self, peer_id: str, reply: m.FromFollower, now: float) -> list[Effect]:
         """Handle a peer's reply to a promise or an append. The primary stops if the database was deleted."""
         if isinstance(reply, m.NoSuchLog) and reply.dropped:
             return [lead.Fenced(self.epoch), *self._end()]
-        if self.phase is Phase.OVER:
+        if self.phase is PrimaryPhase.OVER:
             return []
         if self.leader:
             if isinstance(reply, (m.LogMismatch, m.StaleEpoch)) and (
-                lost := self._lost_entry(self.leader, peer_id, reply, now)
+                lost := self._find_conflicting_commit(self.leader, peer_id, reply, now)
             ):
-                self.leader.isolate(peer_id, lost, now)
+                self.leader.isolate_follower(peer_id, lost, now)
                 return []
-            return self._with_consequences(self.leader.received(peer_id, reply, now), now)
-        found = [one for one in self.members.everyone if follower_peer_id(one) == peer_id]
+            return self._expand_leader_effects(self.leader.received(peer_id, reply, now), now)
+        found = [one for one in self.members.all_members if follower_peer_id(one) == peer_id]
         for member in found:
             adopted = self.takeover.received(member, reply, now)
             if adopted:
@@ -227,73 +231,77 @@ class PrimaryCore:
         self, peer_id: str, reply: m.FromFollower, chunks: Sequence[Chunk], now: float
     ) -> list[Effect]:
         """Handle a follower's reply to `FetchChunks`. See `Leader.fetched`."""
-        if self.leader is None or self.phase is Phase.OVER:
+        if self.leader is None or self.phase is PrimaryPhase.OVER:
             return []
-        return self._with_consequences(self.leader.fetched(peer_id, reply, chunks, now), now)
+        return self._expand_leader_effects(self.leader.fetched(peer_id, reply, chunks, now), now)
 
-    def chunks_unavailable(self, peer_id: str, first: int, now: float) -> list[Effect]:
+    def on_chunks_unavailable(self, peer_id: str, first: int, now: float) -> list[Effect]:
         """Handle a send that failed because the data of ordinal `first` is no longer available locally."""
-        if self.leader is None or self.phase is Phase.OVER:
+        if self.leader is None or self.phase is PrimaryPhase.OVER:
             return []
-        return self._with_consequences(self.leader.chunks_unavailable(peer_id, first, now), now)
+        return self._expand_leader_effects(self.leader.on_chunks_unavailable(peer_id, first, now), now)
 
     def replicate(self, chunks: Sequence[Chunk], now: float) -> list[Effect]:
         """Replicate new chunks from the database thread, in order."""
-        if self.leader is None or self.history is None or self.phase is Phase.OVER:
+        if self.leader is None or self.history is None or self.phase is PrimaryPhase.OVER:
             return []
         for chunk in chunks:
             if chunk.last:
                 self.history.extend(chunk.position)
         if isinstance(self.leader, OnDemandLeader):
-            self.leader.expect_absent(now)
-        return self._with_consequences(self.leader.propose(chunks, now), now)
+            self.leader.expect_followers_to_connect(now)
+        return self._expand_leader_effects(self.leader.propose(chunks, now), now)
 
     def finished(self, waiting: HeldResponse, now: float) -> Sequence[Effect]:
         """Hold the response of a finished query until it is safe to send. See `QueryGate.finished`."""
         assert self.queries is not None, "a query runs only after the takeover"
         released = self.queries.finished(waiting, now)
-        return [*released, *self.renew(now)] if self.queries.awaiting_lease else released
+        return [*released, *self.renew(now)] if self.queries.responses_awaiting_lease else released
 
     def replayed(self) -> list[Effect]:
         """Open for queries now that the file has reached the `StartReplay` position. Return deferred proposals."""
-        if self.phase is not Phase.REPLAYING:
+        if self.phase is not PrimaryPhase.REPLAYING:
             return []
-        self.phase = Phase.OPEN
-        proposed, self._proposed = self._proposed, []
+        self.phase = PrimaryPhase.OPEN
+        proposed, self._deferred_proposals = self._deferred_proposals, []
         return proposed
 
     def change_members(self, following: tuple[Member, ...], now: float) -> list[Effect]:
         """Start a membership change, unless one is in progress or the primary is not open."""
-        if self.phase is not Phase.OPEN or self.leader is None:
+        if self.phase is not PrimaryPhase.OPEN or self.leader is None:
             return []
         known = set(self.leader.peers)
         effects = list(self.leader.change_members(following, now))
-        for peer in sorted((set(self.leader.peers) - known) & self._connected):
+        for peer in sorted((set(self.leader.peers) - known) & self._connected_peer_ids):
             effects += self.leader.connected(peer, now)
-        return self._with_consequences(effects, now)
+        return self._expand_leader_effects(effects, now)
 
     def tick(self, now: float) -> list[Effect]:
         """Run the timers. Call this at least ten times per minimum lease."""
-        if self.phase is Phase.OVER:
+        if self.phase is PrimaryPhase.OVER:
             return []
         if self.leader is None:
-            adopted = self.takeover.decide(now)
+            adopted = self.takeover.adopt_if_wait_over(now)
             return self.begin(adopted, now) if adopted else list(self.takeover.tick(now))
         return [
-            *self._with_consequences(self.leader.tick(now), now),
+            *self._expand_leader_effects(self.leader.tick(now), now),
             *(self.queries.tick(now) if self.queries else ()),
         ]
 
-    def is_stranded(self, now: float) -> bool:
+    def is_adopted_log_lost(self, now: float) -> bool:
         """Return whether the only follower with the adopted tail was lost before the tail was replicated.
 
         This primary can then never open. The tail was not committed, so the next primary can adopt a shorter log.
         """
-        if self.phase is not Phase.COMMITTING or self.leader is None or not self.leader.is_stranded(now):
-            self._stranded_at = math.inf
+        if (
+            self.phase is not PrimaryPhase.COMMITTING
+            or self.leader is None
+            or not self.leader.is_adopted_log_unavailable(now)
+        ):
+            self._adopted_log_unavailable_since = math.inf
         else:
-            self._stranded_at = min(self._stranded_at, now)
-        return now - self._stranded_at >= 2 * self._lease_seconds
+            self._adopted_log_unavailable_since = min(self._adopted_log_unavailable_since, now)
+        return now - self._adopted_log_unavailable_since >= 2 * self._lease_seconds
 
     def stop(self) -> Sequence[Effect]:
         """Stop the primary and fail all held responses."""
@@ -301,7 +309,7 @@ class PrimaryCore:
 
     # Steps
 
-    def _lost_entry(
+    def _find_conflicting_commit(
         self, leader: Leader, peer_id: str, reply: m.LogMismatch | m.StaleEpoch, now: float
     ) -> Bookmark | None:
         """Return the follower's commit position if this log lacks it and no newer primary can have written it.
@@ -323,32 +331,32 @@ class PrimaryCore:
 
     def _make_leader(self, adopted: take.AdoptedLog, now: float) -> lead.Leader:
         kind = OnDemandLeader if self.on_demand else lead.Leader
-        return kind(self.database, adopted, now, self._bounds)
+        return kind(self.database, adopted, now, self._flow_limits)
 
-    def _make_queries(self, leader: lead.Leader, history: History) -> QueryGate:
+    def _make_query_gate(self, leader: lead.Leader, history: LogHistory) -> QueryGate:
         return QueryGate(self.name, leader, history)
 
-    def _with_consequences(self, effects: Sequence[lead.Effect], now: float) -> list[Effect]:
+    def _expand_leader_effects(self, effects: Sequence[lead.Effect], now: float) -> list[Effect]:
         """Return the leader's effects together with the phase changes and responses that they cause."""
         carried: list[Effect] = []
         for effect in effects:
-            if isinstance(effect, ProposeMembers) and self.phase is not Phase.OPEN:
-                self._proposed.append(effect)
+            if isinstance(effect, ProposeMembers) and self.phase is not PrimaryPhase.OPEN:
+                self._deferred_proposals.append(effect)
                 continue
             carried.append(effect)
             if isinstance(effect, lead.Fenced):
                 carried += self._end()
-            elif isinstance(effect, lead.Committed) and self.phase is Phase.COMMITTING:
-                self.phase = Phase.REPLAYING
+            elif isinstance(effect, lead.Committed) and self.phase is PrimaryPhase.COMMITTING:
+                self.phase = PrimaryPhase.REPLAYING
                 carried.append(StartReplay(effect.position))
             elif isinstance(effect, lead.Committed) and self.queries:
                 carried += self.queries.committed(effect.position, now)
-        if self.queries and self.queries.awaiting_lease:
+        if self.queries and self.queries.responses_awaiting_lease:
             carried += self.queries.release_if_leased(now)
-            if self.queries.awaiting_lease:
+            if self.queries.responses_awaiting_lease:
                 carried += self.renew(now)
         return carried
 
     def _end(self) -> Sequence[Effect]:
-        self.phase = Phase.OVER
+        self.phase = PrimaryPhase.OVER
         return self.queries.end() if self.queries else []

@@ -38,22 +38,22 @@ def follower_peer_id(member: Member) -> str:
 class PeerProgress:
     """The replication progress of one follower or replica.
 
-    Replies to messages sent before the latest probe update only `acked` and the lease.
+    Replies to messages sent before the latest probe update only `acked_ordinal` and the lease.
 
     Attributes:
         member: The follower, or None for a replica.
         next: The ordinal of the next chunk to send.
         next_position: The position before that chunk.
-        acked: The peer holds all chunks below this ordinal. A follower has also fsynced them.
-        min_reply_number: The message number of the latest probe.
+        acked_ordinal: The peer holds all chunks below this ordinal. A follower has also fsynced them.
+        min_reply_message_number: The message number of the latest probe.
         has_no_log: The peer does not know the database, or has discarded its log.
-        low_space: The peer reports low disk space.
-        disk_full: The peer rejected a message for lack of space. It gets no chunks until it reports free space.
+        has_low_space: The peer reports low disk space.
+        is_disk_full: The peer rejected a message for lack of space. It gets no chunks until it reports free space.
         clock_us: The offset from the leader's monotonic clock to the peer's wall clock.
         acked_before_window: A position before the window that the peer acknowledged on this connection.
-        matched: The start of the window when the latest catch-up read was requested. The source's log matches the
-            leader's up to there, even if the window has moved since.
-        sent_commit: The commit position in the latest append from the window.
+        source_matched_position: The start of the window when the latest catch-up read was requested. The source's log
+            matches the leader's up to there, even if the window has moved since.
+        sent_commit_position: The commit position in the latest append from the window.
         conflict: The follower's commit position, if the leader's log lacks that entry. Such a follower is only
             probed.
     """
@@ -63,21 +63,21 @@ class PeerProgress:
         self.next_position = position
         self.state = PeerState.DISCONNECTED
         self.next = 0
-        self.acked = -1
+        self.acked_ordinal = -1
         self.clock_us: int | None = None
-        self.min_reply_number = 0
-        self.heard_at = now
-        self.lease_start = float("-inf")
+        self.min_reply_message_number = 0
+        self.last_reply_at = now
+        self.lease_started_at = float("-inf")
         self.position: Bookmark | None = None
-        self.forwarded: Bookmark | None = None
-        self._sent_at = float("-inf")
-        self._inflight: deque[tuple[int, int, float]] = deque()
+        self.forwarded_position: Bookmark | None = None
+        self._last_sent_at = float("-inf")
+        self._inflight_messages: deque[tuple[int, int, float]] = deque()
         self._inflight_bytes = 0
-        self._fetch_failed = False
-        self.has_no_log = self.low_space = self.disk_full = False
+        self._has_fetch_failed = False
+        self.has_no_log = self.has_low_space = self.is_disk_full = False
         self.acked_before_window: Bookmark | None = None
-        self.matched = position
-        self.sent_commit: Bookmark | None = None
+        self.source_matched_position = position
+        self.sent_commit_position: Bookmark | None = None
         self.conflict: Bookmark | None = None
 
     @property
@@ -88,36 +88,40 @@ class PeerProgress:
     def can_send(self, inflight_bytes: int) -> bool:
         """Return whether flow control allows another append. One chunk is allowed whatever its size."""
         return (
-            self.state is PeerState.STREAMING and self._inflight_bytes < inflight_bytes and not self.disk_full
+            self.state is PeerState.STREAMING
+            and self._inflight_bytes < inflight_bytes
+            and not self.is_disk_full
         )
 
-    def is_current(self, number: int) -> bool:
+    def is_sent_since_probe(self, number: int) -> bool:
         """Return whether this message was sent at or after the latest probe."""
-        return self.connected and number >= self.min_reply_number
+        return self.connected and number >= self.min_reply_message_number
 
     def silence(self, now: float) -> float:
         """Return for how many seconds the peer has not replied."""
-        return now - self.heard_at
+        return now - self.last_reply_at
 
     def is_responsive(self, now: float) -> bool:
         """Return whether the peer has replied recently. An isolated follower never counts."""
         return self.silence(now) < PEER_SILENCE_SECONDS and self.conflict is None
 
-    def is_stuck(self, now: float) -> bool:
+    def is_reply_overdue(self, now: float) -> bool:
         """Return whether a reply is overdue."""
-        since = self._inflight[0][2] if self._inflight else now
+        since = self._inflight_messages[0][2] if self._inflight_messages else now
         if self.state in (PeerState.CATCHING_UP, PeerState.PROBING):
-            since = self._sent_at
-        return self.connected and now - max(since, self.heard_at) > 4 * RETRY_SECONDS
+            since = self._last_sent_at
+        return self.connected and now - max(since, self.last_reply_at) > 4 * RETRY_SECONDS
 
-    def wants_heartbeat(self, now: float) -> bool:
+    def is_heartbeat_due(self, now: float) -> bool:
         """Return whether a heartbeat is due. A lagging peer with a full disk receives only heartbeats."""
-        idle = self.state is PeerState.STREAMING or (self.disk_full and self.state is PeerState.CATCHING_UP)
-        return idle and now - self._sent_at >= HEARTBEAT_SECONDS
+        idle = self.state is PeerState.STREAMING or (
+            self.is_disk_full and self.state is PeerState.CATCHING_UP
+        )
+        return idle and now - self._last_sent_at >= HEARTBEAT_SECONDS
 
-    def wants_fetch(self) -> bool:
+    def should_retry_fetch(self) -> bool:
         """Return whether a failed catch-up read should be retried."""
-        return self.state is PeerState.CATCHING_UP and self._fetch_failed and not self.disk_full
+        return self.state is PeerState.CATCHING_UP and self._has_fetch_failed and not self.is_disk_full
 
     def disconnect(self) -> None:
         """Mark the peer as disconnected, and forget its messages in flight.
@@ -127,70 +131,70 @@ class PeerProgress:
         self.acked_before_window = None
         self._reset(PeerState.DISCONNECTED)
 
-    def probe(self, end: int, position: Bookmark, number: int, now: float) -> None:
+    def start_probe(self, end: int, position: Bookmark, number: int, now: float) -> None:
         """Record that message `number` asks whether the peer holds the log up to ordinal `end`, at `position`."""
         self._reset(PeerState.PROBING)
         self.next, self.next_position = end, position
-        self.min_reply_number, self._sent_at = number, now
+        self.min_reply_message_number, self._last_sent_at = number, now
 
     def stream_from(self, ordinal: int, position: Bookmark) -> None:
         """Start streaming at `ordinal`. The peer holds the log up to `position`."""
         self.state, self.next, self.next_position = PeerState.STREAMING, ordinal, position
-        self.position = self.forwarded = None
+        self.position = self.forwarded_position = None
 
     def catch_up(self, after: Bookmark, now: float) -> None:
         """Start a catch-up from the position `after`."""
         self._reset(PeerState.CATCHING_UP)
-        self.position, self._sent_at = after, now
+        self.position, self._last_sent_at = after, now
 
     def isolate(self, committed: Bookmark) -> None:
         """Stop sending entries to a follower that has committed another history, and stop reading from it."""
         self._reset(PeerState.PROBING if self.connected else PeerState.DISCONNECTED)
-        self.conflict, self.acked = committed, -1
+        self.conflict, self.acked_ordinal = committed, -1
 
     def record_failed_fetch(self) -> None:
         """Record a failed catch-up read. The next tick retries it."""
-        self._fetch_failed = True
+        self._has_fetch_failed = True
 
     def record_send(self, number: int, size: int, now: float) -> None:
         """Record that a message with `size` bytes of chunks was sent."""
-        self._inflight.append((number, size, now))
+        self._inflight_messages.append((number, size, now))
         self._inflight_bytes += size
-        self._sent_at = now
+        self._last_sent_at = now
 
     def record_forward(self, number: int, position: Bookmark, now: float) -> None:
         """Record that fetched chunks up to `position` were sent."""
-        self.forwarded, self.min_reply_number, self._sent_at = position, number, now
+        self.forwarded_position, self.min_reply_message_number, self._last_sent_at = position, number, now
 
-    def acknowledge(
+    def record_ack(
         self, number: int, now: float, *, leased: bool, has_space: bool = True, wall_us: int = 0
     ) -> None:
         """Record the reply to message `number`. Connections are ordered, so it covers all earlier messages.
 
         See `Appended` for `leased`, `has_space` and `wall_us`.
         """
-        self.heard_at, self.has_no_log = now, False
-        self.low_space, self.disk_full = not has_space, self.disk_full and not has_space
-        while self._inflight and self._inflight[0][0] <= number:
-            answered, size, sent_at = self._inflight.popleft()
+        self.last_reply_at, self.has_no_log = now, False
+        self.has_low_space, self.is_disk_full = not has_space, self.is_disk_full and not has_space
+        while self._inflight_messages and self._inflight_messages[0][0] <= number:
+            answered, size, sent_at = self._inflight_messages.popleft()
             self._inflight_bytes -= size
             if answered == number and leased:
-                self.lease_start = max(self.lease_start, sent_at)
+                self.lease_started_at = max(self.lease_started_at, sent_at)
             if answered == number and wall_us and now - sent_at < FOLLOWER_CLOCK_SKEW_SECONDS / 2:
                 self.clock_us = wall_us - int(sent_at * 1e6)
 
     def record_disk_full(self, now: float) -> None:
         """Record that the peer rejected a message because its disk is full."""
         self.record_reply(now)
-        self.low_space = self.disk_full = True
+        self.has_low_space = self.is_disk_full = True
 
     def record_reply(self, now: float) -> None:
         """Record a reply of any kind."""
-        self.heard_at, self.has_no_log = now, False
+        self.last_reply_at, self.has_no_log = now, False
 
     def _reset(self, state: PeerState) -> None:
         self.state = state
-        self._inflight.clear()
+        self._inflight_messages.clear()
         self._inflight_bytes = 0
-        self._fetch_failed = False
-        self.position = self.forwarded = None
+        self._has_fetch_failed = False
+        self.position = self.forwarded_position = None

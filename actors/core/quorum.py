@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 
 from raylite.actors.core.messages import MIN_LEASE_SECONDS
 from raylite.actors.core.progress import PeerProgress, follower_peer_id
-from raylite.actors.core.window import Window
+from raylite.actors.core.window import ChunkWindow
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.quorum import Member, Members, agreed, is_quorum
@@ -19,16 +19,18 @@ class Voters:
     replicas.
     """
 
-    def __init__(self, members: Members, peers: dict[str, PeerProgress], window: Window, now: float) -> None:
+    def __init__(
+        self, members: Members, peers: dict[str, PeerProgress], window: ChunkWindow, now: float
+    ) -> None:
         self.members = members
         self._peers, self._window = peers, window
         self._followers: dict[Member, PeerProgress] = {}
-        self.add(members.everyone, now)
+        self.add(members.all_members, now)
 
     def set_members(self, members: Members, now: float) -> None:
         """Switch to a new membership."""
         self.members = members
-        self.add(members.everyone, now)
+        self.add(members.all_members, now)
 
     def add(self, members: Iterable[Member], now: float) -> None:
         """Create a peer for each of these members that has none."""
@@ -40,63 +42,67 @@ class Voters:
     def _make_peer(self, member: Member, now: float) -> PeerProgress:
         return PeerProgress(follower_peer_id(member), member, self._window.start, now)
 
-    def drop_former(self, newcomers: Iterable[Member]) -> None:
+    def drop_former_members(self, newcomers: Iterable[Member]) -> None:
         """Forget the followers that are neither members nor `newcomers`."""
-        known = {*self.members.everyone, *newcomers}
+        known = {*self.members.all_members, *newcomers}
         for member in [one for one in self._followers if one not in known]:
             del self._peers[self._followers.pop(member).id]
 
     # Acknowledgements
 
-    def acked(self, member: Member) -> int:
+    def acked_ordinal(self, member: Member) -> int:
         """Return the ordinal below which this follower has acknowledged every chunk."""
-        return self._followers[member].acked
+        return self._followers[member].acked_ordinal
 
     def leased_until(self) -> float:
         """Return the lease's expiry time. Until then a quorum rejects any new primary, whatever its settings."""
-        return agreed(self._quorum_sets(), self._lease_start) + MIN_LEASE_SECONDS - limits.LEASE_DRIFT_SECONDS
+        return (
+            agreed(self._quorum_sets(), self._lease_started_at)
+            + MIN_LEASE_SECONDS
+            - limits.LEASE_DRIFT_SECONDS
+        )
 
-    def with_acked(self, ordinal: int) -> list[Member]:
+    def followers_acked_through(self, ordinal: int) -> list[Member]:
         """Return the followers that have acknowledged every chunk below `ordinal`."""
-        return [member for member, peer in self._followers.items() if peer.acked >= ordinal]
+        return [member for member, peer in self._followers.items() if peer.acked_ordinal >= ordinal]
 
-    def _lease_start(self, member: Member) -> float:
-        return self._followers[member].lease_start
+    def _lease_started_at(self, member: Member) -> float:
+        return self._followers[member].lease_started_at
 
     # Health
 
     def responsive_count(self, now: float) -> int:
         """Return the number of members that have replied recently."""
-        return sum(self._followers[member].is_responsive(now) for member in self.members.everyone)
+        return sum(self._followers[member].is_responsive(now) for member in self.members.all_members)
 
     def clock_us(self, now: float) -> int | None:
         """Return the median offset of the followers' wall clocks, or None if no quorum has reported one."""
-        if not self._is_quorum(lambda peer: peer.clock_us is not None, now):
+        if not self._has_quorum_where(lambda peer: peer.clock_us is not None, now):
             return None
         answering = [peer for peer in self._followers.values() if peer.is_responsive(now)]
         clocks = sorted(peer.clock_us for peer in answering if peer.clock_us is not None)
         return clocks[len(clocks) // 2]
 
-    def has_quorum(self, now: float) -> bool:
+    def has_responsive_quorum(self, now: float) -> bool:
         """Return whether a quorum has replied recently."""
-        return self._is_quorum(lambda peer: True, now)
+        return self._has_quorum_where(lambda peer: True, now)
 
     def has_space(self, now: float) -> bool:
         """Return whether a responsive quorum has enough disk space for new writes."""
-        return self._is_quorum(lambda peer: not peer.low_space, now)
+        return self._has_quorum_where(lambda peer: not peer.has_low_space, now)
 
-    def can_store(self, now: float) -> bool:
+    def can_quorum_append(self, now: float) -> bool:
         """Return whether a responsive quorum still accepts appends."""
-        return self._is_quorum(lambda peer: not peer.disk_full, now)
+        return self._has_quorum_where(lambda peer: not peer.is_disk_full, now)
 
     @property
-    def low_space(self) -> list[str]:
+    def followers_low_on_space(self) -> list[str]:
         """The members that report low disk space."""
         return sorted(
-            member.follower for member in self.members.everyone if self._followers[member].low_space
+            member.follower for member in self.members.all_members if self._followers[member].has_low_space
         )
 
-    def _is_quorum(self, fits: Callable[[PeerProgress], bool], now: float) -> bool:
+    def _has_quorum_where(self, fits: Callable[[PeerProgress], bool], now: float) -> bool:
         chosen = [
             member for member, peer in self._followers.items() if peer.is_responsive(now) and fits(peer)
         ]
@@ -121,7 +127,7 @@ class CommitIndex:
         advanced_at: When `quorum_ordinal` last advanced.
     """
 
-    def __init__(self, window: Window, voters: Voters, position: Bookmark, now: float) -> None:
+    def __init__(self, window: ChunkWindow, voters: Voters, position: Bookmark, now: float) -> None:
         self._window, self._voters = window, voters
         self.position, self.ordinal = position, 0
         self.advanced_at = now
@@ -129,7 +135,7 @@ class CommitIndex:
 
     def advance(self, now: float) -> bool:
         """Apply the latest acknowledgements. Return whether the commit position advanced."""
-        former, ordinal = self.quorum_ordinal, int(agreed(self._voters.members, self._voters.acked))
+        former, ordinal = self.quorum_ordinal, int(agreed(self._voters.members, self._voters.acked_ordinal))
         if ordinal <= former:
             return False
         self.quorum_ordinal, self.advanced_at = ordinal, now

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 import msgspec
 
 from raylite.actors.core import messages as m
-from raylite.actors.core.chunk import Chunk, check_end, common_prefix_length, describe_all
-from raylite.actors.core.history import History
+from raylite.actors.core.chunk import Chunk, check_end_position, common_prefix_length, parse_chunks_metadata
+from raylite.actors.core.history import LogHistory
 from raylite.policies.bookmark import Bookmark
 
 
@@ -54,34 +54,34 @@ class ReplicaLog:
 
     Attributes:
         published: The newest entry that is visible to readers. It is committed, and only `roll_back` lowers it.
-        unpublished: The consecutive chunks that are written after `published`.
+        unpublished_chunks: The consecutive chunks that are written after `published`.
     """
 
-    describe = staticmethod(describe_all)
+    describe = staticmethod(parse_chunks_metadata)
 
     def __init__(self, database: str, published: Bookmark, epoch: int = 0) -> None:
         self.database, self.published = database, published
         self.epoch = max(epoch, published.epoch)
-        self.unpublished: list[Chunk] = []
-        self.history = History(published)
+        self.unpublished_chunks: list[Chunk] = []
+        self.history = LogHistory(published)
 
     @property
     def tail(self) -> Bookmark:
         """The position of the last chunk written."""
-        return self.unpublished[-1].position if self.unpublished else self.published
+        return self.unpublished_chunks[-1].position if self.unpublished_chunks else self.published
 
     def receive(self, message: m.Append) -> list[Effect]:
         """Handle an append and return its effects. A malformed append raises `Corrupt` and changes nothing."""
         if message.epoch < self.epoch:
             return [ReplyToLeader(m.StaleEpoch(self.database, message.number, self.epoch))]
         chunks = self.describe(message.previous, message.chunks)
-        check_end(chunks, message.position)
+        check_end_position(chunks, message.position)
         self.epoch = message.epoch
         if message.epochs:
-            self.history.learn_epochs(message.epochs)
+            self.history.merge_epoch_table(message.epochs)
         start = self._start(message.previous, chunks)
         if start is None:
-            return [ReplyToLeader(self._mismatch(message))]
+            return [ReplyToLeader(self._mismatch_reply(message))]
         skip, kept = start
         effects = self._extend(kept, chunks[skip:], message.chunks[skip:])
         effects += self._publish(message)
@@ -90,7 +90,7 @@ class ReplicaLog:
             ReplyToLeader(m.Appended(self.database, message.number, message.epoch, message.position)),
         ]
 
-    def diverged(self, message: m.Diverged) -> list[Effect]:
+    def on_diverged(self, message: m.Diverged) -> list[Effect]:
         """Handle a leader's report that its log lacks this replica's published entry."""
         if message.epoch < self.epoch:
             return []
@@ -103,10 +103,10 @@ class ReplicaLog:
 
     def roll_back(self, published: Bookmark) -> None:
         """Return to the position `published` and forget all later chunks, because they could not be written."""
-        self.unpublished.clear()
+        self.unpublished_chunks.clear()
         self.published = published
 
-    def _mismatch(self, message: m.Append) -> m.LogMismatch:
+    def _mismatch_reply(self, message: m.Append) -> m.LogMismatch:
         return m.LogMismatch(self.database, message.number, message.epoch, self.tail, self.published)
 
     def _start(self, previous: Bookmark, chunks: Sequence[Chunk]) -> tuple[int, int] | None:
@@ -117,7 +117,7 @@ class ReplicaLog:
         """
         if previous.digest == self.published.digest:
             return 0, 0
-        for count, chunk in enumerate(self.unpublished, 1):
+        for count, chunk in enumerate(self.unpublished_chunks, 1):
             if chunk.position.digest == previous.digest:
                 return 0, count
         for skip, chunk in enumerate(chunks, 1):
@@ -126,33 +126,33 @@ class ReplicaLog:
         return None
 
     def _extend(self, kept: int, chunks: Sequence[Chunk], encoded: Sequence[bytes]) -> list[Effect]:
-        same = common_prefix_length(self.unpublished[kept:], chunks)
+        same = common_prefix_length(self.unpublished_chunks[kept:], chunks)
         if same == len(chunks):
             return []
         effects = self._truncate(kept + same)
-        self.unpublished += chunks[same:]
+        self.unpublished_chunks += chunks[same:]
         return [*effects, WriteChunks(chunks[same:], encoded[same:])]
 
     def _truncate(self, count: int) -> list[Effect]:
-        if count == len(self.unpublished):
+        if count == len(self.unpublished_chunks):
             return []
-        del self.unpublished[count:]
+        del self.unpublished_chunks[count:]
         return [TruncateChunks(self.tail)]
 
     def _publish(self, message: m.Append) -> list[Effect]:
-        count = self._committed_count(message.committed)
+        count = self._count_committed_chunks(message.committed)
         if not count:
             return []
-        for chunk in self.unpublished[:count]:
+        for chunk in self.unpublished_chunks[:count]:
             if chunk.last:
                 self.history.extend(chunk.position)
-        self.published = self.unpublished[count - 1].position
-        del self.unpublished[:count]
+        self.published = self.unpublished_chunks[count - 1].position
+        del self.unpublished_chunks[:count]
         return [Publish(self.published, message.committed_us)]
 
-    def _committed_count(self, committed: Bookmark) -> int:
+    def _count_committed_chunks(self, committed: Bookmark) -> int:
         """Return the number of unpublished chunks up to the entry `committed`, or 0 if that entry is not among them."""
-        for count, chunk in enumerate(self.unpublished, 1):
+        for count, chunk in enumerate(self.unpublished_chunks, 1):
             if chunk.last and chunk.position.digest == committed.digest:
                 return count
         return 0

@@ -8,7 +8,7 @@ import math
 import msgspec
 
 from raylite.actors.core import messages as m
-from raylite.actors.core.history import History
+from raylite.actors.core.history import LogHistory
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.config import DEFAULT_CONFIG
@@ -66,8 +66,8 @@ class Takeover:
 
     Attributes:
         awaited_members: The absent members that the takeover waits for. Empty if the promises suffice.
-        expects_evidence: Set by a caller that will call `require` once members are awaited.
-        conflicting: The followers that have committed a different history from the best log.
+        awaits_required_position: Set by a caller that will call `require_position` once members are awaited.
+        conflicting_followers: The followers that have committed a different history from the best log.
     """
 
     def __init__(
@@ -86,42 +86,44 @@ class Takeover:
         self.database, self.members, self.directory = database, members, directory
         self.epoch = 0
         self.promises: dict[Member, m.Promised] = {}
-        self._clocks: dict[Member, int] = {}
+        self._clock_offsets_us: dict[Member, int] = {}
         self.adopted: AdoptedLog | None = None
-        self._highest_seen = 0
-        self._number = 0
-        self._jitter = jitter
+        self._highest_seen_epoch = 0
+        self._last_message_number = 0
+        self._jitter_fraction = jitter
         # A follower defers its answer until the old lease expires, so asking again sooner is useless.
         self._request_interval_seconds = 2 * lease_seconds
         self._is_first_rejection = True
         self._next_attempt_at = 0.0
         self._next_request_at = 0.0
         self.awaited_members: tuple[Member, ...] = ()
-        self.conflicting: tuple[Member, ...] = ()
-        self.expects_evidence = False
+        self.conflicting_followers: tuple[Member, ...] = ()
+        self.awaits_required_position = False
         self.required: Bookmark | None = None
-        self._without_log: set[Member] = set()
-        self._ever_promised: set[Member] = set()
-        self._restarted_at = -math.inf
-        self._wait_until: float | None = None
+        self._members_without_log: set[Member] = set()
+        self._members_ever_promised: set[Member] = set()
+        self._latest_follower_restart_at = -math.inf
+        self._member_wait_deadline: float | None = None
         self._wait = _WaitStage.FOR_MEMBERS
 
     @property
-    def is_blocked(self) -> bool:
+    def is_blocked_on_absent_members(self) -> bool:
         """Whether the takeover must keep waiting, because no promised log reaches the `required` position."""
         if self._wait is _WaitStage.FOR_MEMBERS or not self.awaited_members or self.required is None:
             return False
-        return all(_rank(one.tail) < _rank(self.required) for one in self.promises.values())
+        return all(
+            _position_sort_key(one.tail) < _position_sort_key(self.required) for one in self.promises.values()
+        )
 
-    def start_above(self, epoch: int) -> None:
+    def start_above_epoch(self, epoch: int) -> None:
         """Skip the epochs up to one that is known to have been used, so that the first attempt is not refused."""
-        self._highest_seen = max(self._highest_seen, epoch)
+        self._highest_seen_epoch = max(self._highest_seen_epoch, epoch)
 
-    def require(self, committed: Bookmark | None) -> None:
+    def require_position(self, committed: Bookmark | None) -> None:
         """Set the position that a log must reach to be adopted without the absent members. None sets no condition."""
-        self.required, self.expects_evidence = committed, False
+        self.required, self.awaits_required_position = committed, False
 
-    def decide(self, now: float) -> AdoptedLog | None:
+    def adopt_if_wait_over(self, now: float) -> AdoptedLog | None:
         """Return the adopted log if the wait for absent members is over. Call it before each `tick`."""
         return self._adopt(now) if self.awaited_members and self.adopted is None else None
 
@@ -129,16 +131,18 @@ class Takeover:
         """Repeat the requests that have no reply yet, or start a new attempt after a rejection."""
         if self.adopted is not None:
             return []
-        if self.epoch <= self._highest_seen and now >= self._next_attempt_at:
+        if self.epoch <= self._highest_seen_epoch and now >= self._next_attempt_at:
             self._begin(now)
-        if self.epoch <= self._highest_seen or now < self._next_request_at:
+        if self.epoch <= self._highest_seen_epoch or now < self._next_request_at:
             return []
         self._next_request_at = now + self._request_interval_seconds
         return [
-            self._request_promise(member) for member in self.members.everyone if member not in self.promises
+            self._request_promise(member)
+            for member in self.members.all_members
+            if member not in self.promises
         ]
 
-    def learn(self, members: Members) -> None:
+    def update_members(self, members: Members) -> None:
         """Switch to a reported membership and ask it for promises. The newest log's membership decides the quorum."""
         if self.adopted is None and members != self.members:
             self.members = members
@@ -146,7 +150,7 @@ class Takeover:
 
     def connected(self, member: Member) -> list[RequestPromise]:
         """Repeat the request to a member that has just connected, as it may have been lost with an old connection."""
-        if self.adopted or self.epoch <= self._highest_seen or member in self.promises:
+        if self.adopted or self.epoch <= self._highest_seen_epoch or member in self.promises:
             return []
         return [self._request_promise(member)]
 
@@ -155,77 +159,87 @@ class Takeover:
         if self.adopted is not None:
             return None
         if isinstance(reply, m.Promised):
-            self._ever_promised.add(member)
+            self._members_ever_promised.add(member)
         match reply:
             case m.StaleEpoch():
-                self._rejected(reply.epoch, now)
+                self._on_rejected(reply.epoch, now)
             case m.Promised() if reply.epoch == self.epoch:
                 self.promises[member] = reply
                 if reply.wall_us:
-                    self._clocks[member] = reply.wall_us - int(now * 1e6)
+                    self._clock_offsets_us[member] = reply.wall_us - int(now * 1e6)
                 if reply.unverified_seconds is not None:
-                    self._restarted_at = max(self._restarted_at, now - reply.unverified_seconds)
+                    self._latest_follower_restart_at = max(
+                        self._latest_follower_restart_at, now - reply.unverified_seconds
+                    )
                 return self._adopt(now)
             case m.NoSuchLog():
-                self._without_log.add(member)
-                return self.decide(now)
+                self._members_without_log.add(member)
+                return self.adopt_if_wait_over(now)
             case _:
                 pass
         return None
 
     def _begin(self, now: float) -> None:
-        self.epoch = self._highest_seen + 1
-        self.promises, self._clocks = {}, {}
-        self.awaited_members, self._wait_until = (), None
+        self.epoch = self._highest_seen_epoch + 1
+        self.promises, self._clock_offsets_us = {}, {}
+        self.awaited_members, self._member_wait_deadline = (), None
         self._next_request_at = now
 
     def _request_promise(self, member: Member) -> RequestPromise:
-        self._number += 1
-        message = m.Promise(self.database, member.incarnation, self._number, self.epoch, self.directory)
+        self._last_message_number += 1
+        message = m.Promise(
+            self.database, member.incarnation, self._last_message_number, self.epoch, self.directory
+        )
         return RequestPromise(member, message)
 
-    def _rejected(self, promised: int, now: float) -> None:
-        if promised > self._highest_seen:
-            self._highest_seen = promised
-            self._next_attempt_at = now if self._is_first_rejection else now + RETRY_SECONDS * self._jitter
+    def _on_rejected(self, promised: int, now: float) -> None:
+        if promised > self._highest_seen_epoch:
+            self._highest_seen_epoch = promised
+            self._next_attempt_at = (
+                now if self._is_first_rejection else now + RETRY_SECONDS * self._jitter_fraction
+            )
             self._is_first_rejection = False
 
     def _adopt(self, now: float) -> AdoptedLog | None:
         source, best = max(
-            self.promises.items(), key=lambda item: (len(self._supporters(item[1])), _rank(item[1].tail))
+            self.promises.items(),
+            key=lambda item: (
+                len(self._followers_compatible_with(item[1])),
+                _position_sort_key(item[1].tail),
+            ),
         )
-        supporters = self._supporters(best)
-        self.conflicting = tuple(member for member in self.promises if member not in supporters)
+        supporters = self._followers_compatible_with(best)
+        self.conflicting_followers = tuple(member for member in self.promises if member not in supporters)
         if best.members != self.members:
             newest = best.members
-            if any(member not in self.members.everyone for member in newest.everyone):
+            if any(member not in self.members.all_members for member in newest.all_members):
                 self._next_request_at = 0.0
             self.members = newest
-        committed = max((self.promises[member].committed for member in supporters), key=_rank)
+        committed = max((self.promises[member].committed for member in supporters), key=_position_sort_key)
         has_committed_entries = best.tail.sequence >= committed.sequence
         if (
-            self.epoch <= self._highest_seen
+            self.epoch <= self._highest_seen_epoch
             or not has_committed_entries
             or not is_quorum(self.members, supporters)
         ):
             return None
         self.awaited_members = self._find_awaited_members()
-        if self.awaited_members and not self._may_proceed(now):
+        if self.awaited_members and not self._may_adopt_without_absent(now):
             return None
-        clocks = sorted(self._clocks.values())
+        clocks = sorted(self._clock_offsets_us.values())
         clock_us = clocks[len(clocks) // 2] if clocks else None
         self.adopted = AdoptedLog(
             self.epoch, best.tail, committed, source, self.members, best.epochs, best.tail_us, clock_us
         )
         return self.adopted
 
-    def _supporters(self, candidate: m.Promised) -> list[Member]:
+    def _followers_compatible_with(self, candidate: m.Promised) -> list[Member]:
         """Return the followers that could continue this log without dropping a committed entry that they hold.
 
         Normally that is all of them for the newest log. After data loss there are two committed histories, and epochs
         do not say which one is in use. Only one can have a quorum of supporters.
         """
-        history = History(candidate.tail, candidate.epochs)
+        history = LogHistory(candidate.tail, candidate.epochs)
         return [
             member
             for member, one in self.promises.items()
@@ -238,37 +252,40 @@ class Takeover:
         verified = [member for member, one in self.promises.items() if one.unverified_seconds is None]
         if not has_quorum_without(self.members, verified):
             return ()
-        answered = {*self.promises, *self._without_log}
-        return tuple(member for member in self.members.everyone if member not in answered)
+        answered = {*self.promises, *self._members_without_log}
+        return tuple(member for member in self.members.all_members if member not in answered)
 
-    def _may_proceed(self, now: float) -> bool:
+    def _may_adopt_without_absent(self, now: float) -> bool:
         """Advance the wait for absent members. Return whether to adopt a log without them."""
         match self._wait:
             case _WaitStage.FOR_MEMBERS:
-                if self._wait_until is None:
-                    self._wait_until = max(
-                        now + limits.RESTART_GRACE_SECONDS, self._restarted_at + limits.RESTART_WAIT_SECONDS
+                if self._member_wait_deadline is None:
+                    self._member_wait_deadline = max(
+                        now + limits.RESTART_GRACE_SECONDS,
+                        self._latest_follower_restart_at + limits.RESTART_WAIT_SECONDS,
                     )
-                if now >= self._wait_until and not self.expects_evidence:
+                if now >= self._member_wait_deadline and not self.awaits_required_position:
                     # Ask again: the evidence may come from a primary that took over after these promises.
-                    self._wait, self._highest_seen = _WaitStage.FOR_REQUIRED_ENTRY, self.epoch
+                    self._wait, self._highest_seen_epoch = _WaitStage.FOR_REQUIRED_ENTRY, self.epoch
             case _WaitStage.FOR_REQUIRED_ENTRY:
-                if not self.is_blocked:
+                if not self.is_blocked_on_absent_members:
                     # A restored follower has forgotten its promises, so this epoch may have been used before. A gap
                     # lets the table of epochs tell the histories apart. It is random, as a lost history may have one.
                     least, most = limits.MIN_SKIPPED_EPOCHS, limits.MAX_SKIPPED_EPOCHS
-                    self._wait, self._highest_seen = (
+                    self._wait, self._highest_seen_epoch = (
                         _WaitStage.OVER,
-                        self.epoch + least + int((most - least) * self._jitter),
+                        self.epoch + least + int((most - least) * self._jitter_fraction),
                     )
             case _WaitStage.OVER:
-                if self._wait_until is None:
-                    self._wait_until = now + limits.RESTART_WAIT_SECONDS
+                if self._member_wait_deadline is None:
+                    self._member_wait_deadline = now + limits.RESTART_WAIT_SECONDS
                 # A member that promised in an earlier attempt is only slower, and may hold the longest log.
-                is_over = now >= self._wait_until or self._ever_promised.isdisjoint(self.awaited_members)
-                return is_over and not self.is_blocked
+                is_over = now >= self._member_wait_deadline or self._members_ever_promised.isdisjoint(
+                    self.awaited_members
+                )
+                return is_over and not self.is_blocked_on_absent_members
         return False
 
 
-def _rank(position: Bookmark) -> tuple[int, int]:
+def _position_sort_key(position: Bookmark) -> tuple[int, int]:
     return position.epoch, position.sequence

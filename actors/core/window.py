@@ -12,7 +12,7 @@ from raylite.actors.core.chunk import Chunk
 from raylite.policies.bookmark import Bookmark
 
 
-class Window:
+class ChunkWindow:
     """The chunks with ordinals `first` to `end - 1`.
 
     Attributes:
@@ -26,13 +26,13 @@ class Window:
         self.first = self.end = 0
         self.size = self.added = 0
         self._chunks: deque[Chunk] = deque()
-        self._ordinals: dict[bytes, int] = {start.digest: 0}
+        self._ordinals_by_digest: dict[bytes, int] = {start.digest: 0}
 
     def add(self, chunk: Chunk) -> None:
         """Append a chunk to the window."""
         self._chunks.append(chunk)
         self.end += 1
-        self._ordinals[chunk.position.digest] = self.end
+        self._ordinals_by_digest[chunk.position.digest] = self.end
         self.size += chunk.size
         self.added += chunk.size
 
@@ -50,9 +50,9 @@ class Window:
 
     def find(self, position: Bookmark) -> int | None:
         """Return the ordinal of the chunk after `position`, or None if the position is outside the window."""
-        return self._ordinals.get(position.digest)
+        return self._ordinals_by_digest.get(position.digest)
 
-    def entry_boundary(self, ordinal: int) -> int:
+    def round_down_to_entry(self, ordinal: int) -> int:
         """Round an ordinal down to the end of a complete entry, or to the start of the window."""
         while ordinal > self.first and not self.chunk(ordinal - 1).last:
             ordinal -= 1
@@ -68,7 +68,7 @@ class Window:
 
     def _evict(self, count: int) -> None:
         for _ in range(count):
-            del self._ordinals[self.start.digest]
+            del self._ordinals_by_digest[self.start.digest]
             chunk = self._chunks.popleft()
             self.start = chunk.position
             self.first += 1

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import Final
 
-from raylite.actors.features.feed.recorder import Recorder
+from raylite.actors.features.feed.recorder import ChangeRecorder
 from raylite.actors.features.vectors.extension import VectorExtension
 from raylite.actors.features.vectors.functions import VectorFunctions
-from raylite.actors.sqlite.engine import Extensions
+from raylite.actors.sqlite.engine import ExtensionFactories
 
-WRITER_EXTENSIONS: Final[Extensions] = (Recorder, VectorExtension)
+WRITER_EXTENSIONS: Final[ExtensionFactories] = (ChangeRecorder, VectorExtension)
 """For the write connection. The feed comes first, so that it sees the schema after the indexes have adapted to it."""
 
-READER_EXTENSIONS: Final[Extensions] = (VectorFunctions,)
+READER_EXTENSIONS: Final[ExtensionFactories] = (VectorFunctions,)
 """For every connection that reads a user's database, or checks its integrity."""

@@ -19,22 +19,22 @@ import msgspec
 
 from raylite.actors.core.log import StoredLog
 from raylite.actors.core.log_index import LogBase
-from raylite.actors.storage.files import Files, translate_disk_full
+from raylite.actors.storage.files import FileSystem, translate_disk_full
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.errors import Corrupt, StorageFull
 from raylite.policies.quorum import Members
 from raylite.policies.versions import check_stored
 
 NAME = "checkpoint"
-_NEW_NAME = "checkpoint.new"
+_TEMPORARY_FILE_NAME = "checkpoint.new"
 _MAGIC = b"RLJC"
 _VERSION = 1
-_HEAD = struct.Struct(">4sB3xI")
-_SPARE_BYTES = 64 << 10
+_FILE_HEADER = struct.Struct(">4sB3xI")
+_EXTRA_RESERVED_BYTES = 64 << 10
 """The space that is reserved for the next checkpoint, in addition to twice the size of the current one."""
 
 
-class AwaitedRecord(enum.IntEnum):
+class ReplayStartRecord(enum.IntEnum):
     """The record at which a database's replay resumes: its first, its JOINED, or the one that ends at its base."""
 
     NOTHING = 0
@@ -52,7 +52,7 @@ class CheckpointEntry(msgspec.Struct, frozen=True, array_like=True):
     members: Members | None
     epochs: tuple[tuple[int, int], ...]
     time_us: int
-    awaited: AwaitedRecord
+    awaited: ReplayStartRecord
     discarded: bool
     dropped: bool
 
@@ -77,13 +77,13 @@ class LogState(Protocol):
         ...
 
 
-def entry_of(state: LogState, first: int) -> CheckpointEntry:
+def make_checkpoint_entry(state: LogState, first: int) -> CheckpointEntry:
     """Return a log's entry for a checkpoint whose oldest segment is `first`. No chunk of the log may be older."""
-    stored, awaited = state.stored, AwaitedRecord.NOTHING
+    stored, awaited = state.stored, ReplayStartRecord.NOTHING
     if stored.join_segment >= first:
-        awaited = AwaitedRecord.JOINED
+        awaited = ReplayStartRecord.JOINED
     elif stored.base_segment >= first and not state.discarded:
-        awaited = AwaitedRecord.BASE
+        awaited = ReplayStartRecord.BASE
     start = stored.start
     position, members = stored.base, start.members if start else None
     epochs, time_us = (start.epochs, start.time_us) if start else ((), 0)
@@ -93,9 +93,11 @@ def entry_of(state: LogState, first: int) -> CheckpointEntry:
     )  # fmt: skip
 
 
-def tombstone_of(database: str) -> CheckpointEntry:
+def make_tombstone(database: str) -> CheckpointEntry:
     """Return the checkpoint entry of a deleted database, which records only that it stays deleted."""
-    return CheckpointEntry(database, "", 0, origin(database), None, (), 0, AwaitedRecord.NOTHING, False, True)
+    return CheckpointEntry(
+        database, "", 0, origin(database), None, (), 0, ReplayStartRecord.NOTHING, False, True
+    )
 
 
 class Checkpoint(msgspec.Struct, frozen=True, array_like=True):
@@ -116,7 +118,7 @@ class CheckpointBuilder:
     """The encoded entries of the next checkpoint. Only the entries of changed logs are encoded again."""
 
     def __init__(self) -> None:
-        self._encoded: dict[str, msgspec.Raw] = {}
+        self._encoded_entries: dict[str, msgspec.Raw] = {}
         self._changed: dict[str, LogState] = {}
 
     def changed(self, state: LogState) -> None:
@@ -126,29 +128,29 @@ class CheckpointBuilder:
     def deleted(self, database: str) -> None:
         """Replace a database's entry with a tombstone."""
         self._changed.pop(database, None)
-        self._encode(tombstone_of(database))
+        self._encode(make_tombstone(database))
 
-    def assemble(self, first: int) -> EncodedCheckpoint:
+    def build(self, first: int) -> EncodedCheckpoint:
         """Return the checkpoint whose oldest segment is `first`, which must never decrease."""
         changed, self._changed = self._changed, {}
         for state in changed.values():
-            entry = entry_of(state, first)
+            entry = make_checkpoint_entry(state, first)
             self._encode(entry)
             if (
-                entry.awaited is not AwaitedRecord.NOTHING
+                entry.awaited is not ReplayStartRecord.NOTHING
             ):  # the awaited record may be gone by the next checkpoint
                 self.changed(state)
-        return EncodedCheckpoint(first, [*self._encoded.values()])
+        return EncodedCheckpoint(first, [*self._encoded_entries.values()])
 
     def _encode(self, entry: CheckpointEntry) -> None:
-        self._encoded[entry.database] = msgspec.Raw(msgspec.msgpack.encode(entry))
+        self._encoded_entries[entry.database] = msgspec.Raw(msgspec.msgpack.encode(entry))
 
 
-def write(files: Files, directory: Path, checkpoint: Checkpoint | EncodedCheckpoint) -> None:
+def write(files: FileSystem, directory: Path, checkpoint: Checkpoint | EncodedCheckpoint) -> None:
     """Replace the checkpoint file durably and atomically. If `StorageFull` is raised, nothing has changed."""
     data = encode(checkpoint)
     with translate_disk_full(directory):
-        descriptor = files.open(directory / _NEW_NAME, create=True)
+        descriptor = files.open(directory / _TEMPORARY_FILE_NAME, create=True)
         try:
             # Overwrite before truncating: another process could take the preallocated space once it is freed.
             files.pwrite(descriptor, data, 0)
@@ -156,18 +158,18 @@ def write(files: Files, directory: Path, checkpoint: Checkpoint | EncodedCheckpo
             files.fdatasync(descriptor)
         finally:
             files.close(descriptor)
-        files.rename(directory / _NEW_NAME, directory / NAME)
+        files.rename(directory / _TEMPORARY_FILE_NAME, directory / NAME)
     files.sync_directory(directory)
 
 
-def reserve_space(files: Files, directory: Path) -> None:
+def reserve_space(files: FileSystem, directory: Path) -> None:
     """Preallocate the next checkpoint file if possible. On a full disk, only a checkpoint can free space."""
-    size = _SPARE_BYTES
+    size = _EXTRA_RESERVED_BYTES
     if NAME in files.names(directory):
         descriptor = files.open(directory / NAME)
         size += 2 * files.size(descriptor)
         files.close(descriptor)
-    descriptor = files.open(directory / _NEW_NAME, create=True)
+    descriptor = files.open(directory / _TEMPORARY_FILE_NAME, create=True)
     try:
         with suppress(StorageFull), translate_disk_full(directory):
             files.allocate(descriptor, size)
@@ -175,7 +177,7 @@ def reserve_space(files: Files, directory: Path) -> None:
         files.close(descriptor)
 
 
-def read(files: Files, directory: Path) -> Checkpoint | None:
+def read(files: FileSystem, directory: Path) -> Checkpoint | None:
     """Return the checkpoint, or None if it is missing or corrupt.
 
     In that case, the follower behaves as if it had never joined the databases that only the checkpoint listed.
@@ -194,7 +196,7 @@ def read(files: Files, directory: Path) -> Checkpoint | None:
 def encode(checkpoint: Checkpoint | EncodedCheckpoint) -> bytes:
     """Return the contents of the checkpoint file, with its header."""
     payload = msgspec.msgpack.encode(checkpoint)
-    return _HEAD.pack(_MAGIC, _VERSION, _checksum(_VERSION, payload)) + payload
+    return _FILE_HEADER.pack(_MAGIC, _VERSION, _checksum(_VERSION, payload)) + payload
 
 
 def _checksum(version: int, payload: bytes) -> int:
@@ -207,12 +209,12 @@ def _checksum(version: int, payload: bytes) -> int:
 
 def decode(data: bytes) -> Checkpoint:
     """Decode a checkpoint file. Raise `Corrupt` if it is invalid, or `UnsupportedVersion`."""
-    if len(data) < _HEAD.size:
+    if len(data) < _FILE_HEADER.size:
         raise Corrupt(
             "the checkpoint file of a follower's journal", "header", f"file is truncated ({len(data)} bytes)"
         )
-    magic, version, checksum = _HEAD.unpack_from(data)
-    payload = data[_HEAD.size :]
+    magic, version, checksum = _FILE_HEADER.unpack_from(data)
+    payload = data[_FILE_HEADER.size :]
     if magic != _MAGIC or _checksum(version, payload) != checksum:
         raise Corrupt(
             "the checkpoint file of a follower's journal",
@@ -228,7 +230,7 @@ def decode(data: bytes) -> Checkpoint:
         ) from error
 
 
-def remove_segments(files: Files, directory: Path, paths: Iterable[Path]) -> None:
+def remove_segments(files: FileSystem, directory: Path, paths: Iterable[Path]) -> None:
     """Durably delete the segment files that a durable checkpoint has superseded."""
     gone = list(paths)
     for path in gone:

@@ -12,23 +12,23 @@ from contextlib import suppress
 
 from raylite.actors.cold.catch_up import open_archive
 from raylite.actors.cold.prefetch import prefetch
-from raylite.actors.cold.recovery import history_of
+from raylite.actors.cold.recovery import read_archived_history
 from raylite.actors.core import messages as m
-from raylite.actors.core.history import History
+from raylite.actors.core.history import LogHistory
 from raylite.actors.follower.journal import Journal
 from raylite.actors.follower.log_store import LogStore
 from raylite.actors.follower.ownership import JournalOwner
 from raylite.actors.platform import log, progress, threads
 from raylite.actors.platform.machine import boottime
-from raylite.actors.ports.cluster import Surroundings
+from raylite.actors.ports.cluster import ActorEnvironment
 from raylite.actors.service.service import Service
 from raylite.actors.storage.directory import (
-    UnusedDirectories,
+    UnusedDirectoryCleaner,
     remove_database_directories,
     remove_restored_files,
 )
-from raylite.actors.storage.files import Files
-from raylite.actors.storage.mounts import network_file_system, network_warning
+from raylite.actors.storage.files import FileSystem
+from raylite.actors.storage.mounts import format_network_warning, network_file_system_type
 from raylite.actors.stream.codec import Payload
 from raylite.actors.stream.connection import Connection, DeferredReply
 from raylite.actors.stream.handshake import Endpoint
@@ -42,10 +42,10 @@ from raylite.policies.errors import (
     UnsupportedVersion,
 )
 from raylite.policies.status import ActorStatus
-from raylite.policies.system import Settings, copy_directory
+from raylite.policies.system import Settings, primary_or_replica_directory
 
-_FREE_SPACE = "Free space on that disk. The follower then resumes automatically"
-_LEADERLESS_PAUSE_SECONDS = 0.25
+_FREE_SPACE_ADVICE = "Free space on that disk. The follower then resumes automatically"
+_MEMBERSHIP_CHECK_PAUSE_SECONDS = 0.25
 """The pause between two requests about leaderless logs, so that many such logs do not overload the registry."""
 TICK_SECONDS = m.MIN_LEASE_SECONDS / 20
 
@@ -59,8 +59,8 @@ class Follower(Service):
         region: str,
         directory: str,
         settings: Settings,
-        surroundings: Surroundings,
-        files: Files | None = None,
+        surroundings: ActorEnvironment,
+        files: FileSystem | None = None,
     ) -> None:
         """Start opening the journal in `directory`, which is relative to the node's data directory.
 
@@ -70,22 +70,28 @@ class Follower(Service):
         self._directory, self._files = self.path(directory), files
         self._logs: LogStore | None = None
         self._open_error: Error | None = None
-        self._open_attempted = asyncio.Event()
-        self._next_check_at, self._check_lock, self._cold_storage_problem = 0.0, asyncio.Lock(), ""
+        self._open_attempted_event = asyncio.Event()
+        self._next_cold_storage_check_at, self._cold_storage_check_lock, self._cold_storage_problem = (
+            0.0,
+            asyncio.Lock(),
+            "",
+        )
         self.spawn(self._open())
 
     async def endpoint(self) -> Endpoint:
         """Return the follower's address, once the journal is open or the first attempt to open it has failed."""
-        await self._open_attempted.wait()
+        await self._open_attempted_event.wait()
         return await super().endpoint()
 
     async def prefetch(self, database_id: str) -> None:
         """Download a database for a primary that is about to move to this node. See `prefetch`."""
-        await prefetch(self.settings, database_id, self.path(copy_directory(database_id, "primary")))
+        await prefetch(
+            self.settings, database_id, self.path(primary_or_replica_directory(database_id, "primary"))
+        )
 
     async def observe(self, pid: int) -> progress.Progress:
         """Return the progress of the event loop of an actor's process on this node."""
-        return await progress.observe(pid)
+        return await progress.observe_event_loop(pid)
 
     # Requests
 
@@ -107,7 +113,7 @@ class Follower(Service):
         match payload:
             case m.Drop():
                 return self._reply_after_removing_files(payload.database, self._logs.receive(payload))
-            case m.Compact() if boottime() >= self._next_check_at:
+            case m.Compact() if boottime() >= self._next_cold_storage_check_at:
                 return self._compact(self._logs, payload)
             case _:
                 return self._logs.receive(payload)
@@ -117,15 +123,15 @@ class Follower(Service):
         # One check at a time, because it may hang. The others wait: a hibernating primary asks only once.
         try:
             async with asyncio.timeout(limits.LOG_READ_SECONDS):
-                await self._check_lock.acquire()
+                await self._cold_storage_check_lock.acquire()
         except TimeoutError:
             reason = "the follower is still checking its access to cold storage"
             raise Unreachable(self.name, reason) from None
         try:
-            if boottime() >= self._next_check_at:
+            if boottime() >= self._next_cold_storage_check_at:
                 await self._check_cold_storage(payload.database)
         finally:
-            self._check_lock.release()
+            self._cold_storage_check_lock.release()
         if self.is_fenced:
             raise Unreachable(self.name, "the follower has stopped")
         return await _await_reply(logs.receive(payload))
@@ -138,7 +144,10 @@ class Follower(Service):
         except Error as error:
             self._cold_storage_problem = error.summary
             raise
-        self._cold_storage_problem, self._next_check_at = "", boottime() + limits.COMPACTION_DELAY_SECONDS
+        self._cold_storage_problem, self._next_cold_storage_check_at = (
+            "",
+            boottime() + limits.COMPACTION_DELAY_SECONDS,
+        )
 
     async def _reply_after_removing_files(
         self, database: str, reply: Payload | DeferredReply[Payload]
@@ -174,16 +183,16 @@ class Follower(Service):
                 )
             except (ForeignDirectory, Corrupt, UnsupportedVersion) as error:
                 self._open_error = error
-                self._open_attempted.set()
+                self._open_attempted_event.set()
                 return
             except StorageFull as error:
                 self._open_error = error
-                self._open_attempted.set()
-                await asyncio.sleep(limits.FULL_RETRY_SECONDS)
+                self._open_attempted_event.set()
+                await asyncio.sleep(limits.DISK_FULL_RETRY_SECONDS)
         self._open_error = None
-        self._open_attempted.set()
+        self._open_attempted_event.set()
         self.spawn(self._report_silent_primaries(self._logs))
-        self.spawn(self._remove_leftovers())
+        self.spawn(self._remove_unused_directories())
         if self.settings.cold:  # without cold storage, no log is ever compacted
             self.spawn(self._drop_obsolete_logs(self._logs))
         await self._tick(self._logs)
@@ -191,10 +200,10 @@ class Follower(Service):
     async def _open_journal(self, owner: JournalOwner) -> Journal:
         def work() -> Journal:
             journal = Journal.open(self._directory, owner, self._files, segment_bytes=limits.SEGMENT_BYTES)
-            if kind := network_file_system(
+            if kind := network_file_system_type(
                 self._directory
             ):  # this node may have joined after the startup check
-                log.write_event(log.Event("problem", network_warning(str(self.path("")), kind)))
+                log.write_event(log.Event("problem", format_network_warning(str(self.path("")), kind)))
             return journal
 
         return await threads.run(work, discard=Journal.close)
@@ -204,16 +213,16 @@ class Follower(Service):
             logs.tick(boottime())
             await asyncio.sleep(TICK_SECONDS)
 
-    def _space_problems(self) -> list[str]:
+    def _disk_space_problems(self) -> list[str]:
         full = self._logs.full if self._logs else self._open_error
         if full is not None:
-            return [_journal_problem(full)]
+            return [_describe_journal_problem(full)]
         if self._logs is None or self._logs.has_space:
             return []
         return [
             f"the disk of {self._directory} has no space for the next {limits.SEGMENT_BYTES >> 20} MiB of "
             "the journal. A database rejects writes when fewer than a quorum of its followers have space. "
-            f"{_FREE_SPACE}"
+            f"{_FREE_SPACE_ADVICE}"
         ]
 
     async def _report_silent_primaries(self, logs: LogStore) -> None:
@@ -225,8 +234,8 @@ class Follower(Service):
         lease_seconds = self.settings.config.lease_seconds
         while True:
             await asyncio.sleep(lease_seconds / 4)
-            missed = logs.silent_primaries(boottime(), lease_seconds)
-            reported = [name for name in missed if name not in gone][: limits.REPORTED_DATABASES]
+            missed = logs.databases_with_silent_primary(boottime(), lease_seconds)
+            reported = [name for name in missed if name not in gone][: limits.DATABASES_PER_SILENCE_REPORT]
             if reported:
                 gone.update(await self.surroundings.peers.report_silent(reported))
                 await asyncio.sleep(lease_seconds)
@@ -239,7 +248,7 @@ class Follower(Service):
         seconds = limits.MEMBERSHIP_CHECK_SECONDS
         while True:
             await asyncio.sleep(seconds / 4)
-            leaderless = logs.leaderless(boottime(), seconds)
+            leaderless = logs.leaderless_databases(boottime(), seconds)
             for start in range(0, len(leaderless), limits.MEMBERSHIP_CHECK_DATABASES):
                 if self._cold_storage_problem:  # current members cannot compact without cold storage either
                     break
@@ -248,17 +257,17 @@ class Follower(Service):
                     for database in await self.surroundings.peers.registrar().former_memberships(
                         self.name, asked
                     ):
-                        history = await asyncio.to_thread(self._archived_history, database)
+                        history = await asyncio.to_thread(self._read_archived_history, database)
                         if logs.is_leaderless(database, boottime(), seconds):
-                            logs.drop_obsolete(database, history)
-                await asyncio.sleep(_LEADERLESS_PAUSE_SECONDS)
+                            logs.drop_obsolete_log(database, history)
+                await asyncio.sleep(_MEMBERSHIP_CHECK_PAUSE_SECONDS)
 
-    def _archived_history(self, database: str) -> History | None:
-        return history_of(open_archive(self.settings.cold, self.settings.system_id, database))
+    def _read_archived_history(self, database: str) -> LogHistory | None:
+        return read_archived_history(open_archive(self.settings.cold, self.settings.system_id, database))
 
-    async def _remove_leftovers(self) -> None:
+    async def _remove_unused_directories(self) -> None:
         """Periodically delete the unused files of former primaries and replicas, so that they do not fill the disk."""
-        leftovers = UnusedDirectories(self.path("databases"))
+        leftovers = UnusedDirectoryCleaner(self.path("databases"))
         while True:
             await threads.run(leftovers.remove, boottime(), limits.UNUSED_COPY_SECONDS)
             await asyncio.sleep(limits.UNUSED_COPY_SECONDS / 24)
@@ -272,7 +281,7 @@ class Follower(Service):
 
     async def status(self) -> ActorStatus:
         """Return the follower's state and problems."""
-        lost = self._logs.corrupt_logs if self._logs else []
+        lost = self._logs.corrupt_database_ids if self._logs else []
         damaged = [
             f"the follower discarded its corrupt log of database {database}. The log is rebuilt "
             "automatically from the other followers"
@@ -289,7 +298,7 @@ class Follower(Service):
             "SQLite file"
             for database, commit_position in (self._logs.conflicts.items() if self._logs else ())
         ]
-        problems = (*conflicts, *damaged, *unseen, *self._space_problems(), *self.port_problems())
+        problems = (*conflicts, *damaged, *unseen, *self._disk_space_problems(), *self.port_problems())
         state = "storing" if self._logs is not None else "opening its journal"
         return ActorStatus(
             self.name,
@@ -304,10 +313,10 @@ class Follower(Service):
         )
 
 
-def _journal_problem(error: Error) -> str:
+def _describe_journal_problem(error: Error) -> str:
     """Return the status problem for an error that keeps a journal from being opened or written."""
     if isinstance(error, StorageFull):
-        return f"the journal's disk is full: {error.summary}. {_FREE_SPACE}"
+        return f"the journal's disk is full: {error.summary}. {_FREE_SPACE_ADVICE}"
     advice = "Restart the follower with an empty directory." if isinstance(error, Corrupt) else error.advice
     return f"the journal cannot be opened: {error.summary}. {advice}"
 

@@ -21,7 +21,12 @@ from raylite.actors.core.log_index import RecordLocation
 from raylite.actors.follower import checkpoint as log_checkpoint
 from raylite.actors.follower import quarantine
 from raylite.actors.follower import segment as segments
-from raylite.actors.follower.checkpoint import AwaitedRecord, Checkpoint, CheckpointEntry, EncodedCheckpoint
+from raylite.actors.follower.checkpoint import (
+    Checkpoint,
+    CheckpointEntry,
+    EncodedCheckpoint,
+    ReplayStartRecord,
+)
 from raylite.actors.follower.ownership import JournalOwner, claim
 from raylite.actors.follower.records import (
     POSITION_BYTES,
@@ -30,19 +35,25 @@ from raylite.actors.follower.records import (
     JournalRecord,
     RecordKind,
     decode_record_header,
-    record_fields,
+    encode_record_fields,
 )
 from raylite.actors.follower.recovered_log import RecoveredLog
-from raylite.actors.follower.recovery import JournalRecovery, NewSegment, ValidRecord, read_header, scan
+from raylite.actors.follower.recovery import (
+    JournalRecovery,
+    NewSegment,
+    ValidRecord,
+    read_header,
+    scan_segment,
+)
 from raylite.actors.follower.segment import FIRST_RECORD_OFFSET, OpenSegment, SegmentHeader
 from raylite.actors.platform import machine
 from raylite.actors.platform.machine import boottime, describe_cause
-from raylite.actors.storage.files import Files, RealFiles
+from raylite.actors.storage.files import FileSystem, RealFileSystem
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Corrupt, StorageFailed, StorageFull
 from raylite.policies.limits import DIRECTORY_LOCK_SECONDS, SEGMENT_BYTES
 
-RESERVE_DIVISOR = 64
+SEGMENT_RESERVE_DIVISOR = 64
 """Reserves the last 1/64 of a segment for small batches and compaction, in case the disk fills up."""
 SMALL_BATCH_BYTES = 1024
 """The size of the largest batch of records that may use the reserved end of a segment."""
@@ -67,7 +78,7 @@ class Journal:
 
     def __init__(
         self,
-        files: Files,
+        files: FileSystem,
         directory: Path,
         *,
         lock: int,
@@ -77,14 +88,14 @@ class Journal:
         salt: Callable[[], bytes],
     ) -> None:
         self.recovered: dict[str, RecoveredLog] = recovery.states
-        self.oldest_segment = min(recovery.salts)
+        self.oldest_segment = min(recovery.salts_by_segment)
         self._files, self._directory, self._lock = files, directory, lock
-        self._salts, self._current = recovery.salts, current
-        self._segment_bytes, self._salt = segment_bytes, salt
+        self._salts, self._current = recovery.salts_by_segment, current
+        self._segment_bytes, self._make_salt = segment_bytes, salt
         self.newest_segment, self.has_space = current.header.number, True
         self._prepared = False
-        self._scanned_range: tuple[UnindexedRange, StoredLog] | None = None
-        self._broken = ""
+        self._last_scanned_range: tuple[UnindexedRange, StoredLog] | None = None
+        self._failure_reason = ""
         self.syncs, self.sync_seconds = 0, 0.0
 
     @classmethod
@@ -92,7 +103,7 @@ class Journal:
         cls,
         directory: Path,
         owner: JournalOwner,
-        files: Files | None = None,
+        files: FileSystem | None = None,
         *,
         segment_bytes: int = SEGMENT_BYTES,
         lock_seconds: float = DIRECTORY_LOCK_SECONDS,
@@ -107,17 +118,17 @@ class Journal:
             UnsupportedVersion: Some part has an unknown version. Nothing has been changed.
             OSError: The disk failed.
         """
-        files = files or RealFiles()
+        files = files or RealFileSystem()
         recovery = JournalRecovery()
         with ExitStack() as undo:
             lock = claim(files, directory, owner, lock_seconds)
             undo.callback(files.close, lock)
             new_segment = recovery.run(files, directory, segments.numbers(files, directory), salt())
-            log_checkpoint.remove_segments(files, directory, recovery.superseded)
+            log_checkpoint.remove_segments(files, directory, recovery.superseded_segment_paths)
             if new_segment.last:
                 _free_unused_space(files, directory, new_segment)
             if recovery.found_corruption:  # before the new segment records that logs are discarded
-                quarantine.preserve(files, directory)
+                quarantine.quarantine_journal_files(files, directory)
             current = _create_first_segment(files, directory, new_segment, segment_bytes)
             log_checkpoint.reserve_space(files, directory)
             undo.pop_all()
@@ -132,9 +143,9 @@ class Journal:
         )
 
     @property
-    def unsynced(self) -> bool:
+    def has_unsynced_records(self) -> bool:
         """Whether a record that needs an fsync has been written since the last one. Commit positions need none."""
-        return self._current.needs_sync_up_to > self._current.synced
+        return self._current.required_sync_offset > self._current.synced
 
     @property
     def needs_sync_mark(self) -> bool:
@@ -151,38 +162,38 @@ class Journal:
             StorageFull: The records do not fit. Nothing has been changed.
             StorageFailed: The journal is broken.
         """
-        if self._broken:
-            raise StorageFailed(str(self._directory), self._broken)
+        if self._failure_reason:
+            raise StorageFailed(str(self._directory), self._failure_reason)
         kept = (
-            self._current.capacity // RESERVE_DIVISOR
+            self._current.capacity // SEGMENT_RESERVE_DIVISOR
             if size > SMALL_BATCH_BYTES and not for_compaction
             else 0
         )
-        if size and not self._current.fits(size + kept):
-            with self._break_on_error("journal write failed"):
-                self._rotate(size)
+        if size and not self._current.has_space_for(size + kept):
+            with self._mark_broken_on_error("journal write failed"):
+                self._rotate_segment(size)
 
     def write(self, records: Sequence[JournalRecord]) -> list[RecordLocation]:
         """Append records and return their locations. They are durable after the next `sync`. Raises like `reserve`."""
-        parts = [record_fields(record) for record in records]
-        if not self._current.fits(size := sum(one.size for one in parts)):
+        parts = [encode_record_fields(record) for record in records]
+        if not self._current.has_space_for(size := sum(one.size for one in parts)):
             self.reserve(size)
-        if self._broken:
-            raise StorageFailed(str(self._directory), self._broken)
+        if self._failure_reason:
+            raise StorageFailed(str(self._directory), self._failure_reason)
         try:
             return self._current.append(parts) if parts else []
         except OSError as error:
-            raise self._failed("journal write failed", error) from error
+            raise self._mark_broken("journal write failed", error) from error
 
     def sync(self) -> None:
         """Make everything written durable. A failure raises `StorageFailed` and breaks the journal permanently."""
-        if self._broken:
-            raise StorageFailed(str(self._directory), self._broken)
+        if self._failure_reason:
+            raise StorageFailed(str(self._directory), self._failure_reason)
         began = boottime()
         try:
             self._current.sync()
         except OSError as error:
-            raise self._failed("journal fsync failed", error) from error
+            raise self._mark_broken("journal fsync failed", error) from error
         self.syncs += 1
         self.sync_seconds += boottime() - began
 
@@ -191,8 +202,8 @@ class Journal:
 
         Recovery can then tell corruption of those records from a torn tail. Commit positions need no fsync.
         """
-        with self._break_on_error("journal write or fsync failed"):
-            if self.unsynced:
+        with self._mark_broken_on_error("journal write or fsync failed"):
+            if self.has_unsynced_records:
                 self._current.sync()  # a mark covers only earlier fsyncs, and there is space for just one
             if self.needs_sync_mark:
                 self._current.append([SYNCED])
@@ -203,20 +214,20 @@ class Journal:
 
         `has_space` tells whether the allocation succeeded. After a failure, every call tries again.
         """
-        if not self._prepared and (self._nearly_full or not self.has_space):
-            with self._break_on_error("journal preallocation failed"):
+        if not self._prepared and (self._is_segment_nearly_full or not self.has_space):
+            with self._mark_broken_on_error("journal preallocation failed"):
                 self._prepared = segments.prepare(self._files, self._directory, self._segment_bytes)
             self.has_space = self._prepared
 
     @property
-    def _nearly_full(self) -> bool:
+    def _is_segment_nearly_full(self) -> bool:
         return self._current.capacity - self._current.end < self._segment_bytes // 4
 
     def read(self, location: RecordLocation) -> bytes:
         """Return the encoded chunk at this location. Raise `Corrupt` if it differs from what was written."""
-        return self.read_many([location])[0]
+        return self.read_chunks([location])[0]
 
-    def read_many(self, locations: Sequence[RecordLocation]) -> list[bytes]:
+    def read_chunks(self, locations: Sequence[RecordLocation]) -> list[bytes]:
         """Return the encoded chunks at these locations. Raise `Corrupt` if any differs from what was written."""
         found: list[bytes] = []
         for segment, group in groupby(locations, key=lambda location: location.segment):
@@ -224,40 +235,41 @@ class Journal:
                 found += [self._read(descriptor, location) for location in group]
         return found
 
-    def read_unindexed(
+    def read_unindexed_chunks(
         self, database: str, part: UnindexedRange, after: Bookmark, limit: int
     ) -> list[bytes] | None:
         """Return about `limit` bytes of chunks after `after` in an unindexed range, or None if it lacks `after`.
 
         This scans all segments of the range, unless the previous call used the same range. Only one thread may call it
-        at a time. It raises `Corrupt` like `read_many`.
+        at a time. It raises `Corrupt` like `read_chunks`.
         """
-        if self._scanned_range is None or self._scanned_range[0] is not part:
-            self._scanned_range = None
+        if self._last_scanned_range is None or self._last_scanned_range[0] is not part:
+            self._last_scanned_range = None
             try:
-                self._scanned_range = part, self._scan_range(database, part)
+                self._last_scanned_range = part, self._scan_range(database, part)
             except FileNotFoundError as error:
                 raise Corrupt(
                     "a follower's journal",
                     f"segments {part.first} to {part.last}",
                     "a segment file is missing",
                 ) from error
-        log = self._scanned_range[1]
+        log = self._last_scanned_range[1]
         chosen = log.read(after, limit)
-        return None if chosen is None else self.read_many(log.index.locations[chosen])
+        return None if chosen is None else self.read_chunks(log.index.record_locations[chosen])
 
     def _scan_range(self, database: str, part: UnindexedRange) -> StoredLog:
         """Rebuild the index of a range by replaying the database's records in its segments, including truncations."""
         base, some = part.start, "an incarnation"
         state = RecoveredLog.from_checkpoint(
             CheckpointEntry(
-                database, some, 0, base.position, base.members, base.epochs, base.time_us, AwaitedRecord.NOTHING, False,
+                database, some, 0, base.position, base.members, base.epochs, base.time_us,
+                ReplayStartRecord.NOTHING, False,
                 False
             )
         )  # fmt: skip
         for number in range(part.first, part.last + 1):
             following = read_header(self._files, self._directory, number + 1)
-            for item in scan(self._files, self._directory, number, following).items:
+            for item in scan_segment(self._files, self._directory, number, following).items:
                 if isinstance(item, ValidRecord) and item.head.database == database:
                     state.replay(
                         item.head.kind,
@@ -282,9 +294,11 @@ class Journal:
         old = range(self.oldest_segment, checkpoint.first)
         if not old:
             return
-        with self._break_on_error("journal compaction failed"):
+        with self._mark_broken_on_error("journal compaction failed"):
             log_checkpoint.write(self._files, self._directory, checkpoint)
-            paths = [segments.path_of(self._directory, number) for number in old if number in self._salts]
+            paths = [
+                segments.segment_path(self._directory, number) for number in old if number in self._salts
+            ]
             log_checkpoint.remove_segments(self._files, self._directory, paths)
             log_checkpoint.reserve_space(self._files, self._directory)
         self.oldest_segment = checkpoint.first
@@ -292,18 +306,20 @@ class Journal:
     def close(self) -> None:
         """Fsync the journal, write a sync mark and unlock the directory. No method may be called afterwards."""
         try:
-            if not self._broken:
+            if not self._failure_reason:
                 self.write_sync_mark()
         finally:
             self._current.close()
             self._files.close(self._lock)
 
-    def _rotate(self, size: int) -> None:
+    def _rotate_segment(self, size: int) -> None:
         """Continue in a new segment. The old one is fsynced first, so it can never have a torn tail."""
         old = self._current
         if old.synced < old.end:
             old.sync()
-        header = SegmentHeader(old.header.number + 1, self._salt(), old.header.number, old.end, old.databases)
+        header = SegmentHeader(
+            old.header.number + 1, self._make_salt(), old.header.number, old.end, old.databases
+        )
         needed = max(self._segment_bytes, FIRST_RECORD_OFFSET + size + SYNCED.size)
         try:
             descriptor = segments.create(self._files, self._directory, header, b"", [needed])
@@ -319,16 +335,16 @@ class Journal:
         data = memoryview(self._files.pread(descriptor, location.size, location.offset))
         head = decode_record_header(data, 0, location.offset, self._salts[location.segment])
         if head is None or head.kind != RecordKind.CHUNK or head.end - head.start != len(data):
-            raise _corrupt_record(location, "invalid record header")
+            raise _corrupt_record_error(location, "invalid record header")
         payload = data[head.payload - head.start :]
         if zlib.crc32(payload) != head.checksum:
-            raise _corrupt_record(location, "checksum mismatch")
+            raise _corrupt_record_error(location, "checksum mismatch")
         return bytes(payload[POSITION_BYTES:])
 
     @contextmanager
     def _opened(self, segment: int) -> Generator[int]:
         try:
-            descriptor = self._files.open(segments.path_of(self._directory, segment))
+            descriptor = self._files.open(segments.segment_path(self._directory, segment))
         except FileNotFoundError as error:
             raise Corrupt("a follower's journal", f"segment {segment}", "segment file is missing") from error
         try:
@@ -341,26 +357,26 @@ class Journal:
             self._files.close(descriptor)
 
     @contextmanager
-    def _break_on_error(self, what: str) -> Generator[None]:
-        if self._broken:
-            raise StorageFailed(str(self._directory), self._broken)
+    def _mark_broken_on_error(self, what: str) -> Generator[None]:
+        if self._failure_reason:
+            raise StorageFailed(str(self._directory), self._failure_reason)
         try:
             yield
         except OSError as error:
-            raise self._failed(what, error) from error
+            raise self._mark_broken(what, error) from error
 
-    def _failed(self, what: str, error: OSError) -> StorageFailed:
+    def _mark_broken(self, what: str, error: OSError) -> StorageFailed:
         """Mark the journal as broken and return the error. Only the next start can tell what the disk holds."""
-        self._broken = f"{what}: {describe_cause(error)}"
-        return StorageFailed(str(self._directory), self._broken)
+        self._failure_reason = f"{what}: {describe_cause(error)}"
+        return StorageFailed(str(self._directory), self._failure_reason)
 
 
-def _corrupt_record(location: RecordLocation, reason: str) -> Corrupt:
+def _corrupt_record_error(location: RecordLocation, reason: str) -> Corrupt:
     return Corrupt("a follower's journal", f"segment {location.segment} offset {location.offset}", reason)
 
 
 def _create_first_segment(
-    files: Files, directory: Path, new_segment: NewSegment, segment_bytes: int
+    files: FileSystem, directory: Path, new_segment: NewSegment, segment_bytes: int
 ) -> OpenSegment:
     """Durably create the first segment after recovery. On a full disk it is smaller, so that reads still work."""
     least = FIRST_RECORD_OFFSET + len(new_segment.body)
@@ -369,9 +385,9 @@ def _create_first_segment(
     return OpenSegment(files, descriptor, new_segment.header, set(new_segment.databases))
 
 
-def _free_unused_space(files: Files, directory: Path, new_segment: NewSegment) -> None:
+def _free_unused_space(files: FileSystem, directory: Path, new_segment: NewSegment) -> None:
     """Free the preallocated space after the last valid record of the previous segment, which is now read-only."""
-    descriptor = files.open(segments.path_of(directory, new_segment.last))
+    descriptor = files.open(segments.segment_path(directory, new_segment.last))
     try:
         files.truncate(descriptor, new_segment.last_end)
     finally:

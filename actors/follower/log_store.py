@@ -17,7 +17,7 @@ import msgspec
 
 from raylite.actors.core import follower as core
 from raylite.actors.core import messages as m
-from raylite.actors.core.history import History
+from raylite.actors.core.history import LogHistory
 from raylite.actors.core.log import StoredLog
 from raylite.actors.core.log_effects import (
     StoreBase,
@@ -33,9 +33,9 @@ from raylite.actors.follower.pins import SegmentPins
 from raylite.actors.follower.records import POSITION_BYTES, RECORD_HEADER_BYTES, JournalRecord, StoreJoined
 from raylite.actors.platform import threads
 from raylite.actors.platform.machine import boottime, token_hex, wall_us
-from raylite.actors.service.service import Spawn
+from raylite.actors.service.service import SpawnTask
 from raylite.actors.stream.codec import Payload
-from raylite.actors.stream.connection import Cork, DeferredReply
+from raylite.actors.stream.connection import DeferredReply, WriteBatcher
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.config import DEFAULT_CONFIG
@@ -47,9 +47,9 @@ from raylite.policies.errors import (
 )
 from raylite.policies.query import to_failure
 
-Crash = Callable[[BaseException], None]
+CrashCallback = Callable[[BaseException], None]
 """A function that ends the process after a disk failure. Only the next start can tell what the disk holds."""
-_REPLY_EFFECTS = (core.SendReply, core.ReadIndexed, core.ReadUnindexed)
+_REPLY_EFFECT_TYPES = (core.SendReply, core.ReadIndexed, core.ReadUnindexed)
 _MAX_EXTRA_RECORDS = 4
 """The maximum number of records that a request writes in addition to its chunks."""
 
@@ -58,30 +58,31 @@ class LogStore:
     """All logs in one journal.
 
     Space is reserved before a log sees a request, so the in-memory state never gets ahead of the journal. `_waiting`
-    lists the databases with a deferred promise, so that a tick skips all others. `_deleted` lists deleted databases.
+    lists the databases with a deferred promise, so that a tick skips all others. `_deleted_databases` lists deleted
+    databases.
 
-    Most logs are idle, so periodic work never scans `_logs`. It uses `_pins`, `_checkpoint` and three subsets:
-    `_indexed` has every log with chunks in memory, `_heartbeating` every log that expects heartbeats, and `_corrupt`
-    every discarded log.
+    Most logs are idle, so periodic work never scans `_logs`. It uses `_segment_pins`, `_checkpoint_builder` and three
+    subsets: `_indexed_logs` has every log with chunks in memory, `_logs_expecting_heartbeats` every log that expects
+    heartbeats, and `_corrupt_logs_by_id` every discarded log.
 
     Attributes:
         full: The latest out-of-space error, or None once there is space again.
-        conflicts: The commit positions of the logs that `drop_obsolete` has kept, by database.
+        conflicts: The commit positions of the logs that `drop_obsolete_log` has kept, by database.
     """
 
     def __init__(
         self,
         journal: Journal,
-        spawn: Spawn,
-        crash: Crash,
-        cork: Cork,
+        spawn: SpawnTask,
+        crash: CrashCallback,
+        cork: WriteBatcher,
         *,
         lease_seconds: float = DEFAULT_CONFIG.lease_seconds,
     ) -> None:
         """Take over the logs that the journal has recovered, all of which are durable."""
         self.full: Error | None = None
         self.journal, self._spawn, self._on_failure, self._cork = journal, spawn, crash, cork
-        self._failure: Error | None = None
+        self._fatal_error: Error | None = None
         self._lease_seconds = lease_seconds
         self._logs = {
             database: core.FollowerLog(
@@ -97,24 +98,26 @@ class LogStore:
             for database, found in journal.recovered.items()
             if (found.incarnation or found.discarded) and not found.dropped
         }
-        self._deleted = {one: None for one, found in journal.recovered.items() if found.dropped}
+        self._deleted_databases = {one: None for one, found in journal.recovered.items() if found.dropped}
         journal.recovered.clear()
-        self._indexed = {name: log for name, log in self._logs.items() if log.index.locations}
-        self._corrupt = {name: log for name, log in self._logs.items() if log.discarded}
-        self._heartbeating: dict[str, core.FollowerLog] = {}
-        self._pins, self._checkpoint = SegmentPins(), CheckpointBuilder()
+        self._indexed_logs = {name: log for name, log in self._logs.items() if log.index.record_locations}
+        self._corrupt_logs_by_id = {name: log for name, log in self._logs.items() if log.discarded}
+        self._logs_expecting_heartbeats: dict[str, core.FollowerLog] = {}
+        self._segment_pins, self._checkpoint_builder = SegmentPins(), CheckpointBuilder()
         for log in self._logs.values():
             self._changed(log)
-        for database in self._deleted:
-            self._checkpoint.deleted(database)
-        self._checkpoint.assemble(journal.oldest_segment)  # later, encoding all entries would delay requests
+        for database in self._deleted_databases:
+            self._checkpoint_builder.deleted(database)
+        self._checkpoint_builder.build(
+            journal.oldest_segment
+        )  # later, encoding all entries would delay requests
         self.conflicts: dict[str, Bookmark] = {}
         self._waiting: set[str] = set()
-        self._replies: list[tuple[DeferredReply[Payload], Payload]] = []
+        self._replies_awaiting_fsync: list[tuple[DeferredReply[Payload], Payload]] = []
         self._loop = asyncio.get_running_loop()
-        self._committing = self._wrote = False
-        self._seen_segment, self._may_free_segments = journal.newest_segment, True
-        self._delete_at = self._prepare_at = 0.0
+        self._is_commit_scheduled = self._has_written_since_tick = False
+        self._newest_seen_segment, self._may_free_segments = journal.newest_segment, True
+        self._next_segment_deletion_at = self._next_preallocation_at = 0.0
         self._scan_lock = asyncio.Lock()
 
     @property
@@ -128,27 +131,35 @@ class LogStore:
         return len(self._logs)
 
     @property
-    def corrupt_logs(self) -> list[str]:
+    def corrupt_database_ids(self) -> list[str]:
         """The ids of the databases whose logs were discarded as corrupt."""
-        return [*self._corrupt]
+        return [*self._corrupt_logs_by_id]
 
-    def silent_primaries(self, now: float, seconds: float) -> list[str]:
+    def databases_with_silent_primary(self, now: float, seconds: float) -> list[str]:
         """Return the ids of the databases whose primary's lease expired at least `seconds` ago."""
-        self._heartbeating = {name: log for name, log in self._heartbeating.items() if log.expects_heartbeats}
-        return [name for name, log in self._heartbeating.items() if log.lease_overdue_seconds(now) >= seconds]
+        self._logs_expecting_heartbeats = {
+            name: log for name, log in self._logs_expecting_heartbeats.items() if log.expects_heartbeats
+        }
+        return [
+            name
+            for name, log in self._logs_expecting_heartbeats.items()
+            if log.lease_overdue_seconds(now) >= seconds
+        ]
 
-    def leaderless(self, now: float, seconds: float) -> list[str]:
+    def leaderless_databases(self, now: float, seconds: float) -> list[str]:
         """Return the ids of databases that pin old segments and have had no leader for `seconds`.
 
         Discarded logs come first, then the others from oldest to newest.
         """
         return [
             database
-            for database in chain(sorted(self._corrupt), self._pins.before(self.journal.newest_segment))
+            for database in chain(
+                sorted(self._corrupt_logs_by_id), self._segment_pins.before(self.journal.newest_segment)
+            )
             if self.is_leaderless(database, now, seconds) and database not in self.conflicts
         ]
 
-    def drop_obsolete(self, database: str, history: History | None = None) -> None:
+    def drop_obsolete_log(self, database: str, history: LogHistory | None = None) -> None:
         """Drop an obsolete log by replacing it with the empty log of a new incarnation.
 
         A log with committed entries that the database's `history` lacks is kept instead.
@@ -180,12 +191,14 @@ class LogStore:
 
     def receive(self, payload: m.ToFollower) -> Payload | DeferredReply[Payload]:
         """Handle a replication message. The reply is sent after the next fsync. Raises `StorageFailed`."""
-        if self._failure is not None:
-            raise self._failure
+        if self._fatal_error is not None:
+            raise self._fatal_error
         log = self._logs.get(payload.database)
         reply: DeferredReply[Payload] = DeferredReply(loop=self._loop)
-        if log is None and (payload.database in self._deleted or not isinstance(payload, m.Join)):
-            self._answer(reply, self._without_log(payload))  # the deletion may not be fsynced yet
+        if log is None and (payload.database in self._deleted_databases or not isinstance(payload, m.Join)):
+            self._queue_reply(
+                reply, self._reply_for_missing_log(payload)
+            )  # the deletion may not be fsynced yet
             return reply
         try:
             self.journal.reserve(
@@ -200,12 +213,12 @@ class LogStore:
                     )
                 )
             if log is None or (isinstance(payload, m.Join) and log.needs_new_incarnation(payload)):
-                self._answer(reply, self._join(payload.database))
+                self._queue_reply(reply, self._join(payload.database))
             else:
                 log.has_space, log.wall_us = self.journal.has_space, wall_us()
                 self._carry_out(log, log.receive(payload, reply, boottime()))
                 if isinstance(payload, m.Append) and not payload.on_demand:
-                    self._heartbeating[log.database] = log
+                    self._logs_expecting_heartbeats[log.database] = log
                 elif isinstance(payload, m.Promise) and log.has_deferred_promise:
                     self._waiting.add(log.database)
         except StorageFull as error:
@@ -216,15 +229,15 @@ class LogStore:
             raise
         return reply
 
-    def _without_log(self, payload: m.ToFollower) -> Payload:
+    def _reply_for_missing_log(self, payload: m.ToFollower) -> Payload:
         if isinstance(payload, m.Drop):
             return m.Dropped(payload.database)
-        is_deleted = payload.database in self._deleted
+        is_deleted = payload.database in self._deleted_databases
         return m.NoSuchLog(payload.database, getattr(payload, "number", 0), dropped=is_deleted)
 
     def tick(self, now: float) -> None:
         """Answer the deferred promise requests that are due, and maintain the journal. Raises `StorageFailed`."""
-        if self._failure is not None:
+        if self._fatal_error is not None:
             return
         for database in sorted(self._waiting):
             log = self._logs[database]
@@ -234,36 +247,43 @@ class LogStore:
                 self._carry_out(log, log.tick(now))
             if not log.has_deferred_promise:
                 self._waiting.discard(database)
-        if not self._wrote:
+        if not self._has_written_since_tick:
             self.journal.write_sync_mark()
-        self._wrote = False
-        if self.journal.newest_segment > self._seen_segment:
-            self._seen_segment = self.journal.newest_segment
-            for log in self._indexed.values():
-                log.stored.unindex_before(self._seen_segment - limits.JOURNAL_INDEXED_SEGMENTS + 1)
-            self._indexed = {name: log for name, log in self._indexed.items() if log.index.locations}
-        if self.journal.has_space or now >= self._prepare_at:
+        self._has_written_since_tick = False
+        if self.journal.newest_segment > self._newest_seen_segment:
+            self._newest_seen_segment = self.journal.newest_segment
+            for log in self._indexed_logs.values():
+                log.stored.unindex_before_segment(
+                    self._newest_seen_segment - limits.JOURNAL_INDEXED_SEGMENTS + 1
+                )
+            self._indexed_logs = {
+                name: log for name, log in self._indexed_logs.items() if log.index.record_locations
+            }
+        if self.journal.has_space or now >= self._next_preallocation_at:
             self.journal.prepare()
-            self._prepare_at = now + limits.JOURNAL_SPACE_CHECK_SECONDS
+            self._next_preallocation_at = now + limits.JOURNAL_SPACE_CHECK_SECONDS
             self.full = None if self.journal.has_space else self.full
-        if self._may_free_segments and now >= self._delete_at:
-            self._may_free_segments, self._delete_at = False, now + limits.JOURNAL_DISCARD_SECONDS
+        if self._may_free_segments and now >= self._next_segment_deletion_at:
+            self._may_free_segments, self._next_segment_deletion_at = (
+                False,
+                now + limits.JOURNAL_DISCARD_SECONDS,
+            )
             self._delete_segments()
 
     def _delete_segments(self) -> None:
         """Delete the segments that no log needs."""
-        first = self._pins.first_needed(self.journal.newest_segment)
+        first = self._segment_pins.oldest_needed_segment(self.journal.newest_segment)
         if first > self.journal.oldest_segment:
-            if self.journal.unsynced:
+            if self.journal.has_unsynced_records:
                 self.journal.sync()  # the checkpoint must not be ahead of the durable segments
             try:
-                self.journal.delete_segments(self._checkpoint.assemble(first))
+                self.journal.delete_segments(self._checkpoint_builder.build(first))
             except StorageFull:
                 self._may_free_segments = True  # retry later, with a new checkpoint
 
     def _changed(self, log: core.FollowerLog) -> None:
-        self._pins.move(log.database, log.stored.oldest_segment)
-        self._checkpoint.changed(log)
+        self._segment_pins.move(log.database, log.stored.oldest_segment)
+        self._checkpoint_builder.changed(log)
 
     def close(self) -> None:
         """Fsync the pending writes, send their replies and close the journal."""
@@ -275,7 +295,7 @@ class LogStore:
         incarnation = token_hex(8)
         self.conflicts.pop(database, None)
         (location,) = self.journal.write([JournalRecord(database, StoreJoined(incarnation))])
-        self._unlist(database)
+        self._untrack_log(database)
         held = StoredLog(LogIndex(origin(database), None), join_segment=location.segment)
         self._logs[database] = core.FollowerLog(
             database, incarnation, held, started=boottime(), lease_seconds=self._lease_seconds
@@ -286,9 +306,11 @@ class LogStore:
 
     def _carry_out(self, log: core.FollowerLog, effects: Sequence[core.Effect]) -> None:
         """Write a request's changes to the journal, and queue its replies until those changes are durable."""
-        records = [JournalRecord(log.database, one) for one in effects if not isinstance(one, _REPLY_EFFECTS)]
+        records = [
+            JournalRecord(log.database, one) for one in effects if not isinstance(one, _REPLY_EFFECT_TYPES)
+        ]
         if records:
-            self._wrote = True
+            self._has_written_since_tick = True
             try:
                 locations = self.journal.write(records)
             except StorageFull as error:
@@ -298,59 +320,63 @@ class LogStore:
                 records, locations = [], []  # an older commit position is still correct
             for record, location in zip(records, locations, strict=True):
                 if isinstance(record.change, StoreChunk):
-                    log.stored.index.locations.append(location)
-                    self._indexed[log.database] = log
+                    log.stored.index.record_locations.append(location)
+                    self._indexed_logs[log.database] = log
                 elif isinstance(record.change, StoreBase):
                     log.stored.base_segment, self._may_free_segments = location.segment, True
                 elif isinstance(record.change, StoreDropped | StoreDiscarded):
                     self._may_free_segments = True
-                    self._retire(log)
+                    self._on_log_dropped_or_discarded(log)
             if not log.dropped:
                 self._changed(log)
         for effect in effects:  # a failed write has raised above, so it sends no reply
             if isinstance(effect, core.SendReply):
-                self._answer(cast("DeferredReply[Payload]", effect.to), effect.message)
+                self._queue_reply(cast("DeferredReply[Payload]", effect.to), effect.message)
             elif isinstance(effect, core.ReadIndexed):
                 self._spawn(self._read_indexed(log, effect))
             elif isinstance(effect, core.ReadUnindexed):
                 self._spawn(self._read_unindexed(log, effect))
 
-    def _retire(self, log: core.FollowerLog) -> None:
+    def _on_log_dropped_or_discarded(self, log: core.FollowerLog) -> None:
         """Replace the log of a deleted database with a tombstone, or list a discarded log as corrupt."""
         if not log.dropped:
-            self._corrupt[log.database] = log
+            self._corrupt_logs_by_id[log.database] = log
         else:
-            self._unlist(log.database)
+            self._untrack_log(log.database)
             del self._logs[log.database]
             self.conflicts.pop(log.database, None)
             self._waiting.discard(log.database)
-            self._deleted[log.database] = None
-            self._checkpoint.deleted(log.database)
+            self._deleted_databases[log.database] = None
+            self._checkpoint_builder.deleted(log.database)
 
-    def _unlist(self, database: str) -> None:
-        self._pins.move(database, None)
-        for subset in (self._indexed, self._heartbeating, self._corrupt):
+    def _untrack_log(self, database: str) -> None:
+        self._segment_pins.move(database, None)
+        for subset in (self._indexed_logs, self._logs_expecting_heartbeats, self._corrupt_logs_by_id):
             subset.pop(database, None)
 
     def _crash(self, error: Error) -> None:
         """Crash the follower. Under `raylite.local()` the call returns, but nothing may be acknowledged afterwards."""
-        self._failure = error
+        self._fatal_error = error
         self._on_failure(error)
 
-    def _answer(self, reply: DeferredReply[Payload], message: Payload) -> None:
+    def _queue_reply(self, reply: DeferredReply[Payload], message: Payload) -> None:
         """Queue a reply for the fsync at the end of this iteration of the event loop."""
-        self._replies.append((reply, message))
-        if not self._committing:
-            self._committing = True
+        self._replies_awaiting_fsync.append((reply, message))
+        if not self._is_commit_scheduled:
+            self._is_commit_scheduled = True
             self._loop.call_soon(self._commit)
 
     def _commit(self) -> None:
         """Fsync the journal and send the queued replies. If the fsync fails, crash without replying."""
-        replies, self._replies, self._committing = self._replies, [], False
-        if self._failure is not None:
+        replies, self._replies_awaiting_fsync, self._is_commit_scheduled = (
+            self._replies_awaiting_fsync,
+            [],
+            False,
+        )
+        if self._fatal_error is not None:
             return
         try:
-            if self.journal.unsynced:
+            if self.journal.has_unsynced_records:
                 self.journal.sync()
         except StorageFailed as error:
             self._crash(error)
@@ -362,19 +388,21 @@ class LogStore:
     # Reading
 
     async def _read_indexed(self, log: core.FollowerLog, effect: core.ReadIndexed) -> None:
-        await self._read(log, effect, partial(self.journal.read_many, effect.locations))
+        await self._read(log, effect, partial(self.journal.read_chunks, effect.locations))
 
     async def _read_unindexed(self, log: core.FollowerLog, effect: core.ReadUnindexed) -> None:
         """Answer a read from an unindexed range. Reads run one at a time, as each loads a segment into memory."""
         async with self._scan_lock:
             part = log.stored.unindexed_range_after(effect.after)
             if part is None:
-                self._answer(cast("DeferredReply[Payload]", effect.to), log.position_not_found(effect.after))
+                self._queue_reply(
+                    cast("DeferredReply[Payload]", effect.to), log.position_not_found_reply(effect.after)
+                )
                 return
             await self._read(
                 log,
                 effect,
-                partial(self.journal.read_unindexed, log.database, part, effect.after, effect.limit),
+                partial(self.journal.read_unindexed_chunks, log.database, part, effect.after, effect.limit),
             )
 
     async def _read(
@@ -393,11 +421,11 @@ class LogStore:
                 return
             chunks = None  # the range was compacted during the read
         answer = (
-            log.position_not_found(effect.after)
+            log.position_not_found_reply(effect.after)
             if chunks is None
             else m.Chunks(log.database, effect.after, chunks, effect.tail, effect.committed)
         )
-        self._answer(cast("DeferredReply[Payload]", effect.to), answer)
+        self._queue_reply(cast("DeferredReply[Payload]", effect.to), answer)
 
 
 def _max_bytes_written(payload: m.ToFollower, log: core.FollowerLog | None) -> int:

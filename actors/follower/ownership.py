@@ -11,14 +11,14 @@ from pathlib import Path
 
 import msgspec
 
-from raylite.actors.storage.files import Files, translate_disk_full
+from raylite.actors.storage.files import FileSystem, translate_disk_full
 from raylite.policies.errors import Corrupt, ForeignDirectory, Unreachable
 
-LOCK = "lock"
-OWNER = "owner"
+LOCK_FILE = "lock"
+OWNER_FILE = "owner"
 SEGMENT_SUFFIX = ".journal"
-_NEW_OWNER = "owner.new"
-_OWNER_BYTES = 4096
+_TEMPORARY_OWNER_FILE = "owner.new"
+_MAX_OWNER_FILE_BYTES = 4096
 
 
 class JournalOwner(msgspec.Struct, frozen=True):
@@ -31,7 +31,7 @@ class JournalOwner(msgspec.Struct, frozen=True):
         return f"{self.follower} of system {self.system_id}"
 
 
-def claim(files: Files, directory: Path, owner: JournalOwner, seconds: float) -> int:
+def claim(files: FileSystem, directory: Path, owner: JournalOwner, seconds: float) -> int:
     """Lock the directory and return the lock's descriptor. An empty directory is durably assigned to `owner`.
 
     Raises:
@@ -40,13 +40,13 @@ def claim(files: Files, directory: Path, owner: JournalOwner, seconds: float) ->
         StorageFull: There is no space for the lock file or the owner file.
     """
     with translate_disk_full(directory):
-        return _claim(files, directory, owner, seconds)
+        return _lock_and_check_owner(files, directory, owner, seconds)
 
 
-def _claim(files: Files, directory: Path, owner: JournalOwner, seconds: float) -> int:
+def _lock_and_check_owner(files: FileSystem, directory: Path, owner: JournalOwner, seconds: float) -> int:
     files.make_directory(directory)
     try:
-        lock = files.lock(directory / LOCK, seconds)
+        lock = files.lock(directory / LOCK_FILE, seconds)
     except BlockingIOError as error:
         raise Unreachable(
             str(directory), f"the directory is locked by another process (waited {seconds:g} s)"
@@ -58,43 +58,43 @@ def _claim(files: Files, directory: Path, owner: JournalOwner, seconds: float) -
     return lock
 
 
-def _check_or_assign_owner(files: Files, directory: Path, owner: JournalOwner) -> None:
+def _check_or_assign_owner(files: FileSystem, directory: Path, owner: JournalOwner) -> None:
     """Check that the directory belongs to `owner`. Assign it to `owner` if it has no owner and no segments."""
     names = files.names(directory)
-    if OWNER in names:
-        found = _read(files, directory)
+    if OWNER_FILE in names:
+        found = _read_owner_file(files, directory)
         if found != owner:
             raise ForeignDirectory(str(directory), str(found), str(owner))
     elif any(name.endswith(SEGMENT_SUFFIX) for name in names):
         raise Corrupt(
             "a follower's journal directory",
             str(directory),
-            f"the `{OWNER}` file, which identifies the follower, is missing",
+            f"the `{OWNER_FILE}` file, which identifies the follower, is missing",
         )
     else:
-        _write(files, directory, owner)
+        _write_owner_file(files, directory, owner)
 
 
-def _write(files: Files, directory: Path, owner: JournalOwner) -> None:
-    descriptor = files.open(directory / _NEW_OWNER, create=True)
+def _write_owner_file(files: FileSystem, directory: Path, owner: JournalOwner) -> None:
+    descriptor = files.open(directory / _TEMPORARY_OWNER_FILE, create=True)
     try:
         files.truncate(descriptor, 0)
         files.pwrite(descriptor, msgspec.json.encode(owner), 0)
         files.fdatasync(descriptor)
     finally:
         files.close(descriptor)
-    files.rename(directory / _NEW_OWNER, directory / OWNER)
+    files.rename(directory / _TEMPORARY_OWNER_FILE, directory / OWNER_FILE)
     files.sync_directory(directory)
 
 
-def _read(files: Files, directory: Path) -> JournalOwner:
-    descriptor = files.open(directory / OWNER)
+def _read_owner_file(files: FileSystem, directory: Path) -> JournalOwner:
+    descriptor = files.open(directory / OWNER_FILE)
     try:
-        return msgspec.json.decode(files.pread(descriptor, _OWNER_BYTES, 0), type=JournalOwner)
+        return msgspec.json.decode(files.pread(descriptor, _MAX_OWNER_FILE_BYTES, 0), type=JournalOwner)
     except (ValueError, RecursionError) as error:  # includes invalid UTF-8
         raise Corrupt(
             "a follower's journal directory",
-            str(directory / OWNER),
+            str(directory / OWNER_FILE),
             "the file that identifies the follower cannot be decoded",
         ) from error
     finally:

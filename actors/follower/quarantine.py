@@ -14,43 +14,43 @@ from typing import Final
 
 from raylite.actors.follower import checkpoint, segment
 from raylite.actors.platform import log
-from raylite.actors.storage.files import Files, translate_disk_full
+from raylite.actors.storage.files import FileSystem, translate_disk_full
 from raylite.policies import limits
 
 FOLDER: Final = "quarantine"
-_NAME: Final = re.compile(r"[0-9a-f]{16}-[0-9a-f]{8}\.(segment|checkpoint)")
+_FILE_NAME_PATTERN: Final = re.compile(r"[0-9a-f]{16}-[0-9a-f]{8}\.(segment|checkpoint)")
 
 
-def preserve(files: Files, directory: Path) -> None:
+def quarantine_journal_files(files: FileSystem, directory: Path) -> None:
     """Link the journal's segments and checkpoint into its quarantine, durably. Repeating this after a crash is safe.
 
     Raises:
         StorageFull: The disk has no space for the links.
     """
     folder, numbers = directory / FOLDER, segment.numbers(files, directory)
-    sources = [(number, "segment", segment.path_of(directory, number)) for number in numbers]
+    sources = [(number, "segment", segment.segment_path(directory, number)) for number in numbers]
     if checkpoint.NAME in files.names(directory):
         sources.append((max(numbers, default=0), checkpoint.NAME, directory / checkpoint.NAME))
     with translate_disk_full(directory):
         files.make_directory(folder)
         present = set(files.names(folder))
         for number, kind, path in sources:
-            name = f"{number:016x}-{_fingerprint(files, path):08x}.{kind}"
+            name = f"{number:016x}-{_file_fingerprint(files, path):08x}.{kind}"
             if name not in present:
                 files.link(path, folder / name)
-        evicted = _evict(files, folder)
+        evicted = _evict_oldest_files(files, folder)
     files.sync_directory(folder)
     omitted = f" The oldest {evicted} were not kept, because the quarantine is full." if evicted else ""
     log.write_event(log.Event("problem", f"The journal is corrupt. Its files are kept in {folder}.{omitted}"))
 
 
-def _evict(files: Files, folder: Path) -> int:
+def _evict_oldest_files(files: FileSystem, folder: Path) -> int:
     """Delete the oldest files above the quarantine's limits, and return their number.
 
     The newest files are kept, because cold storage may lack their entries.
     """
     total_bytes = evicted = 0
-    ours = [name for name in files.names(folder) if _NAME.fullmatch(name)]
+    ours = [name for name in files.names(folder) if _FILE_NAME_PATTERN.fullmatch(name)]
     for count, name in enumerate(reversed(ours), 1):
         descriptor = files.open(folder / name)
         try:
@@ -63,7 +63,7 @@ def _evict(files: Files, folder: Path) -> int:
     return evicted
 
 
-def _fingerprint(files: Files, path: Path) -> int:
+def _file_fingerprint(files: FileSystem, path: Path) -> int:
     """Return a checksum of the file's start, or 0 if it is unreadable. It distinguishes files that reuse a name."""
     descriptor = files.open(path)
     try:

@@ -41,12 +41,12 @@ from raylite.policies.versions import check_stored, unknown_format
 VERSION = 1
 MAGIC = b"RLJR"
 SALT_BYTES = 8
-_FIXED = struct.Struct(f">4s{SALT_BYTES}sBBBxIIII")
-CHECKSUM = struct.Struct(">I")
-_EPOCH = struct.Struct(">Q")
+_FIXED_HEADER_STRUCT = struct.Struct(f">4s{SALT_BYTES}sBBBxIIII")
+CHECKSUM_STRUCT = struct.Struct(">I")
+_EPOCH_STRUCT = struct.Struct(">Q")
 POSITION_BYTES = PACKED_BYTES
-RECORD_HEADER_BYTES = _FIXED.size + CHECKSUM.size
-ID_BYTES = 255
+RECORD_HEADER_BYTES = _FIXED_HEADER_STRUCT.size + CHECKSUM_STRUCT.size
+MAX_DATABASE_ID_BYTES = 255
 
 
 class StoreJoined(msgspec.Struct, frozen=True):
@@ -90,7 +90,7 @@ class RecordKind(enum.IntEnum):
     DROPPED = 11
 
 
-_KINDS = frozenset(map(int, RecordKind))
+_KNOWN_RECORD_KINDS = frozenset(map(int, RecordKind))
 NO_FSYNC_KINDS = frozenset((RecordKind.COMMITTED, RecordKind.SYNCED))
 """The kinds of record that need no fsync, because a log is still correct without them."""
 
@@ -125,18 +125,18 @@ class RecordHeader(msgspec.Struct, frozen=True, gc=False):
     end: int
 
 
-def record_fields(record: JournalRecord) -> RecordFields:
+def encode_record_fields(record: JournalRecord) -> RecordFields:
     """Split a record into its encoded fields, without copying a chunk's data."""
     database = record.database.encode()
-    if len(database) > ID_BYTES:
-        raise ValueError(f"database id is too long: {len(database)} bytes (limit: {ID_BYTES})")
+    if len(database) > MAX_DATABASE_ID_BYTES:
+        raise ValueError(f"database id is too long: {len(database)} bytes (limit: {MAX_DATABASE_ID_BYTES})")
     match record.change:
         case StoreChunk(chunk, encoded):
             return RecordFields(RecordKind.CHUNK, database, chunk.position.pack(), encoded)
         case StoreCommitted(position):
             return RecordFields(RecordKind.COMMITTED, database, position.pack())
         case StorePromise(epoch):
-            return RecordFields(RecordKind.PROMISED, database, _EPOCH.pack(epoch))
+            return RecordFields(RecordKind.PROMISED, database, _EPOCH_STRUCT.pack(epoch))
         case StoreTruncate(position):
             return RecordFields(RecordKind.TRUNCATED, database, position.pack())
         case StoreBootstrap(members):
@@ -151,10 +151,10 @@ def record_fields(record: JournalRecord) -> RecordFields:
             return RecordFields(RecordKind.DROPPED, database)
 
 
-def check_readable(kind: int, payload: memoryview) -> None:
+def check_supported_format(kind: int, payload: memoryview) -> None:
     """Raise `UnsupportedVersion` if a record with valid checksums has a kind or a chunk version that is unknown."""
-    if kind not in _KINDS:
-        raise unknown_format("a journal record", f"kind {kind}", f"kinds up to {max(_KINDS)}")
+    if kind not in _KNOWN_RECORD_KINDS:
+        raise unknown_format("a journal record", f"kind {kind}", f"kinds up to {max(_KNOWN_RECORD_KINDS)}")
     if kind == RecordKind.CHUNK:
         check_version(payload[POSITION_BYTES:], "a log entry in a journal")
 
@@ -164,11 +164,11 @@ def decode_change(kind: int, payload: memoryview) -> Change:
     try:
         match kind:
             case RecordKind.COMMITTED:
-                return StoreCommitted(_only_position(payload))
+                return StoreCommitted(_decode_position_payload(payload))
             case RecordKind.PROMISED:
-                return StorePromise(_EPOCH.unpack(payload)[0])
+                return StorePromise(_EPOCH_STRUCT.unpack(payload)[0])
             case RecordKind.TRUNCATED:
-                return StoreTruncate(_only_position(payload))
+                return StoreTruncate(_decode_position_payload(payload))
             case RecordKind.BOOTSTRAPPED:
                 return StoreBootstrap(decode_members(bytes(payload)))
             case RecordKind.REBASED:
@@ -200,7 +200,7 @@ def decode_position(payload: memoryview) -> Bookmark:
     return Bookmark.unpack(payload[:POSITION_BYTES])
 
 
-def _only_position(payload: memoryview) -> Bookmark:
+def _decode_position_payload(payload: memoryview) -> Bookmark:
     if len(payload) != POSITION_BYTES:
         raise ValueError(f"bookmark has {len(payload)} bytes, expected {POSITION_BYTES}")
     return decode_position(payload)
@@ -214,7 +214,7 @@ class RecordEncoder:
     """
 
     def __init__(self, segment: int, salt: bytes, offset: int, synced: int, databases: set[bytes]) -> None:
-        self._segment, self._salt, self._synced, self._databases = segment, salt, synced, databases
+        self._segment_number, self._salt, self._synced, self._databases = segment, salt, synced, databases
         self._buffers: list[bytes | memoryview] = []
         self.end = offset
 
@@ -224,12 +224,14 @@ class RecordEncoder:
             self._databases.add(parts.database)
         checksum = zlib.crc32(parts.body, zlib.crc32(parts.head))
         size = len(parts.head) + len(parts.body)
-        fixed = _FIXED.pack(
+        fixed = _FIXED_HEADER_STRUCT.pack(
             MAGIC, self._salt, VERSION, parts.kind, len(parts.database), size, checksum,
             len(self._databases), self._synced,
         )  # fmt: skip
-        location = RecordLocation(self._segment, self.end, RECORD_HEADER_BYTES + len(parts.database) + size)
-        own = CHECKSUM.pack(zlib.crc32(parts.database, zlib.crc32(fixed, self.end)))
+        location = RecordLocation(
+            self._segment_number, self.end, RECORD_HEADER_BYTES + len(parts.database) + size
+        )
+        own = CHECKSUM_STRUCT.pack(zlib.crc32(parts.database, zlib.crc32(fixed, self.end)))
         self._buffers += (fixed, own, parts.database, parts.head, parts.body)
         self.end += location.size
         return location
@@ -247,12 +249,14 @@ def decode_record_header(data: memoryview, index: int, offset: int, salt: bytes)
     """
     if index + RECORD_HEADER_BYTES > len(data):
         return None
-    fixed = data[index : index + _FIXED.size]
-    magic, found, version, kind, id_size, size, checksum, databases, synced = _FIXED.unpack(fixed)
+    fixed = data[index : index + _FIXED_HEADER_STRUCT.size]
+    magic, found, version, kind, id_size, size, checksum, databases, synced = _FIXED_HEADER_STRUCT.unpack(
+        fixed
+    )
     if magic != MAGIC or found != salt:
         return None
     database = data[index + RECORD_HEADER_BYTES : index + RECORD_HEADER_BYTES + id_size]
-    (own,) = CHECKSUM.unpack_from(data, index + _FIXED.size)
+    (own,) = CHECKSUM_STRUCT.unpack_from(data, index + _FIXED_HEADER_STRUCT.size)
     if own != zlib.crc32(database, zlib.crc32(fixed, offset)):
         return None
     check_stored("a journal record", version, VERSION)

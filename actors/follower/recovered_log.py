@@ -15,7 +15,7 @@ from raylite.actors.core.log_effects import (
     StoreTruncate,
 )
 from raylite.actors.core.log_index import LogIndex, RecordLocation
-from raylite.actors.follower.checkpoint import AwaitedRecord, CheckpointEntry
+from raylite.actors.follower.checkpoint import CheckpointEntry, ReplayStartRecord
 from raylite.actors.follower.records import (
     POSITION_BYTES,
     Change,
@@ -36,7 +36,7 @@ class RecoveredLog:
     Attributes:
         stored: The recovered log.
         discarded: The log is corrupt and has been discarded.
-        discard_recorded: The journal already records that the log was discarded.
+        is_discard_recorded: The journal already records that the log was discarded.
         dropped: The journal records that the database was deleted. No other record or corruption overrides that.
     """
 
@@ -48,8 +48,12 @@ class RecoveredLog:
     def _begin(self, incarnation: str, segment: int) -> None:
         self.incarnation, self.promised = incarnation, 0
         self.stored = StoredLog(LogIndex(origin(self.database), None), join_segment=segment)
-        self.discarded = self.discard_recorded = False
-        self._awaited, self._detached, self._replay_finished = AwaitedRecord.NOTHING, False, True
+        self.discarded = self.is_discard_recorded = False
+        self._awaited_record, self._is_detached_from_base, self._is_replay_finished = (
+            ReplayStartRecord.NOTHING,
+            False,
+            True,
+        )
 
     @classmethod
     def from_checkpoint(cls, entry: CheckpointEntry) -> RecoveredLog:
@@ -60,18 +64,22 @@ class RecoveredLog:
         """
         state = cls(entry.database)
         state.incarnation, state.promised = entry.incarnation, entry.promised
-        state.discarded = state.discard_recorded = entry.discarded
+        state.discarded = state.is_discard_recorded = entry.discarded
         state.dropped = entry.dropped
         if entry.base:
             state.stored = StoredLog(LogIndex.starting_after(entry.base))
-        state._awaited, state._detached, state._replay_finished = entry.awaited, True, False
+        state._awaited_record, state._is_detached_from_base, state._is_replay_finished = (
+            entry.awaited,
+            True,
+            False,
+        )
         return state
 
     def finish_replay(self) -> None:
         """End the replay. Discard the log if the record at which its replay should resume never appeared."""
-        if self._awaited is not AwaitedRecord.NOTHING:
+        if self._awaited_record is not ReplayStartRecord.NOTHING:
             self.discard()
-        self._detached, self._replay_finished = False, True
+        self._is_detached_from_base, self._is_replay_finished = False, True
 
     @property
     def index(self) -> LogIndex:
@@ -83,10 +91,10 @@ class RecoveredLog:
         """The position of the last chunk, whether or not it completes its entry."""
         return self.index.position(len(self.index.chunks))
 
-    def unindex_before(self, segment: int) -> None:
+    def unindex_before_segment(self, segment: int) -> None:
         """Drop the committed chunks before this segment from the index, once the replay has reached the base."""
-        if not self._detached:
-            self.stored.unindex_before(segment)
+        if not self._is_detached_from_base:
+            self.stored.unindex_before_segment(segment)
 
     def apply(self, change: Change, location: RecordLocation) -> None:
         """Apply the change stored at `location`. If it is invalid here, raise `Corrupt` and change nothing."""
@@ -94,14 +102,16 @@ class RecoveredLog:
             self._begin(self.incarnation, self.stored.join_segment)
             self.dropped = True
         elif self.dropped:
-            raise self._corrupt("the journal has a record for this database after the database was deleted")
+            raise self._corruption_error(
+                "the journal has a record for this database after the database was deleted"
+            )
         elif isinstance(change, StoreJoined):
             self._begin(change.incarnation, location.segment)
-        elif self._awaited is AwaitedRecord.JOINED:
+        elif self._awaited_record is ReplayStartRecord.JOINED:
             pass
         elif isinstance(change, StoreDiscarded):
             self.discard()
-            self.discard_recorded = True
+            self.is_discard_recorded = True
         elif not self.discarded:
             self._apply(change, location)
 
@@ -109,13 +119,13 @@ class RecoveredLog:
         """Decode and apply a record read from disk. A chunk is verified against the running digest of the log."""
         if kind != RecordKind.CHUNK:
             self.apply(decode_change(kind, payload), location)
-        elif self._awaited is AwaitedRecord.JOINED or self.discarded:
+        elif self._awaited_record is ReplayStartRecord.JOINED or self.discarded:
             pass
-        elif not self._detached or self._follows_base(payload, location):
+        elif not self._is_detached_from_base or self._follows_base(payload, location):
             encoded = payload[POSITION_BYTES:]
             chunk = describe(self.end, encoded)
             if chunk.position != decode_position(payload):
-                raise self._corrupt(
+                raise self._corruption_error(
                     f"log entry mismatch: the record is labelled {decode_position(payload)}, but its contents "
                     f"give {chunk.position}"
                 )
@@ -126,37 +136,39 @@ class RecoveredLog:
         if self.dropped:
             return
         self.discarded = True
-        self._awaited = AwaitedRecord.NOTHING
+        self._awaited_record = ReplayStartRecord.NOTHING
         self.stored = StoredLog(LogIndex(origin(self.database), None), join_segment=self.stored.join_segment)
 
     def _follows_base(self, payload: memoryview, location: RecordLocation) -> bool:
         """Return whether a chunk directly follows the base, which proves that the log ended there at that time."""
         position = decode_position(payload)
         if position == self.stored.base:
-            self._detached, self._awaited, self.stored.base_segment = (
+            self._is_detached_from_base, self._awaited_record, self.stored.base_segment = (
                 False,
-                AwaitedRecord.NOTHING,
+                ReplayStartRecord.NOTHING,
                 location.segment,
             )
             return False
         try:
-            self._detached = describe(self.stored.base, payload[POSITION_BYTES:]).position != position
+            self._is_detached_from_base = (
+                describe(self.stored.base, payload[POSITION_BYTES:]).position != position
+            )
         except Corrupt:
             return False
-        return not self._detached
+        return not self._is_detached_from_base
 
     def _apply(self, change: _LogChange, location: RecordLocation) -> None:
         if not self.incarnation:
-            raise self._corrupt(
+            raise self._corruption_error(
                 "the journal has a record for this database from before the follower was assigned to it"
             )
         index = self.index
         match change:
             case StoreChunk(chunk, _):
                 index.append(chunk)
-                index.locations.append(location)
+                index.record_locations.append(location)
             case StoreCommitted(committed):
-                if not self._detached and committed.sequence > self.stored.committed.sequence:
+                if not self._is_detached_from_base and committed.sequence > self.stored.committed.sequence:
                     self._find(committed)
                     self.stored.committed = committed
             case StoreTruncate(position):
@@ -167,26 +179,28 @@ class RecoveredLog:
                 if index.members is None:
                     index.bootstrap(members)
             case StoreBase(base):
-                if base.position == self.stored.base and self._awaited is AwaitedRecord.BASE:
-                    self._awaited = AwaitedRecord.NOTHING  # the chunks after it may have been truncated since
+                if base.position == self.stored.base and self._awaited_record is ReplayStartRecord.BASE:
+                    self._awaited_record = (
+                        ReplayStartRecord.NOTHING
+                    )  # the chunks after it may have been truncated since
                 self.stored.start_after(base)
                 self.stored.base_segment = location.segment
 
     def _truncate(self, position: Bookmark) -> None:
         stored = self.stored
         if (
-            not self._replay_finished
+            not self._is_replay_finished
             and position != stored.base
             and position.sequence <= stored.base.sequence
         ):
             stored.index.truncate(0)  # the base entry was truncated, and appended again later
-            self._detached, self._awaited = True, AwaitedRecord.BASE
-        if self._detached:
-            self._detached = position != stored.base
+            self._is_detached_from_base, self._awaited_record = True, ReplayStartRecord.BASE
+        if self._is_detached_from_base:
+            self._is_detached_from_base = position != stored.base
             return
         count = self._find(position)
         if position.sequence < stored.committed.sequence:
-            raise self._corrupt(
+            raise self._corruption_error(
                 f"log is truncated at {position}, before the committed entry {stored.committed}"
             )
         stored.index.truncate(count)
@@ -195,8 +209,8 @@ class RecoveredLog:
         """Return the number of chunks up to `position`. Raise `Corrupt` if it is not in the log."""
         count = self.index.find(position)
         if count is None:
-            raise self._corrupt(f"entry {position} is not in the log")
+            raise self._corruption_error(f"entry {position} is not in the log")
         return count
 
-    def _corrupt(self, reason: str) -> Corrupt:
+    def _corruption_error(self, reason: str) -> Corrupt:
         return Corrupt("a follower's log", f"database {self.database}", reason)

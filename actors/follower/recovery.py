@@ -28,9 +28,9 @@ from raylite.actors.follower.records import (
     RecordFields,
     RecordHeader,
     RecordKind,
-    check_readable,
+    check_supported_format,
     decode_record_header,
-    record_fields,
+    encode_record_fields,
 )
 from raylite.actors.follower.recovered_log import RecoveredLog
 from raylite.actors.follower.segment import (
@@ -38,9 +38,9 @@ from raylite.actors.follower.segment import (
     FIRST_RECORD_OFFSET,
     SegmentHeader,
     decode_header,
-    path_of,
+    segment_path,
 )
-from raylite.actors.storage.files import Files
+from raylite.actors.storage.files import FileSystem
 from raylite.policies import limits
 from raylite.policies.errors import Corrupt
 
@@ -67,18 +67,18 @@ class JournalRecovery:
 
     Attributes:
         states: The recovered state of every database in the journal, by id.
-        salts: The salt of each segment, by segment number.
-        superseded: The segment files that the checkpoint has replaced.
+        salts_by_segment: The salt of each segment, by segment number.
+        superseded_segment_paths: The segment files that the checkpoint has replaced.
         found_corruption: Whether a file is unreadable, or a log is discarded that no earlier start had discarded.
     """
 
     def __init__(self) -> None:
         self.states: dict[str, RecoveredLog] = {}
-        self.salts: dict[int, bytes] = {}
-        self.superseded: list[Path] = []
+        self.salts_by_segment: dict[int, bytes] = {}
+        self.superseded_segment_paths: list[Path] = []
         self.found_corruption = False
 
-    def run(self, files: Files, directory: Path, numbers: Sequence[int], salt: bytes) -> NewSegment:
+    def run(self, files: FileSystem, directory: Path, numbers: Sequence[int], salt: bytes) -> NewSegment:
         """Read the checkpoint and all segments. The returned segment must be durable before `states` is used.
 
         Raises `UnsupportedVersion` for anything that is intact but has an unknown version.
@@ -88,18 +88,20 @@ class JournalRecovery:
             self.states = {
                 entry.database: RecoveredLog.from_checkpoint(entry) for entry in checkpoint.databases
             }
-            self.superseded = [path_of(directory, number) for number in numbers if number < checkpoint.first]
-            numbers = numbers[len(self.superseded) :]
+            self.superseded_segment_paths = [
+                segment_path(directory, number) for number in numbers if number < checkpoint.first
+            ]
+            numbers = numbers[len(self.superseded_segment_paths) :]
         elif log_checkpoint.NAME in files.names(directory):
             self.found_corruption = True
         new_segment = self._read(files, directory, numbers, salt, checkpoint.first if checkpoint else 1)
         self.found_corruption |= any(
-            state.discarded and not state.discard_recorded for state in self.states.values()
+            state.discarded and not state.is_discard_recorded for state in self.states.values()
         )
         return new_segment
 
     def _read(
-        self, files: Files, directory: Path, numbers: Sequence[int], salt: bytes, first: int
+        self, files: FileSystem, directory: Path, numbers: Sequence[int], salt: bytes, first: int
     ) -> NewSegment:
         headers = [read_header(files, directory, number) for number in numbers]
         newest: SegmentScan | None = None
@@ -109,24 +111,24 @@ class JournalRecovery:
             if header is not None and header.previous != before:
                 self._discard(list(self.states))  # a segment before this one is missing
             adjacent = following is not None and following.previous == number
-            newest = scan(files, directory, number, following if adjacent else None)
-            self._replay(newest)
+            newest = scan_segment(files, directory, number, following if adjacent else None)
+            self._replay_segment(newest)
             for state in self.states.values():
-                state.unindex_before(number - limits.JOURNAL_INDEXED_SEGMENTS + 1)
-        return self._begin(salt, first) if newest is None else self._continue(newest, salt)
+                state.unindex_before_segment(number - limits.JOURNAL_INDEXED_SEGMENTS + 1)
+        return self._begin(salt, first) if newest is None else self._plan_next_segment(newest, salt)
 
     def _begin(self, salt: bytes, first: int) -> NewSegment:
         self._discard(list(self.states))
-        self.salts[first] = salt
+        self.salts_by_segment[first] = salt
         return NewSegment(SegmentHeader(first, salt, first - 1), b"", frozenset())
 
-    def _replay(self, scanned: SegmentScan) -> None:
+    def _replay_segment(self, scanned: SegmentScan) -> None:
         """Apply a segment's records that were certainly fsynced, then discard the logs with corrupt records."""
         if scanned.header is None:
             self.found_corruption = True
             self._discard(list(self.states))
             return
-        self.salts[scanned.number] = scanned.header.salt
+        self.salts_by_segment[scanned.number] = scanned.header.salt
         lost: set[str] = set()
         for item in scanned.items:
             if item.start >= scanned.synced:
@@ -159,13 +161,13 @@ class JournalRecovery:
         if database in lost:
             return
         try:
-            self._state(database).replay(item.head.kind, item.payload, location)
+            self._get_or_create_log(database).replay(item.head.kind, item.payload, location)
         except Corrupt:
             lost.add(database)
 
-    def _continue(self, scanned: SegmentScan, salt: bytes) -> NewSegment:
-        header = _successor_header(scanned, salt)
-        self.salts[header.number] = salt
+    def _plan_next_segment(self, scanned: SegmentScan, salt: bytes) -> NewSegment:
+        header = _next_segment_header(scanned, salt)
+        self.salts_by_segment[header.number] = salt
         databases: set[bytes] = set()
         encoder = RecordEncoder(header.number, salt, FIRST_RECORD_OFFSET, FIRST_RECORD_OFFSET, databases)
         lost: set[str] = set()
@@ -174,23 +176,23 @@ class JournalRecovery:
                 kind, database = RecordKind(item.head.kind), item.head.database.encode()
                 self._apply(item, encoder.add(RecordFields(kind, database, b"", item.payload)), lost)
         self._discard(lost)
-        self._finish_logs(encoder)
+        self._finish_log_replays(encoder)
         header = msgspec.structs.replace(header, synced=encoder.end, databases=len(databases))
         last = scanned.number if scanned.header is not None else 0
         return NewSegment(header, encoder.to_bytes(), frozenset(databases), last, scanned.end)
 
-    def _finish_logs(self, encoder: RecordEncoder) -> None:
+    def _finish_log_replays(self, encoder: RecordEncoder) -> None:
         """Truncate each log that ends in an incomplete entry, and record each newly discarded log."""
         for state in self.states.values():
             state.finish_replay()
             tail = state.stored.index.tail
             if state.end != tail:
                 cut = StoreTruncate(tail)
-                state.apply(cut, encoder.add(record_fields(JournalRecord(state.database, cut))))
-            if state.discarded and not state.discard_recorded:
-                encoder.add(record_fields(JournalRecord(state.database, StoreDiscarded())))
+                state.apply(cut, encoder.add(encode_record_fields(JournalRecord(state.database, cut))))
+            if state.discarded and not state.is_discard_recorded:
+                encoder.add(encode_record_fields(JournalRecord(state.database, StoreDiscarded())))
 
-    def _state(self, database: str) -> RecoveredLog:
+    def _get_or_create_log(self, database: str) -> RecoveredLog:
         state = self.states.get(database)
         if state is None:
             state = self.states[database] = RecoveredLog(database)
@@ -198,10 +200,10 @@ class JournalRecovery:
 
     def _discard(self, databases: Iterable[str]) -> None:
         for database in databases:
-            self._state(database).discard()
+            self._get_or_create_log(database).discard()
 
 
-def _successor_header(scanned: SegmentScan, salt: bytes) -> SegmentHeader:
+def _next_segment_header(scanned: SegmentScan, salt: bytes) -> SegmentHeader:
     """Return the header of the segment after `scanned`, or of its replacement if none of its records was fsynced."""
     old = scanned.header
     if old is not None and scanned.synced == FIRST_RECORD_OFFSET:
@@ -264,9 +266,11 @@ class SegmentScan(msgspec.Struct, frozen=True):
         return unsynced_tail[-1].head.end if unsynced_tail else self.synced
 
 
-def scan(files: Files, directory: Path, number: int, following: SegmentHeader | None) -> SegmentScan:
+def scan_segment(
+    files: FileSystem, directory: Path, number: int, following: SegmentHeader | None
+) -> SegmentScan:
     """Read and verify one segment. `following` is the next segment's header, which states where this one ends."""
-    descriptor = files.open(path_of(directory, number))
+    descriptor = files.open(segment_path(directory, number))
     try:
         data = _read(files, descriptor, files.size(descriptor))
     finally:
@@ -275,19 +279,19 @@ def scan(files: Files, directory: Path, number: int, following: SegmentHeader | 
     if header is None:
         return SegmentScan(number, None, (), FIRST_RECORD_OFFSET, 0, frozenset())
     end = following.previous_end if following else len(data)
-    return _summarize(header, list(_items(data, header.salt, end)), end, following)
+    return _build_segment_scan(header, list(_scan_records(data, header.salt, end)), end, following)
 
 
-def read_header(files: Files, directory: Path, number: int) -> SegmentHeader | None:
+def read_header(files: FileSystem, directory: Path, number: int) -> SegmentHeader | None:
     """Return the header of a segment, or None if it is corrupt."""
-    descriptor = files.open(path_of(directory, number))
+    descriptor = files.open(segment_path(directory, number))
     try:
         return decode_header(_read(files, descriptor, FIRST_RECORD_OFFSET), number)
     finally:
         files.close(descriptor)
 
 
-def _read(files: Files, descriptor: int, size: int) -> bytes:
+def _read(files: FileSystem, descriptor: int, size: int) -> bytes:
     """Return the first `size` bytes of a file. Unreadable blocks become zeros, which fail their checksums later."""
     try:
         return files.pread(descriptor, size, 0)
@@ -300,7 +304,7 @@ def _read(files: Files, descriptor: int, size: int) -> bytes:
     )
 
 
-def _read_block(files: Files, descriptor: int, size: int, offset: int) -> bytes:
+def _read_block(files: FileSystem, descriptor: int, size: int, offset: int) -> bytes:
     try:
         return files.pread(descriptor, size, offset)
     except OSError as error:
@@ -309,7 +313,7 @@ def _read_block(files: Files, descriptor: int, size: int, offset: int) -> bytes:
         return bytes(size)
 
 
-def _summarize(
+def _build_segment_scan(
     header: SegmentHeader,
     found: list[tuple[ValidRecord | InvalidRange, RecordHeader | None]],
     end: int,
@@ -323,7 +327,7 @@ def _summarize(
     return SegmentScan(header.number, header, [item for item, _ in found], synced, databases, seen)
 
 
-def _items(
+def _scan_records(
     data: bytes, salt: bytes, end: int
 ) -> Iterator[tuple[ValidRecord | InvalidRange, RecordHeader | None]]:
     """Yield a segment's valid records and invalid ranges up to `end`, each with its header if that is valid."""
@@ -332,7 +336,7 @@ def _items(
     while offset < end:
         head = decode_record_header(view, offset, offset, salt)
         if head is None:
-            start, offset = offset, _next_valid_header(data, view, offset + 1, salt, end)
+            start, offset = offset, _find_next_valid_header(data, view, offset + 1, salt, end)
             yield InvalidRange(start, offset), None
         else:
             offset = min(head.end, end)
@@ -342,12 +346,12 @@ def _items(
 def _verify_record(view: memoryview, head: RecordHeader, end: int) -> ValidRecord | InvalidRange:
     payload = view[head.payload : head.end]
     if head.end <= min(end, len(view)) and zlib.crc32(payload) == head.checksum:
-        check_readable(head.kind, payload)
+        check_supported_format(head.kind, payload)
         return ValidRecord(head, payload)
     return InvalidRange(head.start, min(head.end, end), head.database)
 
 
-def _next_valid_header(data: bytes, view: memoryview, offset: int, salt: bytes, end: int) -> int:
+def _find_next_valid_header(data: bytes, view: memoryview, offset: int, salt: bytes, end: int) -> int:
     """Return the offset of the next record with a valid header, or `end` if there is none."""
     marker = MAGIC + salt
     while (offset := data.find(marker, offset, end)) >= 0:

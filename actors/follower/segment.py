@@ -22,14 +22,14 @@ import msgspec
 from raylite.actors.core.log_index import RecordLocation
 from raylite.actors.follower.ownership import SEGMENT_SUFFIX
 from raylite.actors.follower.records import (
-    CHECKSUM,
+    CHECKSUM_STRUCT,
     NO_FSYNC_KINDS,
     SALT_BYTES,
     SYNCED,
     RecordEncoder,
     RecordFields,
 )
-from raylite.actors.storage.files import Files, is_disk_full, translate_disk_full
+from raylite.actors.storage.files import FileSystem, is_disk_full, translate_disk_full
 from raylite.policies.errors import StorageFull
 from raylite.policies.limits import JOURNAL_ZERO_BYTES
 from raylite.policies.versions import check_stored
@@ -40,8 +40,8 @@ BLOCK_BYTES = 4096
 FIRST_RECORD_OFFSET = 2 * BLOCK_BYTES
 """The offset of the first record in a segment, after the two copies of the header."""
 _HEADER = struct.Struct(f">4sB3x{SALT_BYTES}sQQIIII")
-_SPARE = "spare"
-_NAME = re.compile(rf"([0-9a-f]{{16}}){re.escape(SEGMENT_SUFFIX)}")
+_SPARE_FILE_NAME = "spare"
+_FILE_NAME_PATTERN = re.compile(rf"([0-9a-f]{{16}}){re.escape(SEGMENT_SUFFIX)}")
 
 
 class SegmentHeader(msgspec.Struct, frozen=True):
@@ -62,22 +62,22 @@ def encode_header(header: SegmentHeader) -> bytes:
         _HEADER_MAGIC, _HEADER_VERSION, header.salt, header.number, header.previous, header.previous_end,
         header.previous_databases, header.synced, header.databases,
     )  # fmt: skip
-    return (fixed + CHECKSUM.pack(zlib.crc32(fixed))).ljust(BLOCK_BYTES, b"\0") * 2
+    return (fixed + CHECKSUM_STRUCT.pack(zlib.crc32(fixed))).ljust(BLOCK_BYTES, b"\0") * 2
 
 
 def decode_header(data: bytes, number: int) -> SegmentHeader | None:
     """Decode the header of segment `number` from its first two blocks. Return None if both copies are corrupt."""
     for start in (0, BLOCK_BYTES):
-        header = _decode_copy(data[start : start + BLOCK_BYTES])
+        header = _decode_header_copy(data[start : start + BLOCK_BYTES])
         if header is not None and header.number == number:
             return header
     return None
 
 
-def _decode_copy(block: bytes) -> SegmentHeader | None:
-    if len(block) < _HEADER.size + CHECKSUM.size or block[: len(_HEADER_MAGIC)] != _HEADER_MAGIC:
+def _decode_header_copy(block: bytes) -> SegmentHeader | None:
+    if len(block) < _HEADER.size + CHECKSUM_STRUCT.size or block[: len(_HEADER_MAGIC)] != _HEADER_MAGIC:
         return None
-    (checksum,) = CHECKSUM.unpack_from(block, _HEADER.size)
+    (checksum,) = CHECKSUM_STRUCT.unpack_from(block, _HEADER.size)
     if checksum != zlib.crc32(block[: _HEADER.size]):
         return None
     _, version, salt, number, previous, end, databases, synced, own = _HEADER.unpack_from(block)
@@ -85,43 +85,45 @@ def _decode_copy(block: bytes) -> SegmentHeader | None:
     return SegmentHeader(number, salt, previous, end, databases, synced, own)
 
 
-def path_of(directory: Path, number: int) -> Path:
+def segment_path(directory: Path, number: int) -> Path:
     """Return the path of the segment file with this number."""
     return directory / f"{number:016x}{SEGMENT_SUFFIX}"
 
 
-def numbers(files: Files, directory: Path) -> list[int]:
+def numbers(files: FileSystem, directory: Path) -> list[int]:
     """Return the numbers of the segments in a directory, in ascending order."""
-    found = map(_NAME.fullmatch, files.names(directory))
+    found = map(_FILE_NAME_PATTERN.fullmatch, files.names(directory))
     return sorted(int(match[1], 16) for match in found if match is not None)
 
 
 class OpenSegment:
     """The segment that is being written. Only one thread may use it.
 
-    `needs_sync_up_to` is the end offset of the last record that requires an fsync. `synced <= end <= capacity` always
-    holds, and there is always space for a sync mark after the last record.
+    `required_sync_offset` is the end offset of the last record that requires an fsync. `synced <= end <= capacity`
+    always holds, and there is always space for a sync mark after the last record.
     """
 
-    def __init__(self, files: Files, descriptor: int, header: SegmentHeader, databases: set[bytes]) -> None:
+    def __init__(
+        self, files: FileSystem, descriptor: int, header: SegmentHeader, databases: set[bytes]
+    ) -> None:
         self._files, self._descriptor, self._databases = files, descriptor, databases
         self.header = header
         self.capacity = files.size(descriptor)
-        self.end = self.synced = self.needs_sync_up_to = header.synced
-        self._pending_mark = self._durable_mark = header.synced
-        self._zeroed = min(self.end + JOURNAL_ZERO_BYTES, self.capacity)
+        self.end = self.synced = self.required_sync_offset = header.synced
+        self._written_sync_mark_offset = self._durable_sync_mark_offset = header.synced
+        self._zeroed_offset = min(self.end + JOURNAL_ZERO_BYTES, self.capacity)
 
     @property
     def needs_sync_mark(self) -> bool:
         """Whether there are fsynced records that no durable sync mark covers yet."""
-        return min(self.needs_sync_up_to, self.synced) > self._durable_mark
+        return min(self.required_sync_offset, self.synced) > self._durable_sync_mark_offset
 
     @property
     def databases(self) -> int:
         """The number of databases that have records in this segment."""
         return len(self._databases)
 
-    def fits(self, size: int) -> bool:
+    def has_space_for(self, size: int) -> bool:
         """Return whether there is space for `size` bytes of records, followed by a sync mark."""
         return self.end + size + SYNCED.size <= self.capacity
 
@@ -130,39 +132,41 @@ class OpenSegment:
         encoder = RecordEncoder(self.header.number, self.header.salt, self.end, self.synced, self._databases)
         locations = [encoder.add(one) for one in records]
         ahead = 0  # zeros to write after the records: none while the next records will overwrite zeros anyway
-        if encoder.end > self._zeroed and encoder.end - self.end < JOURNAL_ZERO_BYTES:
+        if encoder.end > self._zeroed_offset and encoder.end - self.end < JOURNAL_ZERO_BYTES:
             ahead = min(JOURNAL_ZERO_BYTES, self.capacity - encoder.end)
         self._files.pwrite(self._descriptor, encoder.to_bytes(zeros=ahead), self.end)
-        self._zeroed = max(self._zeroed, encoder.end + ahead)
-        self.end, self._pending_mark = encoder.end, self.synced
+        self._zeroed_offset = max(self._zeroed_offset, encoder.end + ahead)
+        self.end, self._written_sync_mark_offset = encoder.end, self.synced
         if any(one.kind not in NO_FSYNC_KINDS for one in records):
-            self.needs_sync_up_to = self.end
+            self.required_sync_offset = self.end
         return locations
 
     def sync(self) -> None:
         """Make everything written durable. After an error the segment must not be written to."""
         self._files.fdatasync(self._descriptor)
-        self.synced, self._durable_mark = self.end, self._pending_mark
+        self.synced, self._durable_sync_mark_offset = self.end, self._written_sync_mark_offset
 
     def close(self) -> None:
         """Close the segment file without an fsync."""
         self._files.close(self._descriptor)
 
 
-def create(files: Files, directory: Path, header: SegmentHeader, body: bytes, sizes: Sequence[int]) -> int:
+def create(
+    files: FileSystem, directory: Path, header: SegmentHeader, body: bytes, sizes: Sequence[int]
+) -> int:
     """Durably create a segment with `body`, atomically replacing any of the same number. Return its descriptor.
 
     `sizes` lists the sizes to preallocate, which are tried in order until one fits on the disk. If none does, this
     raises `StorageFull` and changes nothing.
     """
     with translate_disk_full(directory):
-        descriptor = files.open(directory / _SPARE, create=True)
+        descriptor = files.open(directory / _SPARE_FILE_NAME, create=True)
         try:
-            _reserve(files, descriptor, sizes)
+            _allocate_first_fitting_size(files, descriptor, sizes)
             files.pwrite(descriptor, encode_header(header) + body, 0)
             _write_zeros(files, descriptor, header.synced)
             files.fdatasync(descriptor)
-            files.rename(directory / _SPARE, path_of(directory, header.number))
+            files.rename(directory / _SPARE_FILE_NAME, segment_path(directory, header.number))
         except OSError:
             files.close(descriptor)
             raise
@@ -170,19 +174,19 @@ def create(files: Files, directory: Path, header: SegmentHeader, body: bytes, si
     return descriptor
 
 
-def prepare(files: Files, directory: Path, size: int) -> bool:
+def prepare(files: FileSystem, directory: Path, size: int) -> bool:
     """Preallocate the file for the next segment. Return False if there is no space."""
     with suppress(StorageFull), translate_disk_full(directory):
-        descriptor = files.open(directory / _SPARE, create=True)
+        descriptor = files.open(directory / _SPARE_FILE_NAME, create=True)
         try:
-            _reserve(files, descriptor, [size])
+            _allocate_first_fitting_size(files, descriptor, [size])
         finally:
             files.close(descriptor)
         return True
     return False
 
 
-def _reserve(files: Files, descriptor: int, sizes: Sequence[int]) -> None:
+def _allocate_first_fitting_size(files: FileSystem, descriptor: int, sizes: Sequence[int]) -> None:
     for size in sizes:
         try:
             files.allocate(descriptor, size)
@@ -194,7 +198,7 @@ def _reserve(files: Files, descriptor: int, sizes: Sequence[int]) -> None:
             return
 
 
-def _write_zeros(files: Files, descriptor: int, end: int) -> None:
+def _write_zeros(files: FileSystem, descriptor: int, end: int) -> None:
     """Write zeros after the offset `end`, because an fsync is slower for blocks that have never been written."""
     ahead = min(JOURNAL_ZERO_BYTES, files.size(descriptor) - end)
     if ahead > 0:

@@ -12,32 +12,32 @@ from raylite.actors.core import messages as m
 from raylite.actors.platform.machine import boottime
 from raylite.actors.primary.primary import Primary
 from raylite.actors.primary.replicator import Replicator
-from raylite.actors.service.links import Link
+from raylite.actors.service.links import ActorLink
 from raylite.actors.service.service import Service
-from raylite.actors.stream.server import answers_nothing
+from raylite.actors.stream.server import reject_request
 from raylite.policies import limits
 from raylite.policies.errors import Error
 
-PING_SECONDS: Final = 1.0
+PING_INTERVAL_SECONDS: Final = 1.0
 """Pause between two heartbeats to a follower."""
-SILENT_PINGS: Final = 2
+MISSED_PINGS_UNTIL_SILENT: Final = 2
 """Missed heartbeats in a row after which a follower is silent. One can be due to a stall of this process."""
-UNANSWERED_PINGS: Final = 16
+MAX_UNANSWERED_PINGS: Final = 16
 """Unanswered heartbeats after which the connection is replaced."""
-REFRESH_SECONDS: Final = 10.0
+FOLLOWER_REFRESH_SECONDS: Final = 10.0
 """Interval at which the primaries are asked which followers they use."""
-CHECK_SECONDS: Final = 60.0
+LOG_CHECK_INTERVAL_SECONDS: Final = 60.0
 """Interval at which a follower is asked which logs it lacks, or at which its replacement is tried again."""
-RESUME_SECONDS: Final = 0.02
+RESUME_PAUSE_SECONDS: Final = 0.02
 """Pause between two primaries that resume for one follower, so that repairs do not delay queries."""
 
-Primaries = Callable[[], Iterable[Primary]]
+ListPrimaries = Callable[[], Iterable[Primary]]
 
 
-class FollowerWatch:
+class FollowerMonitor:
     """One heartbeat for each follower, however many databases the follower holds."""
 
-    def __init__(self, host: Service, primaries: Primaries) -> None:
+    def __init__(self, host: Service, primaries: ListPrimaries) -> None:
         self._host, self._primaries = host, primaries
         self._heartbeats: dict[str, _FollowerHeartbeat] = {}
 
@@ -50,13 +50,17 @@ class FollowerWatch:
         """Watch until cancelled."""
         try:
             while True:
-                replicators = _replicators(self._primaries)
-                names = {member.follower for replicator in replicators for member in replicator.core.contacts}
+                replicators = _iter_replicators(self._primaries)
+                names = {
+                    member.follower
+                    for replicator in replicators
+                    for member in replicator.core.followers_to_connect
+                }
                 for name in sorted(self._heartbeats.keys() - names):
                     self._heartbeats.pop(name).close()
                 for name in sorted(names - self._heartbeats.keys()):
                     self._heartbeats[name] = _FollowerHeartbeat(self._host, name, self._primaries)
-                await asyncio.sleep(REFRESH_SECONDS if names else PING_SECONDS)
+                await asyncio.sleep(FOLLOWER_REFRESH_SECONDS if names else PING_INTERVAL_SECONDS)
         finally:
             for one in self._heartbeats.values():
                 one.close()
@@ -65,18 +69,18 @@ class FollowerWatch:
 class _FollowerHeartbeat:
     """The heartbeat to one follower, and the repairs that its absence or return makes necessary."""
 
-    def __init__(self, host: Service, name: str, primaries: Primaries) -> None:
+    def __init__(self, host: Service, name: str, primaries: ListPrimaries) -> None:
         self._name, self._primaries = name, primaries
-        self._heard_at, self._missed = boottime(), 0
-        self._check_at = -math.inf
-        self._link = Link(
-            host, name, on_up=lambda _: self._check_soon(), on_down=lambda: None, handler=answers_nothing
+        self._heard_at, self._missed_pings = boottime(), 0
+        self._next_check_at = -math.inf
+        self._link = ActorLink(
+            host, name, on_up=lambda _: self._check_soon(), on_down=lambda: None, handler=reject_request
         )
         self._tasks = host.spawn(self._send_heartbeats()), host.spawn(self._repair())
 
     @property
     def is_silent(self) -> bool:
-        return self._missed >= SILENT_PINGS
+        return self._missed_pings >= MISSED_PINGS_UNTIL_SILENT
 
     @property
     def _is_gone(self) -> bool:
@@ -88,24 +92,24 @@ class _FollowerHeartbeat:
             task.cancel()
 
     def _check_soon(self) -> None:
-        self._check_at = -math.inf
+        self._next_check_at = -math.inf
 
     async def _send_heartbeats(self) -> None:
         while True:
-            await asyncio.sleep(PING_SECONDS)
+            await asyncio.sleep(PING_INTERVAL_SECONDS)
             if await self._ping():
                 if self.is_silent:
                     self._check_soon()
-                    for replicator in _replicators(self._primaries):
-                        replicator.core.follower_responds(self._name)
+                    for replicator in _iter_replicators(self._primaries):
+                        replicator.core.on_follower_responsive(self._name)
                         if self._is_gone:  # a failed replacement is no problem any more
-                            replicator.review_members()
-                self._heard_at, self._missed = boottime(), 0
+                            replicator.request_membership_review()
+                self._heard_at, self._missed_pings = boottime(), 0
             else:
-                self._missed += 1
-                if self._missed == SILENT_PINGS:
-                    for replicator in _replicators(self._primaries):
-                        replicator.core.follower_silent(self._name, self._heard_at)
+                self._missed_pings += 1
+                if self._missed_pings == MISSED_PINGS_UNTIL_SILENT:
+                    for replicator in _iter_replicators(self._primaries):
+                        replicator.core.on_follower_silent(self._name, self._heard_at)
 
     async def _ping(self) -> bool:
         connection = self._link.connection
@@ -114,17 +118,17 @@ class _FollowerHeartbeat:
         try:
             await connection.ping(limits.PEER_SILENCE_SECONDS)
         except Error:
-            if connection.waiting >= UNANSWERED_PINGS:
+            if connection.waiting >= MAX_UNANSWERED_PINGS:
                 connection.close("the follower does not respond")
             return False
         return True
 
     async def _repair(self) -> None:
         while True:
-            await asyncio.sleep(PING_SECONDS)
-            if boottime() < self._check_at or (self.is_silent and not self._is_gone):
+            await asyncio.sleep(PING_INTERVAL_SECONDS)
+            if boottime() < self._next_check_at or (self.is_silent and not self._is_gone):
                 continue
-            self._check_at = boottime() + CHECK_SECONDS
+            self._next_check_at = boottime() + LOG_CHECK_INTERVAL_SECONDS
             if self.is_silent:
                 await self._request_replacement()
             else:
@@ -133,7 +137,7 @@ class _FollowerHeartbeat:
 
     async def _check_logs(self) -> None:
         """Ask the follower about all databases in one request, and resume the primaries that have work for it."""
-        connection, dependents = self._link.connection, self._dependents()
+        connection, dependents = self._link.connection, self._dependent_replicators()
         if connection is None or not dependents:
             return
         request = m.CheckLogs(
@@ -145,28 +149,30 @@ class _FollowerHeartbeat:
         missing = set(reply.databases if isinstance(reply, m.MissingLogs) else ())
         for replicator, _ in dependents:
             if replicator.is_idle:
-                replicator.core.follower_responds(self._name)
+                replicator.core.on_follower_responsive(self._name)
         for replicator, _ in dependents:
-            if not self.is_silent and (replicator.core.database in missing or replicator.owes(self._name)):
+            if not self.is_silent and (
+                replicator.core.database in missing or replicator.has_pending_work_for(self._name)
+            ):
                 replicator.resume()
-                await asyncio.sleep(RESUME_SECONDS)
+                await asyncio.sleep(RESUME_PAUSE_SECONDS)
 
     async def _request_replacement(self) -> None:
-        for replicator, _ in self._dependents():
+        for replicator, _ in self._dependent_replicators():
             if self.is_silent:
-                replicator.core.follower_silent(self._name, self._heard_at)
-                replicator.review_members()
-                await asyncio.sleep(RESUME_SECONDS)
+                replicator.core.on_follower_silent(self._name, self._heard_at)
+                replicator.request_membership_review()
+                await asyncio.sleep(RESUME_PAUSE_SECONDS)
 
-    def _dependents(self) -> list[tuple[Replicator, str]]:
+    def _dependent_replicators(self) -> list[tuple[Replicator, str]]:
         """Return the primaries that use this follower, each with the follower's incarnation in that database."""
         return [
             (replicator, member.incarnation)
-            for replicator in _replicators(self._primaries)
-            for member in replicator.core.contacts
+            for replicator in _iter_replicators(self._primaries)
+            for member in replicator.core.followers_to_connect
             if member.follower == self._name and replicator.core.leader is not None
         ]
 
 
-def _replicators(primaries: Primaries) -> Iterator[Replicator]:
+def _iter_replicators(primaries: ListPrimaries) -> Iterator[Replicator]:
     return (one.replicator for one in primaries() if one.replicator is not None)

@@ -7,8 +7,8 @@ import enum
 from collections.abc import Callable
 from pathlib import Path
 
-from raylite.actors.hosting import Hosting
-from raylite.actors.ports.cluster import Surroundings
+from raylite.actors.hosting import ProcessContext
+from raylite.actors.ports.cluster import ActorEnvironment
 from raylite.actors.ports.peers import Peers
 from raylite.actors.primary.primary import Primary
 from raylite.actors.replica.replica import Replica
@@ -38,7 +38,7 @@ class Guest:
         version: The version of the newest assignment that named this guest.
         failures: How many runs in a row ended by themselves before this one.
         service: The service, while it is RUNNING or STOPPING.
-        left_waiting: Set when the guest starts, or is stopped before it has started.
+        wait_ended_event: Set when the guest starts, or is stopped before it has started.
         stopped: Set in the state STOPPED.
     """
 
@@ -47,10 +47,10 @@ class Guest:
         self.state = GuestState.WAITING
         self.service: GuestService | None = None
         self.started_at = 0.0
-        self.left_waiting, self.stopped = asyncio.Event(), asyncio.Event()
+        self.wait_ended_event, self.stopped = asyncio.Event(), asyncio.Event()
 
     def start(
-        self, host: Service, hosting: Hosting, ended: Callable[[Guest, BaseException | None], None]
+        self, host: Service, hosting: ProcessContext, ended: Callable[[Guest, BaseException | None], None]
     ) -> GuestService:
         """Start the service. `ended` is called when the service crashes, or leaves because it was fenced."""
         surroundings = GuestSurroundings(host.surroundings, lambda error: ended(self, error))
@@ -60,13 +60,13 @@ class Guest:
             self.service = Replica(self.config, host.settings, surroundings, hosting)
         self.service.responder.join_host(host.responder)
         self.state = GuestState.RUNNING
-        self.left_waiting.set()
+        self.wait_ended_event.set()
         return self.service
 
     def fence(self) -> None:
         """Stop serving at once. From here on the service has no effect on other actors."""
         self.state = GuestState.STOPPING
-        self.left_waiting.set()
+        self.wait_ended_event.set()
         if self.service is not None:
             self.service.fence()
 
@@ -79,9 +79,9 @@ class Guest:
 
 
 class GuestSurroundings:
-    """The `Surroundings` of a guest. What would end a dedicated actor's process ends only this run of the guest."""
+    """The `ActorEnvironment` of a guest. What would end a dedicated actor's process ends only this run of the guest."""
 
-    def __init__(self, host: Surroundings, ended: Callable[[BaseException | None], None]) -> None:
+    def __init__(self, host: ActorEnvironment, ended: Callable[[BaseException | None], None]) -> None:
         self._host, self._ended = host, ended
 
     @property
@@ -93,13 +93,13 @@ class GuestSurroundings:
         """See `Surroundings.host`."""
         return self._host.host()
 
-    async def keep_spare(self, mark: Path) -> None:
+    async def ensure_spare_worker(self, mark: Path) -> None:
         """Do nothing, because a guest's successor needs no new process."""
 
-    def gauge(self, name: str, value: float, **tags: str) -> None:
+    def set_gauge(self, name: str, value: float, **tags: str) -> None:
         """Do nothing, because the host reports the totals of its guests."""
 
-    def keep_log(self, folder: Path, actor: str) -> None:
+    def start_log_file(self, folder: Path, actor: str) -> None:
         """Do nothing, because the host has opened the log."""
 
     def leave(self) -> None:

@@ -13,30 +13,30 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 from raylite.actors.host.guest import Guest, GuestService, GuestState
-from raylite.actors.hosting import Hosting
+from raylite.actors.hosting import ProcessContext
 from raylite.actors.platform import log, machine
 from raylite.actors.platform.machine import boottime
 from raylite.actors.service.service import Service
 from raylite.policies import limits
 from raylite.policies.backoff import Backoff
 from raylite.policies.errors import Error, Unreachable
-from raylite.policies.hosting import Assignments, GuestConfig, epoch_of, guest_name
+from raylite.policies.hosting import Assignments, GuestConfig, guest_name, registry_epoch_of
 
-OPENING_ON_DEMAND: Final = 16
+MAX_ON_DEMAND_OPENS: Final = 16
 """The most guests that a restarted host opens at a time for waiting clients."""
-OPENING_IN_BACKGROUND: Final = 2
+MAX_BACKGROUND_OPENS: Final = 2
 """Guests that a restarted host opens at a time with no client waiting. Cold storage may lack their last writes."""
-OPENING_SECONDS: Final = 2.0
+OPEN_WAIT_SECONDS: Final = 2.0
 """Time after which a guest that cannot open, for example without a quorum, no longer delays others."""
 REMEMBERED_CLOSES: Final = 4096
 """The number of closed guests whose assignment versions are kept, so that a delayed message cannot open them again."""
-RESTART: Final = Backoff(0.05, 10.0)
+RESTART_BACKOFF: Final = Backoff(0.05, 10.0)
 """The delay before a host asks to restart a guest that has failed."""
-STABLE_SECONDS: Final = 60.0
+BACKOFF_RESET_SECONDS: Final = 60.0
 """Run time after which a guest's earlier failures no longer lengthen its restart delay."""
 
 
-class Guests:
+class GuestSupervisor:
     """The guests of one host. All methods belong to the event loop.
 
     Invariant: at most one service of each name is open, because SQLite shares the locks of a file within a process.
@@ -47,53 +47,53 @@ class Guests:
         closed: The number of guests that have stopped.
     """
 
-    def __init__(self, host: Service, hosting: Hosting, needs_registry: Callable[[], None]) -> None:
-        self._host, self._hosting, self._needs_registry = host, hosting, needs_registry
-        self._assigned: dict[str, Guest] = {}
+    def __init__(self, host: Service, hosting: ProcessContext, needs_registry: Callable[[], None]) -> None:
+        self._host, self._hosting, self._notify_registry = host, hosting, needs_registry
+        self._assigned_guests: dict[str, Guest] = {}
         self._stopping: dict[str, Guest] = {}
-        self._closed_at: OrderedDict[str, int] = OrderedDict()
-        self._oldest_version = 0
-        self._demanded: dict[Guest, None] = {}
-        self._background: dict[Guest, None] = {}
-        self._opening: set[Guest] = set()
-        self._restartable: dict[Guest, int] = {}
-        self._stops: set[asyncio.Task[None]] = set()
+        self._closed_guest_versions: OrderedDict[str, int] = OrderedDict()
+        self._obsolete_assignment_version = 0
+        self._on_demand_queue: dict[Guest, None] = {}
+        self._background_queue: dict[Guest, None] = {}
+        self._opening_guests: set[Guest] = set()
+        self._restart_requests: dict[Guest, int] = {}
+        self._stop_tasks: set[asyncio.Task[None]] = set()
         self._requests = self.sync_request = 1
         self.stuck: dict[str, None] = {}
         self.closed = 0
 
     def __len__(self) -> int:
-        return len(self._assigned)
+        return len(self._assigned_guests)
 
     def running(self) -> Iterator[GuestService]:
         """Yield the services that are running."""
-        for guest in [*self._assigned.values()]:
+        for guest in [*self._assigned_guests.values()]:
             if guest.state is GuestState.RUNNING and guest.service is not None:
                 yield guest.service
 
     def find(self, name: str) -> GuestService | None:
         """Return the named guest's service if it is running. If it still waits to start, give it priority."""
-        guest = self._assigned.get(name)
+        guest = self._assigned_guests.get(name)
         if guest is not None and guest.state is GuestState.WAITING:
-            self._background.pop(guest, None)
-            self._demanded[guest] = None
-            self._start_waiting()
+            self._background_queue.pop(guest, None)
+            self._on_demand_queue[guest] = None
+            self._start_waiting_guests()
         return guest.service if guest is not None and guest.state is GuestState.RUNNING else None
 
     async def wait_for(self, name: str) -> GuestService | None:
         """Return the named guest's service, or None. Wait up to `CALL_SECONDS` if the guest has not started yet."""
-        guest = self._assigned.get(name)
+        guest = self._assigned_guests.get(name)
         if self.find(name) is None and guest is not None:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(limits.CALL_SECONDS):
-                    await guest.left_waiting.wait()
+                    await guest.wait_ended_event.wait()
         return self.find(name)
 
     # Assignments
 
     async def assign(self, change: Assignments) -> None:
         """Apply the registry's assignments, and wait for closed guests to stop. Raise `Unreachable` if one is stuck."""
-        if change.version > self._oldest_version:
+        if change.version > self._obsolete_assignment_version:
             self._apply(change)
         elif not change.complete:  # the change may be missing here if only its record was dropped
             self._request_sync()
@@ -106,33 +106,35 @@ class Guests:
 
     def _apply(self, change: Assignments) -> None:
         wanted = {guest_name(config): config for config in change.open}
-        unwanted = [name for name in self._assigned if name not in wanted] if change.complete else ()
+        unwanted = [name for name in self._assigned_guests if name not in wanted] if change.complete else ()
         for name in (*change.close, *unwanted):
-            if self._is_newer(name, change.version):
+            if self._is_newer_assignment(name, change.version):
                 self._close(name, change.version)
         for name, config in wanted.items():
-            if self._is_newer(name, change.version):
+            if self._is_newer_assignment(name, change.version):
                 self._open(name, config, change)
         if change.complete:
-            self._oldest_version = change.version
+            self._obsolete_assignment_version = change.version
             if change.sync_request == self.sync_request:
                 self.sync_request = 0
-        self._start_waiting()
+        self._start_waiting_guests()
 
-    def _is_newer(self, name: str, version: int) -> bool:
-        guest = self._assigned.get(name)
-        return version > (self._closed_at.get(name, 0) if guest is None else guest.version)
+    def _is_newer_assignment(self, name: str, version: int) -> bool:
+        guest = self._assigned_guests.get(name)
+        return version > (self._closed_guest_versions.get(name, 0) if guest is None else guest.version)
 
     def _close(self, name: str, version: int) -> None:
-        if (guest := self._assigned.pop(name, None)) is not None:
+        if (guest := self._assigned_guests.pop(name, None)) is not None:
             self._stop(guest)
-        self._closed_at[name] = version
-        self._closed_at.move_to_end(name)
-        if len(self._closed_at) > REMEMBERED_CLOSES:
-            self._oldest_version = max(self._oldest_version, self._closed_at.popitem(last=False)[1])
+        self._closed_guest_versions[name] = version
+        self._closed_guest_versions.move_to_end(name)
+        if len(self._closed_guest_versions) > REMEMBERED_CLOSES:
+            self._obsolete_assignment_version = max(
+                self._obsolete_assignment_version, self._closed_guest_versions.popitem(last=False)[1]
+            )
 
     def _open(self, name: str, config: GuestConfig, change: Assignments) -> None:
-        known, failures = self._assigned.get(name), 0
+        known, failures = self._assigned_guests.get(name), 0
         if known is not None and known.config.database_id == config.database_id:
             if not self._needs_restart(known, change):
                 known.version = change.version
@@ -142,12 +144,12 @@ class Guests:
             failures = known.failures
         if known is not None:
             self._stop(known)
-        self._closed_at.pop(name, None)
-        guest = self._assigned[name] = Guest(config, change.version, failures)
+        self._closed_guest_versions.pop(name, None)
+        guest = self._assigned_guests[name] = Guest(config, change.version, failures)
         if change.complete:
-            (self._background if known is None else self._demanded)[guest] = None
+            (self._background_queue if known is None else self._on_demand_queue)[guest] = None
         elif name in self._stopping:
-            self._demanded[guest] = None
+            self._on_demand_queue[guest] = None
         else:  # the registry limits how many databases wake at a time
             self._start(guest)
 
@@ -157,22 +159,25 @@ class Guests:
         is_quiesced = (
             guest.state is GuestState.RUNNING and guest.service is not None and guest.service.is_fenced
         )
-        if is_quiesced and epoch_of(change.version) > epoch_of(guest.version):
+        if is_quiesced and registry_epoch_of(change.version) > registry_epoch_of(guest.version):
             return True
         if change.complete:  # only a list that was read after the guest ended says that it still belongs here
-            return 0 < self._restartable.get(guest, 0) <= change.sync_request
-        return guest in self._restartable or (guest.service is not None and guest.service.is_fenced)
+            return 0 < self._restart_requests.get(guest, 0) <= change.sync_request
+        return guest in self._restart_requests or (guest.service is not None and guest.service.is_fenced)
 
     def _request_sync(self) -> int:
         self._requests = self.sync_request = self._requests + 1
-        self._needs_registry()
+        self._notify_registry()
         return self.sync_request
 
     # Starting
 
-    def _start_waiting(self) -> None:
-        for queue, limit in ((self._demanded, OPENING_ON_DEMAND), (self._background, OPENING_IN_BACKGROUND)):
-            while len(self._opening) < limit:
+    def _start_waiting_guests(self) -> None:
+        for queue, limit in (
+            (self._on_demand_queue, MAX_ON_DEMAND_OPENS),
+            (self._background_queue, MAX_BACKGROUND_OPENS),
+        ):
+            while len(self._opening_guests) < limit:
                 guest = next((one for one in queue if one.name not in self._stopping), None)
                 if guest is None:
                     break
@@ -181,15 +186,15 @@ class Guests:
 
     def _start(self, guest: Guest) -> None:
         guest.started_at = boottime()
-        self._opening.add(guest)
+        self._opening_guests.add(guest)
         self._host.spawn(self._await_open(guest, guest.start(self._host, self._hosting, self._ended)))
 
     async def _await_open(self, guest: Guest, service: GuestService) -> None:
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(OPENING_SECONDS):
+            async with asyncio.timeout(OPEN_WAIT_SECONDS):
                 await service.up()
-        self._opening.discard(guest)
-        self._start_waiting()
+        self._opening_guests.discard(guest)
+        self._start_waiting_guests()
 
     # Stopping
 
@@ -200,20 +205,20 @@ class Guests:
         if error is not None:
             log.write_failure(guest.name, error)
         self._stop(guest)
-        if boottime() - guest.started_at > STABLE_SECONDS:
+        if boottime() - guest.started_at > BACKOFF_RESET_SECONDS:
             guest.failures = 0
-        delay = RESTART.delay(guest.failures, machine.here.random())
+        delay = RESTART_BACKOFF.delay(guest.failures, machine.here.random())
         guest.failures += 1
         self._host.spawn(self._ask_to_restart(guest, delay))
 
     async def _ask_to_restart(self, guest: Guest, delay: float) -> None:
         await guest.stopped.wait()
         await asyncio.sleep(delay)
-        if self._assigned.get(guest.name) is guest:
-            self._restartable[guest] = self._request_sync()
+        if self._assigned_guests.get(guest.name) is guest:
+            self._restart_requests[guest] = self._request_sync()
 
     def _stop(self, guest: Guest) -> None:
-        for queue in (self._demanded, self._background, self._restartable):
+        for queue in (self._on_demand_queue, self._background_queue, self._restart_requests):
             queue.pop(guest, None)
         if guest.state >= GuestState.STOPPING:
             return
@@ -224,8 +229,8 @@ class Guests:
         except Exception as error:  # noqa: BLE001 - a service that may still respond must not outlive this call
             self._host.surroundings.crash(error)
         task = asyncio.get_running_loop().create_task(self._release(guest))
-        self._stops.add(task)
-        task.add_done_callback(self._stops.discard)
+        self._stop_tasks.add(task)
+        task.add_done_callback(self._stop_tasks.discard)
 
     async def _release(self, guest: Guest) -> None:
         overdue = asyncio.get_running_loop().call_later(limits.STUCK_SECONDS, self._report_stuck, guest)
@@ -240,22 +245,22 @@ class Guests:
             if self._stopping.get(guest.name) is guest:
                 del self._stopping[guest.name]
                 self.stuck.pop(guest.name, None)
-            self._start_waiting()
+            self._start_waiting_guests()
         finally:
             overdue.cancel()
 
     def _report_stuck(self, guest: Guest) -> None:
         self.stuck[guest.name] = None
-        self._needs_registry()
+        self._notify_registry()
 
     def fence(self) -> None:
         """Fence every guest, and ignore all further assignments."""
-        self._oldest_version = 1 << 62
-        for name in [*self._assigned]:
-            self._stop(self._assigned.pop(name))
+        self._obsolete_assignment_version = 1 << 62
+        for name in [*self._assigned_guests]:
+            self._stop(self._assigned_guests.pop(name))
 
     async def stop(self) -> None:
         """Stop every guest. A guest that is stuck keeps its directory."""
         self.fence()
-        if self._stops:
-            await asyncio.wait(self._stops, timeout=limits.CLOSE_DATABASE_SECONDS)
+        if self._stop_tasks:
+            await asyncio.wait(self._stop_tasks, timeout=limits.CLOSE_DATABASE_SECONDS)

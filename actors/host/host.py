@@ -10,14 +10,14 @@ from typing import Final
 
 import msgspec
 
-from raylite.actors.host.followers import FollowerWatch
-from raylite.actors.host.guests import Guests
+from raylite.actors.host.followers import FollowerMonitor
+from raylite.actors.host.guests import GuestSupervisor
 from raylite.actors.host.load import BookmarkReporter, LoadSampler
 from raylite.actors.host.monitor import GuestMonitor
 from raylite.actors.host.uploads import flush_all
-from raylite.actors.hosting import Hosting
+from raylite.actors.hosting import ProcessContext
 from raylite.actors.platform import machine, threads
-from raylite.actors.ports.cluster import Surroundings
+from raylite.actors.ports.cluster import ActorEnvironment
 from raylite.actors.primary.primary import Primary
 from raylite.actors.service.service import Service
 from raylite.policies import limits
@@ -25,13 +25,13 @@ from raylite.policies.hosting import Assignments, GuestBookmarks, GuestMissing, 
 from raylite.policies.status import ActorStatus, QueryInFlight
 from raylite.policies.system import Settings
 
-GUEST_DESCRIPTORS: Final = 16
+FILE_DESCRIPTORS_PER_GUEST: Final = 16
 """File descriptors that are set aside for each guest."""
-BUFFER_BYTES: Final = 1 << 30
+GUEST_BUFFER_BUDGET_BYTES: Final = 1 << 30
 """Budget for the guests' replication windows, idempotency keys and bookmark histories."""
-_RELEASE_SECONDS: Final = 10.0
+_MEMORY_RELEASE_INTERVAL_SECONDS: Final = 10.0
 """Shortest interval at which the memory of closed guests is returned to the operating system."""
-_OWN_DESCRIPTORS: Final = 256
+_HOST_FILE_DESCRIPTORS: Final = 256
 """File descriptors that a host's process keeps for Ray and for connections."""
 
 
@@ -47,17 +47,17 @@ class Host(Service):
     """
 
     def __init__(
-        self, name: str, region: str, settings: Settings, surroundings: Surroundings, descriptors: int = 0
+        self, name: str, region: str, settings: Settings, surroundings: ActorEnvironment, descriptors: int = 0
     ) -> None:
         super().__init__(name, region, settings, surroundings)
-        descriptors = descriptors or machine.here.descriptor_limit() - _OWN_DESCRIPTORS
-        self._capacity = max(1, min(settings.config.host_capacity, descriptors // GUEST_DESCRIPTORS))
-        self._hosting = Hosting.shared(self)
-        self._needs_registry = asyncio.Event()
-        self.guests = Guests(self, self._hosting, self._needs_registry.set)
-        self._followers = FollowerWatch(self, self._primaries)
+        descriptors = descriptors or machine.here.descriptor_limit() - _HOST_FILE_DESCRIPTORS
+        self._capacity = max(1, min(settings.config.host_capacity, descriptors // FILE_DESCRIPTORS_PER_GUEST))
+        self._hosting = ProcessContext.shared(self)
+        self._report_due_event = asyncio.Event()
+        self.guests = GuestSupervisor(self, self._hosting, self._report_due_event.set)
+        self._followers = FollowerMonitor(self, self._primaries)
         self._load, self._bookmarks, self._monitor = LoadSampler(), BookmarkReporter(), GuestMonitor()
-        self._needs_registry.set()
+        self._report_due_event.set()
         self.spawn(self._followers.run())
         self.spawn(self._check_guests())
         self.spawn(self._release_memory())
@@ -73,8 +73,8 @@ class Host(Service):
         """
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
-                await self._needs_registry.wait()
-        self._needs_registry.clear()
+                await self._report_due_event.wait()
+        self._report_due_event.clear()
         guests = self.guests
         idle, busy = self._load.sample(guests.running(), frozenset(kept))
         return HostReport(
@@ -140,9 +140,9 @@ class Host(Service):
     def _current_capacity(self) -> int:
         """Return the capacity, reduced while the guests' buffers exceed their budget so that idle guests hibernate."""
         buffer_bytes = sum(one.memory_bytes for one in self.guests.running())
-        if buffer_bytes <= BUFFER_BYTES:
+        if buffer_bytes <= GUEST_BUFFER_BUDGET_BYTES:
             return self._capacity
-        return max(1, min(self._capacity, len(self.guests) * BUFFER_BYTES // buffer_bytes))
+        return max(1, min(self._capacity, len(self.guests) * GUEST_BUFFER_BUDGET_BYTES // buffer_bytes))
 
     def _primaries(self) -> Iterator[Primary]:
         return (one for one in self.guests.running() if isinstance(one, Primary))
@@ -159,7 +159,7 @@ class Host(Service):
         """
         closed = 0
         while True:
-            await asyncio.sleep(_RELEASE_SECONDS)
+            await asyncio.sleep(_MEMORY_RELEASE_INTERVAL_SECONDS)
             if closed != self.guests.closed:
                 closed = self.guests.closed
                 await threads.run(machine.here.release_memory)

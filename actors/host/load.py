@@ -12,14 +12,14 @@ from raylite.actors.platform.machine import boottime, token_hex
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.hosting import GuestBookmarks
 
-IDLE_GUESTS: Final = 64
+MAX_REPORTED_IDLE_GUESTS: Final = 64
 """The most idle guests that a host lists in `HostReport.idle`."""
-BUSY_GUESTS: Final = 8
+MAX_REPORTED_BUSY_GUESTS: Final = 8
 """The most busy guests that a host lists in `HostReport.busy`."""
-_RATE_SECONDS: Final = 0.5
+_MIN_RATE_WINDOW_SECONDS: Final = 0.5
 """The shortest period over which a rate is measured."""
 
-Ranking = tuple[tuple[str, float], ...]
+GuestRanking = tuple[tuple[str, float], ...]
 """Names of guests, each with its idle seconds or its queries per second, largest first."""
 
 
@@ -28,10 +28,12 @@ class LoadSampler:
 
     def __init__(self) -> None:
         self._counted_at = boottime()
-        self._queries: dict[str, int] = {}
-        self._busy: Ranking = ()
+        self._query_counts: dict[str, int] = {}
+        self._busy: GuestRanking = ()
 
-    def sample(self, services: Iterable[GuestService], kept: Container[str]) -> tuple[Ranking, Ranking]:
+    def sample(
+        self, services: Iterable[GuestService], kept: Container[str]
+    ) -> tuple[GuestRanking, GuestRanking]:
         """Return two rankings: the longest idle guests, except those in `kept`, and the busiest guests."""
         running = [*services]
         idle = (
@@ -40,18 +42,21 @@ class LoadSampler:
             if one.name not in kept and (seconds := one.idleness.seconds) > 0
         )
         seconds_passed = boottime() - self._counted_at
-        if seconds_passed >= _RATE_SECONDS:
-            before, self._queries = self._queries, {one.name: one.responder.work.queries for one in running}
+        if seconds_passed >= _MIN_RATE_WINDOW_SECONDS:
+            before, self._query_counts = (
+                self._query_counts,
+                {one.name: one.responder.work.queries for one in running},
+            )
             rates = (
                 (name, added / seconds_passed)
-                for name, count in self._queries.items()
+                for name, count in self._query_counts.items()
                 if (added := count - before.get(name, 0)) > 0
             )
-            self._busy, self._counted_at = _largest(BUSY_GUESTS, rates), boottime()
-        return _largest(IDLE_GUESTS, idle), self._busy
+            self._busy, self._counted_at = _top_guests(MAX_REPORTED_BUSY_GUESTS, rates), boottime()
+        return _top_guests(MAX_REPORTED_IDLE_GUESTS, idle), self._busy
 
 
-def _largest(count: int, pairs: Iterable[tuple[str, float]]) -> Ranking:
+def _top_guests(count: int, pairs: Iterable[tuple[str, float]]) -> GuestRanking:
     return tuple(heapq.nlargest(count, pairs, key=itemgetter(1)))
 
 
@@ -59,13 +64,13 @@ class BookmarkReporter:
     """Tells the routing actor which guests' log positions have changed, so that it can compute replica lag."""
 
     def __init__(self) -> None:
-        self._source, self._version = token_hex(8), 0
-        self._reported: dict[str, Bookmark | None] = {}
+        self._reporter_id, self._version = token_hex(8), 0
+        self._reported_positions: dict[str, Bookmark | None] = {}
 
     def changes_since(self, source: str, version: int, services: Iterable[GuestService]) -> GuestBookmarks:
         """Return what changed after the previous response. A caller that missed that response gets every guest."""
-        before = self._reported if (source, version) == (self._source, self._version) else {}
-        now = self._reported = {one.name: one.position for one in services}
+        before = self._reported_positions if (source, version) == (self._reporter_id, self._version) else {}
+        now = self._reported_positions = {one.name: one.position for one in services}
         changed = {
             name: str(position or "")
             for name, position in now.items()
@@ -73,5 +78,5 @@ class BookmarkReporter:
         }
         self._version += 1
         return GuestBookmarks(
-            self._source, self._version, dict.fromkeys(before.keys() - now.keys(), "") | changed
+            self._reporter_id, self._version, dict.fromkeys(before.keys() - now.keys(), "") | changed
         )

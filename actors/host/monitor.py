@@ -11,14 +11,14 @@ import msgspec
 from raylite.actors.host.guest import GuestService
 from raylite.actors.platform import log
 from raylite.policies import limits
-from raylite.policies.patterns import matches
+from raylite.policies.patterns import matches_pattern
 from raylite.policies.status import ActorStatus
 from raylite.policies.system import database_of
 
-_IDLE_CHECKED: Final = 20
+_IDLE_GUESTS_PER_CHECK: Final = 20
 """The number of idle, healthy guests whose status is checked in each round. They take turns."""
-_NAMED_PROBLEMS: Final = 5
-_UNKNOWN: Final = ActorStatus("", "", "", 0, "")
+_MAX_LISTED_PROBLEMS: Final = 5
+_EMPTY_STATUS: Final = ActorStatus("", "", "", 0, "")
 BUSIEST_GUESTS: Final = 100
 """The most guests of each host that `raylite top` and the web page follow."""
 
@@ -28,18 +28,18 @@ class GuestMonitor:
 
     def __init__(self) -> None:
         self._last: dict[GuestService, ActorStatus] = {}
-        self._new: set[GuestService] = set()
-        self._recent_queries: dict[GuestService, int] = {}
+        self._new_guests: set[GuestService] = set()
+        self._recent_query_counts: dict[GuestService, int] = {}
         self._lag_ms = 0.0
 
-    def _established(self) -> list[ActorStatus]:
+    def _statuses_of_established_guests(self) -> list[ActorStatus]:
         """Return the status of the guests that were checked more than once. A busy host always has new guests."""
-        return [status for one, status in self._last.items() if one not in self._new]
+        return [status for one, status in self._last.items() if one not in self._new_guests]
 
     def summarize(self, host: ActorStatus) -> ActorStatus:
         """Add the guests' problems, their total sizes and their worst figures to the status of their host."""
         guests = self._last.values()
-        primaries = (one for one in self._established() if one.needed)
+        primaries = (one for one in self._statuses_of_established_guests() if one.needed)
         weakest = min(primaries, key=lambda one: one.answering - one.needed, default=host)
         return msgspec.structs.replace(
             host,
@@ -61,10 +61,10 @@ class GuestMonitor:
         def rank(one: GuestService) -> tuple[int, float]:
             last = self._last.get(one)
             since_check = one.responder.work.queries - (last.work.queries if last else 0)
-            return self._recent_queries.get(one, 0) + since_check, -one.idleness.seconds
+            return self._recent_query_counts.get(one, 0) + since_check, -one.idleness.seconds
 
         running = [*services]
-        matching = (one for one in running if matches(database_of(one.name), pattern))
+        matching = (one for one in running if matches_pattern(database_of(one.name), pattern))
         chosen = heapq.nlargest(BUSIEST_GUESTS, matching, key=rank)
         chosen += [one for one in running if database_of(one.name) in names]
         return [await _status_of(one) for one in dict.fromkeys(chosen)]
@@ -73,42 +73,42 @@ class GuestMonitor:
     def problems(self) -> tuple[str, ...]:
         """The problems at the last check. A problem that several guests have appears once."""
         guests_of: dict[str, list[str]] = {}
-        for status in self._established():
+        for status in self._statuses_of_established_guests():
             for problem in status.problems:
                 guests_of.setdefault(problem, []).append(status.actor)
         lines = [
             f"{names[0]}{f' and {len(names) - 1:,} more' if names[1:] else ''}: {problem}"
             for problem, names in guests_of.items()
         ]
-        hidden = len(lines) - _NAMED_PROBLEMS
+        hidden = len(lines) - _MAX_LISTED_PROBLEMS
         more = [f"{hidden:,} more problems of databases in this host are in the node's log"]
-        return (*lines[:_NAMED_PROBLEMS], *(more if hidden > 0 else ()))
+        return (*lines[:_MAX_LISTED_PROBLEMS], *(more if hidden > 0 else ()))
 
     async def check(self, services: Iterable[GuestService]) -> None:
         """Check the status of the guests that are due, and log what has changed."""
         running = dict.fromkeys(one for one in services if not one.is_fenced)
         self._last = {one: status for one, status in self._last.items() if one in running}
-        due = dict.fromkeys([*self._last][:_IDLE_CHECKED])
+        due = dict.fromkeys([*self._last][:_IDLE_GUESTS_PER_CHECK])
         for one in running:
             last = self._last.get(one)
             if (
                 last is None
-                or one in self._new
+                or one in self._new_guests
                 or last.problems
                 or one.idleness.seconds < 2 * limits.METRICS_SECONDS
             ):
                 due[one] = None
-        new, self._new = self._new, {one for one in due if one not in self._last}
-        self._recent_queries, self._lag_ms = {}, 0.0
+        new, self._new_guests = self._new_guests, {one for one in due if one not in self._last}
+        self._recent_query_counts, self._lag_ms = {}, 0.0
         for one in due:
             status = await _status_of(one)
-            before = self._last.pop(one, _UNKNOWN)
+            before = self._last.pop(one, _EMPTY_STATUS)
             self._last[one] = status
-            self._recent_queries[one] = status.work.queries - before.work.queries
+            self._recent_query_counts[one] = status.work.queries - before.work.queries
             if before.bookmark not in ("", status.bookmark):  # otherwise the lag describes an old write
                 self._lag_ms = max(self._lag_ms, status.lag_ms or 0.0)
-            if one not in self._new:
-                for event in log.changes(_UNKNOWN if one in new else before, status):
+            if one not in self._new_guests:
+                for event in log.changes(_EMPTY_STATUS if one in new else before, status):
                     log.write_event(event)
 
 

@@ -11,7 +11,7 @@ from raylite.actors.primary.primary import Primary
 from raylite.policies import limits
 from raylite.policies.errors import Error
 
-FLUSHES_AT_ONCE: Final = 32
+MAX_CONCURRENT_FLUSHES: Final = 32
 """Primaries of one host that upload at a time. They share the host's threads for cold storage."""
 
 
@@ -32,5 +32,5 @@ async def flush_all(primaries: Iterable[Primary]) -> dict[str, str]:
 
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(limits.COLD_FLUSH_SECONDS):
-            await asyncio.gather(*(work() for _ in range(FLUSHES_AT_ONCE)))
+            await asyncio.gather(*(work() for _ in range(MAX_CONCURRENT_FLUSHES)))
     return failures

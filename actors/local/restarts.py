@@ -18,7 +18,7 @@ HEALTHY_SECONDS: Final = 30.0
 """Time without a failure after which an actor's earlier failures are forgotten."""
 
 
-class Restarts:
+class RestartScheduler:
     """Restarts an actor at once after its first failure, and after a growing delay if it keeps failing."""
 
     def __init__(self) -> None:

@@ -12,11 +12,11 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from raylite.actors.cold.recovery import rebuilt_base
+from raylite.actors.cold.recovery import recovered_log_base
 from raylite.actors.core import messages as m
 from raylite.actors.follower.follower import Follower
 from raylite.actors.host.host import Host
-from raylite.actors.local.restarts import Restarts
+from raylite.actors.local.restarts import RestartScheduler
 from raylite.actors.platform import machine
 from raylite.actors.ports.actors import (
     HostMethods,
@@ -25,9 +25,9 @@ from raylite.actors.ports.actors import (
     RegistryMethods,
     RoutingMethods,
 )
-from raylite.actors.ports.cluster import Survey, Whereabouts
+from raylite.actors.ports.cluster import ActorProcessState, DiskSurvey
 from raylite.actors.ports.peers import Peers
-from raylite.actors.ports.rpc import NOT_RUNNING, actor_in_words, remote, through_host
+from raylite.actors.ports.rpc import NOT_RUNNING_REASON, describe_actor, remote, through_host
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.registry import Registry
 from raylite.actors.replica.replica import Replica
@@ -37,7 +37,7 @@ from raylite.actors.startup import data_format
 from raylite.actors.startup.cold_location import claim_cold_storage
 from raylite.actors.startup.configs import follower_directory, registry_config, replica_config
 from raylite.actors.startup.data_directory import DataDirectory
-from raylite.actors.startup.machine_check import check_process
+from raylite.actors.startup.machine_check import check_local_machine
 from raylite.actors.stream.codec import decode_payload, encode_payload
 from raylite.actors.stream.handshake import derive_key
 from raylite.policies import limits
@@ -45,16 +45,16 @@ from raylite.policies.catalogue import DatabaseEntry, RoutingTable
 from raylite.policies.config import checked_config
 from raylite.policies.errors import Error, NotAllowed, Unreachable
 from raylite.policies.hosting import HOST_PREFIX
-from raylite.policies.placement.storage_nodes import HELD_NODES, SurveyScope
+from raylite.policies.placement.storage_nodes import HELD_NODES_SCOPE, SurveyScope
 from raylite.policies.quorum import Member, Members
 from raylite.policies.regions import Regions
 from raylite.policies.system import (
     REGISTRY,
     ROUTING,
+    FollowerSite,
     Node,
     PrimaryConfig,
     Settings,
-    Site,
     SystemRecord,
     follower_name,
     primary_name,
@@ -73,11 +73,11 @@ class LocalSystem:
 
     def __init__(self, path: Path) -> None:
         self.path, self._directory = path, DataDirectory(path)
-        self._factories: dict[str, Callable[[_Surroundings], Any]] = {}
-        self._surroundings: dict[str, _Surroundings] = {}
+        self._factories: dict[str, Callable[[_LocalEnvironment], Any]] = {}
+        self._surroundings: dict[str, _LocalEnvironment] = {}
         self._services: dict[str, Any] = {}
         self._stopping: set[asyncio.Task[None]] = set()
-        self._restarts = Restarts()
+        self._restart_scheduler = RestartScheduler()
         self._is_stopping = False
 
     async def start(self, overrides: Mapping[str, float | str] | None = None) -> Settings:
@@ -85,9 +85,9 @@ class LocalSystem:
         self._loop = asyncio.get_running_loop()
         await asyncio.to_thread(data_format.check, self._directory.path)
         self._directory.lock()
-        await asyncio.to_thread(self._directory.await_journals)
+        await asyncio.to_thread(self._directory.wait_for_journal_locks)
         checked_config(overrides, self._directory.read_config())  # fail before anything is changed
-        record = self._directory.ensure_record((self._directory.contents(),))
+        record = self._directory.ensure_record((self._directory.read_contents(),))
         key, cold = (
             derive_key(record.secret.encode(), record.system_id),
             claim_cold_storage(self._directory, record, ""),
@@ -106,7 +106,7 @@ class LocalSystem:
             retention,
             self._directory.update_config(overrides),
         )
-        await asyncio.to_thread(check_process, settings, _LOOPBACK)
+        await asyncio.to_thread(check_local_machine, settings, _LOOPBACK)
         names = [follower_name(number) for number in range(limits.FOLLOWERS)]
         for name in names:
             self._start_follower(name, settings)
@@ -114,16 +114,16 @@ class LocalSystem:
             *(self.call_process(name, "endpoint") for name in names)
         )  # waits until their journals are open
         members = self._directory.registry_members() or await self._join(record, names)
-        base = rebuilt_base(record.rebuilt, members) if record.rebuilt else None
+        base = recovered_log_base(record.rebuilt, members) if record.rebuilt else None
         answers = [
-            await self._ask_follower(
+            await self._call_follower(
                 one.follower, m.Bootstrap(record.registry_id, one.incarnation, members, base)
             )
             for one in members.current
         ]
-        data_format.check_followers(answers)
-        sites = tuple(Site(name, LOCAL_NODE, LOCAL_NODE) for name in names)
-        cluster = _Cluster(self, settings)
+        data_format.check_follower_responses(answers)
+        sites = tuple(FollowerSite(name, LOCAL_NODE, LOCAL_NODE) for name in names)
+        cluster = _LocalCluster(self, settings)
         config = registry_config(record.registry_id, members, LOCAL_NODE)
         self.start_routing()
         self.start_actor(
@@ -140,7 +140,7 @@ class LocalSystem:
         )
 
     async def _join(self, record: SystemRecord, names: Sequence[str]) -> Members:
-        joined = [await self._ask_follower(name, m.Join(record.registry_id)) for name in names]
+        joined = [await self._call_follower(name, m.Join(record.registry_id)) for name in names]
         named = zip(names, joined, strict=True)
         members = Members(
             tuple(Member(name, one.incarnation) for name, one in named if isinstance(one, m.Joined))
@@ -148,16 +148,16 @@ class LocalSystem:
         self._directory.set_registry_members(members)
         return members
 
-    async def _ask_follower(self, follower: str, message: m.ToFollower) -> object:
+    async def _call_follower(self, follower: str, message: m.ToFollower) -> object:
         """Send a message to a follower, and return its response."""
         answer: bytes = await self.call_process(follower, "ask", encode_payload(message))
         return decode_payload(answer)
 
-    def start_actor(self, name: str, make: Callable[[_Surroundings], Any]) -> None:
+    def start_actor(self, name: str, make: Callable[[_LocalEnvironment], Any]) -> None:
         """Start an actor, unless one has the name."""
         if name not in self._services:
-            self._restarts.cancel(name)
-            self._factories[name], self._surroundings[name] = make, _Surroundings(self, name)
+            self._restart_scheduler.cancel(name)
+            self._factories[name], self._surroundings[name] = make, _LocalEnvironment(self, name)
             self._services[name] = make(self._surroundings[name])
 
     def start_routing(self) -> None:
@@ -166,33 +166,33 @@ class LocalSystem:
 
     async def stop_actor(self, name: str) -> None:
         """Stop an actor, without a restart."""
-        self._restarts.cancel(name)
+        self._restart_scheduler.cancel(name)
         if name in self._services:
-            await self._fence(name).stop()
+            await self._remove_and_fence(name).stop()
 
-    def leave(self, name: str, surroundings: _Surroundings) -> None:
+    def leave(self, name: str, surroundings: _LocalEnvironment) -> None:
         """Stop the actor that has these surroundings. A successor with the same name is left alone."""
         if self._surroundings.get(name) is surroundings:
-            self._spawn(self._fence(name).stop())
+            self._spawn(self._remove_and_fence(name).stop())
 
-    def crash(self, name: str, surroundings: _Surroundings, error: BaseException) -> None:
+    def crash(self, name: str, surroundings: _LocalEnvironment, error: BaseException) -> None:
         """Fence the actor that has these surroundings at once, as the end of its process would, and restart it."""
         if self._surroundings.get(name) is surroundings:
             traceback.print_exception(error)
             make = self._factories[name]
-            self._spawn(self._restart(name, self._fence(name), make))
+            self._spawn(self._restart(name, self._remove_and_fence(name), make))
 
-    def _fence(self, name: str) -> Any:
+    def _remove_and_fence(self, name: str) -> Any:
         service = self._services.pop(name)
         del self._factories[name], self._surroundings[name]
         if isinstance(service, Service | Registry):
             service.fence()
         return service
 
-    async def _restart(self, name: str, service: Any, make: Callable[[_Surroundings], Any]) -> None:
+    async def _restart(self, name: str, service: Any, make: Callable[[_LocalEnvironment], Any]) -> None:
         await service.stop()
         if not self._is_stopping:
-            self._restarts.schedule(name, lambda: self.start_actor(name, make))
+            self._restart_scheduler.schedule(name, lambda: self.start_actor(name, make))
 
     def _spawn(self, work: Any) -> None:
         task = self._loop.create_task(work)
@@ -225,34 +225,34 @@ class LocalSystem:
                 return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, self._loop))
         except TimeoutError:
             raise Unreachable(
-                actor_in_words(actor), f"no response to the {method!r} request within {seconds:g} s"
+                describe_actor(actor), f"no response to the {method!r} request within {seconds:g} s"
             ) from None
 
     async def _invoke(self, actor: str, method: str, arguments: Sequence[object]) -> Any:
         service = self._services.get(actor)
         if service is None:
-            raise Unreachable(actor_in_words(actor), NOT_RUNNING)
+            raise Unreachable(describe_actor(actor), NOT_RUNNING_REASON)
         try:
             return await getattr(service, method)(*arguments)
         except Error:
             raise
         except Exception as error:
             raise Unreachable(
-                actor_in_words(actor), f"the {method!r} request failed with {type(error).__name__}: {error}"
+                describe_actor(actor), f"the {method!r} request failed with {type(error).__name__}: {error}"
             ) from error
 
     async def stop(self) -> None:
         """Stop all actors, callers first and followers last. Then unlock the data directory."""
         self._is_stopping = True
-        self._restarts.cancel_all()
+        self._restart_scheduler.cancel_all()
         for name in [REGISTRY, *self.copies, *self.hosts, ROUTING, *self._services]:
             await self.stop_actor(name)
         await asyncio.gather(*self._stopping, return_exceptions=True)
         self._directory.unlock()
 
 
-class _Surroundings:
-    """Implements `Surroundings` and `RoutingSurroundings` for one run of an actor."""
+class _LocalEnvironment:
+    """Implements `Surroundings` and `RoutingEnvironment` for one run of an actor."""
 
     def __init__(self, system: LocalSystem, name: str) -> None:
         self._system, self._name = system, name
@@ -261,13 +261,13 @@ class _Surroundings:
     def host(self) -> str:
         return _LOOPBACK
 
-    async def keep_spare(self, marker: Path) -> None:
+    async def ensure_spare_worker(self, marker: Path) -> None:
         """Do nothing, because an actor needs no process of its own."""
 
-    def keep_log(self, folder: Path, actor: str) -> None:
+    def start_log_file(self, folder: Path, actor: str) -> None:
         """Do nothing, because the actors write to the program's own log."""
 
-    def gauge(self, name: str, value: float, **tags: str) -> None:
+    def set_gauge(self, name: str, value: float, **tags: str) -> None:
         """Do nothing, because no Ray exports metrics."""
 
     def leave(self) -> None:
@@ -289,7 +289,7 @@ class _Surroundings:
         return b""
 
 
-class _Cluster:
+class _LocalCluster:
     """Implements `Cluster` on one node, which never drains and has no gateway."""
 
     def __init__(self, system: LocalSystem, settings: Settings) -> None:
@@ -334,14 +334,18 @@ class _Cluster:
     async def copies(self) -> Sequence[str]:
         return self._system.copies
 
-    async def whereabouts(self, actor: str) -> Whereabouts:
-        return Whereabouts(LOCAL_NODE, pid=os.getpid()) if self._system.is_running(actor) else Whereabouts()
+    async def whereabouts(self, actor: str) -> ActorProcessState:
+        return (
+            ActorProcessState(LOCAL_NODE, pid=os.getpid())
+            if self._system.is_running(actor)
+            else ActorProcessState()
+        )
 
     async def publish(self, table: RoutingTable) -> None:
         await self.actor(Routing, ROUTING).publish(table)
 
     async def published(self) -> int:
-        return await self.actor(Routing, ROUTING, seconds=limits.REGISTRY_SECONDS).published()
+        return await self.actor(Routing, ROUTING, seconds=limits.LIVENESS_CHECK_SECONDS).published()
 
     async def replace_routing(self) -> None:
         await self.kill(ROUTING)
@@ -365,11 +369,13 @@ class _Cluster:
     async def move_gateway(self, name: str, node: str) -> None:
         """Do nothing, because there is no gateway."""
 
-    async def start_followers(self, sites: Sequence[Site]) -> None:
+    async def start_followers(self, sites: Sequence[FollowerSite]) -> None:
         """Do nothing, because no follower of a local system is ever stopped permanently."""
 
-    async def survey(self, sites: Sequence[Site], *, spare: bool, scope: SurveyScope = HELD_NODES) -> Survey:
-        return Survey(tuple(sites))
+    async def survey(
+        self, sites: Sequence[FollowerSite], *, spare: bool, scope: SurveyScope = HELD_NODES_SCOPE
+    ) -> DiskSurvey:
+        return DiskSurvey(tuple(sites))
 
     async def note_registry_members(self, members: Members) -> None:
         """Do nothing, because a starting registry asks the same five followers in any case."""

@@ -1,7 +1,8 @@
 """Child processes: how one starts, exchanges messages with its parent, and ends with it.
 
 The two processes share a socket pair. A message is MessagePack, preceded by its length.
-This module uses real processes and the real clock. The simulator can replace a `Pipe`, and keep the `Channel` over it.
+This module uses real processes and the real clock. The simulator can replace a `Pipe`, and keep the `MessageChannel`
+over it.
 """
 
 from __future__ import annotations
@@ -29,20 +30,20 @@ M = TypeVar("M")
 
 POLL_SECONDS: Final = 0.02
 """The longest time for which the parent blocks in one send or receive, before it checks its limits."""
-WATCH_THREAD: Final = "raylite"
+PARENT_WATCH_THREAD_NAME: Final = "raylite"
 """The name of the thread with which a child watches its parent."""
 _PARENT_CHECK_SECONDS: Final = 0.25
 """The interval at which a child checks that its parent is alive. A thread that holds the GIL can delay the check."""
-_ALARM_SECONDS: Final = 2.0
+_ALARM_GRACE_SECONDS: Final = 2.0
 """Time after a deadline at which the kernel ends a child, in case the parent is paused or gone."""
-_REAP_SECONDS: Final = 1.0
+_REAP_TIMEOUT_SECONDS: Final = 1.0
 """Maximum wait for a killed child. A process that is blocked on a disk cannot exit until the disk responds."""
 _RECEIVE_BYTES: Final = 64 << 10
 _LARGE_RECEIVE_BYTES: Final = 1 << 20
 """The maximum size of one read from the pipe, once the message is known to be large."""
-_HEADER: Final = struct.Struct("<Q")
+_LENGTH_PREFIX: Final = struct.Struct("<Q")
 
-_BOOTSTRAP: Final = """\
+_BOOTSTRAP_SCRIPT: Final = """\
 import sys
 _, module, setup, descriptor, parent_pid, directory, *sys.path = sys.argv
 if directory:
@@ -75,8 +76,8 @@ class Pipe(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Codec(Generic[M]):
-    """The encoder, decoder and size limit for one end of a `Channel`, which receives messages of type `M`.
+class MessageCodec(Generic[M]):
+    """The encoder, decoder and size limit for one end of a `MessageChannel`, which receives messages of type `M`.
 
     Attributes:
         max_bytes: The size of the largest message that this end accepts.
@@ -89,13 +90,13 @@ class Codec(Generic[M]):
     description: str = "a message"
 
 
-class Channel(Generic[M]):
+class MessageChannel(Generic[M]):
     """Sends messages over a pipe, and receives messages of type `M`. One thread at a time may use it.
 
     `check` is called whenever a message is incomplete, and raises to end the wait. The channel is unusable after that.
     """
 
-    def __init__(self, pipe: Pipe, codec: Codec[M]) -> None:
+    def __init__(self, pipe: Pipe, codec: MessageCodec[M]) -> None:
         self._pipe, self._codec = pipe, codec
         self._received = bytearray()
 
@@ -104,8 +105,8 @@ class Channel(Generic[M]):
         data = bytearray()
         for message in messages:
             start = len(data)
-            self._codec.encoder.encode_into(message, data, start + _HEADER.size)
-            _HEADER.pack_into(data, start, len(data) - start - _HEADER.size)
+            self._codec.encoder.encode_into(message, data, start + _LENGTH_PREFIX.size)
+            _LENGTH_PREFIX.pack_into(data, start, len(data) - start - _LENGTH_PREFIX.size)
         sent = self._pipe.send(data)
         while sent < len(data):
             if check is not None:
@@ -118,12 +119,12 @@ class Channel(Generic[M]):
         if not received:
             received += self._pipe.receive(wanted)
         while True:
-            if len(received) >= _HEADER.size:
-                (size,) = _HEADER.unpack_from(received)
+            if len(received) >= _LENGTH_PREFIX.size:
+                (size,) = _LENGTH_PREFIX.unpack_from(received)
                 if size > codec.max_bytes:
                     raise LimitExceeded(codec.description, size, codec.max_bytes, "bytes")
-                if len(received) >= (end := _HEADER.size + size):
-                    message = codec.decoder.decode(memoryview(received)[_HEADER.size : end])
+                if len(received) >= (end := _LENGTH_PREFIX.size + size):
+                    message = codec.decoder.decode(memoryview(received)[_LENGTH_PREFIX.size : end])
                     del received[:end]
                     return message
                 wanted = min(end - len(received), _LARGE_RECEIVE_BYTES)
@@ -152,9 +153,16 @@ class ChildProcess:
         runs_user_code: bool,
         environment: Mapping[str, str] | None = None,
     ) -> None:
-        self._leads_group, self._is_killed = runs_user_code, False
+        self._is_process_group_leader, self._is_killed = runs_user_code, False
         options, directory = ([], "") if runs_user_code else (["-S"], _PACKAGE_DIRECTORY)
-        command = [sys.executable, *options, "-c", _BOOTSTRAP, module, msgspec.json.encode(setup).decode()]
+        command = [
+            sys.executable,
+            *options,
+            "-c",
+            _BOOTSTRAP_SCRIPT,
+            module,
+            msgspec.json.encode(setup).decode(),
+        ]
         self._socket, theirs = socket.socketpair()
         with theirs:
             try:
@@ -209,7 +217,7 @@ class ChildProcess:
         """End and reap the child. Return its `Popen.returncode`. Safe to repeat."""
         if not self._is_killed:
             self._is_killed = True
-            if self._leads_group:
+            if self._is_process_group_leader:
                 # macOS reports a group of zombies as `PermissionError`.
                 with suppress(ProcessLookupError, PermissionError):
                     os.killpg(self.pid, signal.SIGKILL)
@@ -218,7 +226,7 @@ class ChildProcess:
             self._socket.close()
             # After a timeout, `subprocess` reaps the child when it starts another process.
             with suppress(subprocess.TimeoutExpired):
-                self._process.wait(_REAP_SECONDS)
+                self._process.wait(_REAP_TIMEOUT_SECONDS)
         return self._process.returncode
 
 
@@ -232,7 +240,9 @@ class Parent:
         os.register_at_fork(after_in_child=self._socket.close)
         signal.signal(signal.SIGALRM, signal.SIG_DFL)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGALRM])
-        threading.Thread(target=_exit_with_parent, args=(pid,), name=WATCH_THREAD, daemon=True).start()
+        threading.Thread(
+            target=_exit_with_parent, args=(pid,), name=PARENT_WATCH_THREAD_NAME, daemon=True
+        ).start()
 
     def send(self, data: bytes | bytearray | memoryview) -> int:
         """Send some of the data to the parent, and return the number of bytes sent."""
@@ -249,13 +259,13 @@ class Parent:
         return machine.here.wait_until_ready(self._socket.fileno(), seconds, writing=False)
 
 
-def set_alarm(seconds: float) -> None:
-    """Have the kernel end this child shortly after `seconds`, unless `clear_alarm` is called first."""
-    signal.setitimer(signal.ITIMER_REAL, max(0.0, seconds) + _ALARM_SECONDS)
+def set_kill_alarm(seconds: float) -> None:
+    """Have the kernel end this child shortly after `seconds`, unless `clear_kill_alarm` is called first."""
+    signal.setitimer(signal.ITIMER_REAL, max(0.0, seconds) + _ALARM_GRACE_SECONDS)
 
 
-def clear_alarm() -> None:
-    """Cancel the timer with which `set_alarm` would have the kernel end this child."""
+def clear_kill_alarm() -> None:
+    """Cancel the timer with which `set_kill_alarm` would have the kernel end this child."""
     signal.setitimer(signal.ITIMER_REAL, 0)
 
 

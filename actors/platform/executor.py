@@ -19,23 +19,25 @@ from typing import Any, Final, ParamSpec, TypeVar
 
 P = ParamSpec("P")
 T = TypeVar("T")
-_IDLE_SECONDS: Final = 5.0
+_IDLE_TIMEOUT_SECONDS: Final = 5.0
 """A thread without work for this long exits. Starting another takes about 0.1 ms."""
 
 
 class DaemonExecutor(Executor):
     """Runs calls on up to `max_workers` daemon threads, which start on demand and exit when idle."""
 
-    def __init__(self, max_workers: int, name: str, idle_seconds: float = _IDLE_SECONDS) -> None:
-        self._max_workers, self._name, self._idle_seconds = max_workers, name, idle_seconds
+    def __init__(self, max_workers: int, name: str, idle_seconds: float = _IDLE_TIMEOUT_SECONDS) -> None:
+        self._max_workers, self._name, self._idle_timeout_seconds = max_workers, name, idle_seconds
         self._is_shut_down = False
         self._reset()
 
     def _reset(self) -> None:
-        self._calls: queue.SimpleQueue[tuple[Future[Any], Callable[[], Any]] | None] = queue.SimpleQueue()
+        self._call_queue: queue.SimpleQueue[tuple[Future[Any], Callable[[], Any]] | None] = (
+            queue.SimpleQueue()
+        )
         self._lock = threading.Lock()
         self._workers: list[threading.Thread] = []
-        self._unfinished: set[Future[Any]] = set()
+        self._unfinished_futures: set[Future[Any]] = set()
         self._pid = os.getpid()
 
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
@@ -46,26 +48,26 @@ class DaemonExecutor(Executor):
         with self._lock:
             if self._is_shut_down:
                 raise RuntimeError("cannot schedule new futures after shutdown")
-            if len(self._workers) <= len(self._unfinished) and len(self._workers) < self._max_workers:
+            if len(self._workers) <= len(self._unfinished_futures) and len(self._workers) < self._max_workers:
                 worker = threading.Thread(
                     target=self._work, name=f"{self._name}_{len(self._workers)}", daemon=True
                 )
                 worker.start()
                 self._workers.append(worker)
-            self._unfinished.add(future)
-            self._calls.put((future, partial(fn, *args, **kwargs)))
+            self._unfinished_futures.add(future)
+            self._call_queue.put((future, partial(fn, *args, **kwargs)))
         return future
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         """End the threads once the scheduled calls have run. See `Executor.shutdown`."""
         with self._lock:
             self._is_shut_down = True
-            cancelled = list(self._unfinished) if cancel_futures else []
+            cancelled = list(self._unfinished_futures) if cancel_futures else []
             workers = list(self._workers)
         for future in cancelled:
             future.cancel()
         for _ in workers:
-            self._calls.put(None)
+            self._call_queue.put(None)
         if wait:
             for worker in workers:
                 worker.join()
@@ -79,22 +81,22 @@ class DaemonExecutor(Executor):
         """Wait for the next queued call and return it. Return None if this thread should exit."""
         while True:
             try:
-                return self._calls.get(timeout=self._idle_seconds)
+                return self._call_queue.get(timeout=self._idle_timeout_seconds)
             except queue.Empty:
                 with self._lock:
-                    if self._calls.empty():  # otherwise `submit` has just counted on this thread
+                    if self._call_queue.empty():  # otherwise `submit` has just counted on this thread
                         self._workers.remove(threading.current_thread())
                         return None
 
     def _run(self, future: Future[T], work: Callable[[], T]) -> None:
         try:
-            _complete(future, work)
+            _run_and_set_future(future, work)
         finally:
             with self._lock:
-                self._unfinished.discard(future)
+                self._unfinished_futures.discard(future)
 
 
-class Lane(Executor):
+class ExecutorLane(Executor):
     """Runs calls in order on a shared pool, at most `limit` at a time. It has no thread of its own.
 
     Each call joins the back of the pool's queue only when the lane is below its limit, so busy lanes take turns.
@@ -102,7 +104,7 @@ class Lane(Executor):
     """
 
     def __init__(self, pool: Executor, limit: int = 1) -> None:
-        self._pool, self._limit = pool, limit
+        self._pool, self._max_running = pool, limit
         self._lock = threading.Lock()
         self._waiting: deque[tuple[Future[Any], Callable[[], Any]]] = deque()
         self._running = 0
@@ -112,7 +114,7 @@ class Lane(Executor):
         future: Future[T] = Future()
         work = partial(fn, *args, **kwargs)
         with self._lock:
-            if self._running < self._limit:
+            if self._running < self._max_running:
                 self._pool.submit(self._run, future, work)
                 self._running += 1
             else:
@@ -121,7 +123,7 @@ class Lane(Executor):
 
     def _run(self, future: Future[T], work: Callable[[], T]) -> None:
         try:
-            _complete(future, work)
+            _run_and_set_future(future, work)
         finally:
             with self._lock:
                 if self._waiting:
@@ -130,7 +132,7 @@ class Lane(Executor):
                     self._running -= 1
 
 
-def _complete(future: Future[T], work: Callable[[], T]) -> None:
+def _run_and_set_future(future: Future[T], work: Callable[[], T]) -> None:
     """Run `work` unless the future was cancelled, and give the future its result or exception."""
     try:
         if future.set_running_or_notify_cancel():

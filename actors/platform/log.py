@@ -29,12 +29,12 @@ from raylite.policies.system import database_of
 FILE_NAME: Final = "raylite.jsonl"
 DONE: Final = "done"
 """The outcome of an administrative action that succeeded."""
-_NUMBERS: Final = re.compile(r"(?<![\w:.-])\d[\d.,]*")
-_ROOT: Final = logging.getLogger("raylite")
-_AUDIT: Final = logging.getLogger("raylite.audit")
-_EVENTS: Final = logging.getLogger("raylite.events")
-_ROOT.addHandler(logging.NullHandler())
-_listeners: Final[list[QueueListener]] = []
+_NUMBER_PATTERN: Final = re.compile(r"(?<![\w:.-])\d[\d.,]*")
+_ROOT_LOGGER: Final = logging.getLogger("raylite")
+_AUDIT_LOGGER: Final = logging.getLogger("raylite.audit")
+_EVENT_LOGGER: Final = logging.getLogger("raylite.events")
+_ROOT_LOGGER.addHandler(logging.NullHandler())
+_queue_listeners: Final[list[QueueListener]] = []
 """The listener whose thread writes this process's log. The list is empty until logging starts."""
 
 
@@ -73,13 +73,13 @@ class Event(msgspec.Struct, frozen=True, omit_defaults=True):
 
 def audit(record: AuditRecord) -> None:
     """Log an administrative action."""
-    _AUDIT.info(msgspec.json.encode(record).decode())
+    _AUDIT_LOGGER.info(msgspec.json.encode(record).decode())
 
 
 def write_event(event: Event) -> None:
     """Log an event. A change of state or a solved problem is information, and any other event is a warning."""
     level = logging.INFO if event.event in ("state", "solved") else logging.WARNING
-    _EVENTS.log(level, msgspec.json.encode(event).decode())
+    _EVENT_LOGGER.log(level, msgspec.json.encode(event).decode())
 
 
 def write_failure(actor: str, error: BaseException) -> None:
@@ -87,20 +87,22 @@ def write_failure(actor: str, error: BaseException) -> None:
     event = Event(
         "end", f"{type(error).__name__}: {error}", actor.partition(":")[0], database=database_of(actor)
     )
-    _EVENTS.warning(msgspec.json.encode(event).decode(), exc_info=None if isinstance(error, Error) else error)
+    _EVENT_LOGGER.warning(
+        msgspec.json.encode(event).decode(), exc_info=None if isinstance(error, Error) else error
+    )
 
 
 def changes(before: ActorStatus, now: ActorStatus) -> Iterator[Event]:
     """Yield the events that lead from one status of an actor to a later one."""
     if (before.state, before.epoch) != (now.state, now.epoch):
-        yield _event("state", now.state, now)
-    for problem in _difference(now.problems, before.problems):
-        yield _event("problem", problem, now)
-    for problem in _difference(before.problems, now.problems):
-        yield _event("solved", problem, now)
+        yield _make_event("state", now.state, now)
+    for problem in _problems_not_in(now.problems, before.problems):
+        yield _make_event("problem", problem, now)
+    for problem in _problems_not_in(before.problems, now.problems):
+        yield _make_event("solved", problem, now)
 
 
-def _difference(problems: tuple[str, ...], others: tuple[str, ...]) -> list[str]:
+def _problems_not_in(problems: tuple[str, ...], others: tuple[str, ...]) -> list[str]:
     """Return the problems that are not among `others`. Problems that differ only in their numbers count as equal."""
     known = {_without_numbers(one) for one in others}
     return [one for one in problems if _without_numbers(one) not in known]
@@ -108,10 +110,10 @@ def _difference(problems: tuple[str, ...], others: tuple[str, ...]) -> list[str]
 
 def _without_numbers(problem: str) -> str:
     """Return the problem without its numbers, except for those that are part of a name."""
-    return _NUMBERS.sub("", problem)
+    return _NUMBER_PATTERN.sub("", problem)
 
 
-def _event(event: str, text: str, status: ActorStatus) -> Event:
+def _make_event(event: str, text: str, status: ActorStatus) -> Event:
     database = database_of(status.actor) if status.role in ("primary", "replica") else ""
     return Event(event, text, status.role, status.region, database, status.epoch, status.bookmark)
 
@@ -124,22 +126,24 @@ def start(folder: Path, actor: str) -> None:
 
     Warnings and audit records also go to standard error, which Ray keeps as the actor's log. Later calls do nothing.
     """
-    if _listeners:
+    if _queue_listeners:
         return
-    _ROOT.setLevel(logging.INFO)
+    _ROOT_LOGGER.setLevel(logging.INFO)
     stderr = logging.StreamHandler()
-    stderr.addFilter(lambda line: line.levelno >= logging.WARNING or line.name == _AUDIT.name)
+    stderr.addFilter(lambda line: line.levelno >= logging.WARNING or line.name == _AUDIT_LOGGER.name)
     waiting: SimpleQueue[object] = SimpleQueue()
     queued = QueueHandler(waiting)
     queued.setFormatter(_JsonFormatter(actor))
-    _ROOT.addHandler(queued)
-    _listeners.append(QueueListener(waiting, _SharedFileHandler(folder / FILE_NAME, delay=True), stderr))
-    _listeners[0].start()
+    _ROOT_LOGGER.addHandler(queued)
+    _queue_listeners.append(
+        QueueListener(waiting, _SharedFileHandler(folder / FILE_NAME, delay=True), stderr)
+    )
+    _queue_listeners[0].start()
 
 
 def close(seconds: float) -> None:
     """Wait up to `seconds` for the last lines to be written. Call this before the process exits."""
-    for one in _listeners:
+    for one in _queue_listeners:
         ending = threading.Thread(target=one.stop, daemon=True)
         ending.start()
         ending.join(seconds)

@@ -29,7 +29,7 @@ from raylite.actors.platform import kernel
 _kernel: Final = kernel.load()
 _kernel.prepare_process()
 _BOOT_CLOCK: Final = _kernel.BOOT_CLOCK
-_SOCKET_PATH_BYTES: Final = 103
+_MAX_SOCKET_PATH_BYTES: Final = 103
 """The longest path of a Unix socket on macOS. Linux allows four more bytes."""
 
 
@@ -209,7 +209,7 @@ def wall_us() -> int:
     return here.wall_us()
 
 
-def wall() -> float:
+def wall_seconds() -> float:
     """Return the wall clock in seconds since 1970."""
     return here.wall_us() / 1e6
 
@@ -225,7 +225,7 @@ def socket_temp_directory(path_bytes: int) -> str:
     The default directory of macOS is too long for the sockets of a Ray node.
     """
     default = tempfile.gettempdir()
-    return default if len(os.fsencode(default)) + 1 + path_bytes <= _SOCKET_PATH_BYTES else "/tmp"
+    return default if len(os.fsencode(default)) + 1 + path_bytes <= _MAX_SOCKET_PATH_BYTES else "/tmp"
 
 
 def describe_cause(error: BaseException, known_path: str = "") -> str:

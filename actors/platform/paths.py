@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 
-def node_directory(data_dir: str, virtual: Sequence[str] = ()) -> Path:
+def node_data_directory(data_dir: str, virtual: Sequence[str] = ()) -> Path:
     """Return this node's data directory: `RAYLITE_DATA` if it is set, otherwise `data_dir`.
 
     A system with virtual regions has one node and one directory, so it ignores the variable.
@@ -18,4 +18,4 @@ def node_directory(data_dir: str, virtual: Sequence[str] = ()) -> Path:
 
 def data_directory(data_dir: str | os.PathLike[str] | None) -> Path:
     """Return the absolute path of the data directory: `data_dir`, else `RAYLITE_DATA`, else `~/.raylite`."""
-    return Path(data_dir or node_directory("~/.raylite")).expanduser().resolve()
+    return Path(data_dir or node_data_directory("~/.raylite")).expanduser().resolve()

@@ -11,22 +11,22 @@ from typing import Final, NamedTuple
 
 from raylite.actors.platform import machine
 
-PROGRESS_SECONDS: Final = 1.5
+STALL_SECONDS: Final = 1.5
 """Time for which an event loop must stand still to count as hung."""
 _TICK_SECONDS: Final = 0.5
-_SAMPLES: Final = 15
+_SAMPLE_COUNT: Final = 15
 _THREAD_NAME: Final = "loop"
 
 
 class Progress(NamedTuple):
-    """Whether an event loop has stood still for `PROGRESS_SECONDS`, and the CPU time that it has used in all."""
+    """Whether an event loop has stood still for `STALL_SECONDS`, and the CPU time that it has used in all."""
 
     is_stalled: bool
     cpu_seconds: float = 0.0
 
 
 def make_loop_observable() -> None:
-    """Make the running event loop visible to `observe`, for as long as the loop lives."""
+    """Make the running event loop visible to `observe_event_loop`, for as long as the loop lives."""
     loop = asyncio.get_running_loop()
     machine.here.name_thread(_THREAD_NAME)
 
@@ -36,13 +36,13 @@ def make_loop_observable() -> None:
     tick()
 
 
-async def observe(pid: int) -> Progress:
-    """Return whether a process's event loop is stalled, after watching it for up to `PROGRESS_SECONDS`."""
+async def observe_event_loop(pid: int) -> Progress:
+    """Return whether a process's event loop is stalled, after watching it for up to `STALL_SECONDS`."""
     first, cpu_seconds = machine.here.thread_usage(pid, _THREAD_NAME)
     if first is None:
         return Progress(False, cpu_seconds)
-    for _ in range(_SAMPLES):  # counted, so that a pause of the whole machine is no evidence
-        await asyncio.sleep(PROGRESS_SECONDS / _SAMPLES)
+    for _ in range(_SAMPLE_COUNT):  # counted, so that a pause of the whole machine is no evidence
+        await asyncio.sleep(STALL_SECONDS / _SAMPLE_COUNT)
         if machine.here.thread_usage(pid, _THREAD_NAME)[0] != first:
             return Progress(False, cpu_seconds)
     return Progress(True, cpu_seconds)

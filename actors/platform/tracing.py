@@ -18,8 +18,8 @@ if TYPE_CHECKING:
     from opentelemetry.trace import Span, Tracer
 
 SDK_MODULE: Final = "opentelemetry.sdk.trace"
-_PARENT: Final = "traceparent"
-_SQL_CHARACTERS: Final = 200
+_TRACEPARENT_HEADER: Final = "traceparent"
+_MAX_SQL_CHARACTERS: Final = 200
 
 
 def start_client_span(query: Query, database: str) -> tuple[Query, Span]:
@@ -34,12 +34,12 @@ def start_client_span(query: Query, database: str) -> tuple[Query, Span]:
         attributes={
             "db.system.name": "sqlite",
             "db.namespace": database,
-            "db.query.text": sql[:_SQL_CHARACTERS],
+            "db.query.text": sql[:_MAX_SQL_CHARACTERS],
         },
     )
     carrier: dict[str, str] = {}
     inject(carrier, trace.set_span_in_context(span))
-    return msgspec.structs.replace(query, trace=carrier.get(_PARENT, "")), span
+    return msgspec.structs.replace(query, trace=carrier.get(_TRACEPARENT_HEADER, "")), span
 
 
 def end_client_span(span: Span, reply: asyncio.Future[Any]) -> None:
@@ -67,11 +67,11 @@ def record_server_spans(query: Query, actor: str, arrived: float, finished: floa
 
     now = boottime()
     at = dict(
-        _nanoseconds(
+        _to_unix_nanoseconds(
             arrived=arrived, started=max(arrived, finished - sql_ms / 1000), finished=finished, now=now
         )
     )
-    parent = extract({_PARENT: query.trace})
+    parent = extract({_TRACEPARENT_HEADER: query.trace})
     own = _tracer().start_span(actor, parent, trace.SpanKind.SERVER, start_time=at["arrived"])
     inside = trace.set_span_in_context(own)
     _tracer().start_span("SQLite", inside, start_time=at["started"]).end(at["finished"])
@@ -80,7 +80,7 @@ def record_server_spans(query: Query, actor: str, arrived: float, finished: floa
     own.end(at["now"])
 
 
-def _nanoseconds(**moments: float) -> Iterator[tuple[str, int]]:
+def _to_unix_nanoseconds(**moments: float) -> Iterator[tuple[str, int]]:
     """Convert times on the clock of `boottime` to nanoseconds since 1970, which spans use."""
     wall_ns, now = 1000 * wall_us(), boottime()
     for name, moment in moments.items():

@@ -19,7 +19,7 @@ _DIGEST_BYTES: Final = 16
 
 
 @contextlib.contextmanager
-def translated(path: Path) -> Generator[None]:
+def translate_file_errors(path: Path) -> Generator[None]:
     """Convert an OSError on a temporary file into `StorageFull` or `Unreachable`."""
     try:
         yield
@@ -30,7 +30,7 @@ def translated(path: Path) -> Generator[None]:
         raise Unreachable(str(path), f"temporary storage for an import or export failed: {cause}") from error
 
 
-def digest_of(path: Path, check: Callable[[], None]) -> str:
+def compute_file_digest(path: Path, check: Callable[[], None]) -> str:
     """Return a file's 16-byte BLAKE2b digest in hexadecimal. `check` is called between blocks and may raise.
 
     This blocks while it reads the file.

@@ -92,7 +92,7 @@ class RayBackend(Backend, Protocol):
         """Start a system. If several processes of one Ray cluster try, the first starts it and the others join it."""
 
     @property
-    def runs_node(self) -> bool:
+    def has_embedded_node(self) -> bool:
         """Whether `connect` started a Ray node, which must be stopped before this process exits."""
 
     def previous_address(self) -> str:
@@ -142,7 +142,7 @@ class QueryOutcome(Protocol):
         """The id of the cursor that holds the later rows, or ""."""
 
 
-class ReadTally(Protocol):
+class InProcessReadCounter(Protocol):
     """Counts a client's in-process reads of one replica."""
 
     def take(self) -> ReadCounts:
@@ -157,7 +157,7 @@ class ReplicaReader(Protocol):
         """Whether the file is open, and its replica was running a moment ago."""
 
     @property
-    def counter(self) -> ReadTally:
+    def counter(self) -> InProcessReadCounter:
         """The reads that have yet to be reported to the replica."""
 
     def read(self, query: Query, seen: Bookmark | None, /) -> tuple[QueryOutcome, Bookmark] | None:

@@ -10,14 +10,14 @@ import msgspec
 
 from raylite.actors.ports.peers import Peers
 from raylite.policies.catalogue import DatabaseEntry, RoutingTable
-from raylite.policies.placement.storage_nodes import HELD_NODES, SurveyScope
+from raylite.policies.placement.storage_nodes import HELD_NODES_SCOPE, SurveyScope
 from raylite.policies.quorum import Members
-from raylite.policies.system import Node, PrimaryConfig, Site
+from raylite.policies.system import FollowerSite, Node, PrimaryConfig
 
 T = TypeVar("T")
 
 
-class Whereabouts(msgspec.Struct, frozen=True):
+class ActorProcessState(msgspec.Struct, frozen=True):
     """An actor's state in Ray. Every field has its default if no actor has the name.
 
     Attributes:
@@ -31,7 +31,7 @@ class Whereabouts(msgspec.Struct, frozen=True):
     pid: int = 0
 
 
-class Survey(msgspec.Struct, frozen=True):
+class DiskSurvey(msgspec.Struct, frozen=True):
     """The result of scanning the nodes' disks for followers.
 
     Attributes:
@@ -40,7 +40,7 @@ class Survey(msgspec.Struct, frozen=True):
         silent: The ids of the nodes that did not respond in time.
     """
 
-    sites: tuple[Site, ...]
+    sites: tuple[FollowerSite, ...]
     problems: tuple[str, ...] = ()
     silent: tuple[str, ...] = ()
 
@@ -82,7 +82,7 @@ class Cluster(Protocol):
     async def copies(self) -> Sequence[str]:
         """Return the names of all dedicated primaries and replicas, including those that await a restart."""
 
-    async def whereabouts(self, actor: str) -> Whereabouts:
+    async def whereabouts(self, actor: str) -> ActorProcessState:
         """Return the named actor's state in Ray."""
 
     async def publish(self, table: RoutingTable) -> None:
@@ -97,10 +97,12 @@ class Cluster(Protocol):
     async def nodes(self) -> list[Node]:
         """Return the live nodes."""
 
-    async def start_followers(self, sites: Sequence[Site]) -> None:
+    async def start_followers(self, sites: Sequence[FollowerSite]) -> None:
         """Start those of these followers whose actors were killed permanently. Their nodes must be alive."""
 
-    async def survey(self, sites: Sequence[Site], *, spare: bool, scope: SurveyScope = HELD_NODES) -> Survey:
+    async def survey(
+        self, sites: Sequence[FollowerSite], *, spare: bool, scope: SurveyScope = HELD_NODES_SCOPE
+    ) -> DiskSurvey:
         """Scan disks, start the followers that are not where `sites` says, and take the nodes that raylite needs.
 
         With `spare`, also start new followers until five are present.
@@ -122,7 +124,7 @@ class Cluster(Protocol):
         """Stop a gateway once it has responded to its requests. If it needs a successor, start that on `node`."""
 
 
-class Surroundings(Protocol):
+class ActorEnvironment(Protocol):
     """What a primary, replica, follower or host needs of its cluster and its process."""
 
     @property
@@ -132,13 +134,13 @@ class Surroundings(Protocol):
     def host(self) -> str:
         """Return the address at which other nodes reach this node."""
 
-    async def keep_spare(self, marker: Path, /) -> None:
+    async def ensure_spare_worker(self, marker: Path, /) -> None:
         """Keep a process ready on this node for the next actor. The node's actors share the file `marker`."""
 
-    def gauge(self, name: str, value: float, **tags: str) -> None:
+    def set_gauge(self, name: str, value: float, **tags: str) -> None:
         """Set a metric. A metric always has the same tag names."""
 
-    def keep_log(self, folder: Path, actor: str) -> None:
+    def start_log_file(self, folder: Path, actor: str) -> None:
         """Write the actor's log to a file in `folder`, if the actor has a process of its own."""
 
     def leave(self) -> None:
@@ -154,7 +156,7 @@ class Surroundings(Protocol):
         """
 
 
-class RoutingSurroundings(Protocol):
+class RoutingEnvironment(Protocol):
     """What the routing actor needs of its cluster."""
 
     @property

@@ -5,24 +5,24 @@ from __future__ import annotations
 from typing import Final
 
 from raylite.actors.ports.actors import RegistryMethods
-from raylite.actors.ports.rpc import Call, remote
+from raylite.actors.ports.rpc import ActorCall, remote
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, DatabasePage
 from raylite.policies.system import REGISTRY
 
-PAGE_ENTRIES: Final = 500
+ENTRIES_PER_PAGE: Final = 500
 """Number of databases that one call fetches, so that a long list does not stall the registry."""
 
 
 async def list_databases(
-    call: Call, pattern: str = "", *, awake: bool = False, seconds: float = limits.CALL_SECONDS
+    call: ActorCall, pattern: str = "", *, awake: bool = False, seconds: float = limits.CALL_SECONDS
 ) -> list[DatabaseEntry]:
     """Return all databases that match. See `fetch_page`."""
     return [*(await fetch_page(call, pattern, awake=awake, seconds=seconds)).entries]
 
 
 async def fetch_page(
-    call: Call,
+    call: ActorCall,
     pattern: str = "",
     *,
     after: str = "",
@@ -39,7 +39,7 @@ async def fetch_page(
     registry = remote(RegistryMethods, call, REGISTRY, seconds)
     entries: list[DatabaseEntry] = []
     while True:
-        count = PAGE_ENTRIES if limit is None else min(PAGE_ENTRIES, limit - len(entries))
+        count = ENTRIES_PER_PAGE if limit is None else min(ENTRIES_PER_PAGE, limit - len(entries))
         page = await registry.page(pattern, after, count, offset, awake)
         entries += page.entries
         if len(page.entries) < count or len(entries) == limit:

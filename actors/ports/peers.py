@@ -10,19 +10,19 @@ from typing import Any, Final, TypeVar
 
 from raylite.actors.platform.machine import boottime
 from raylite.actors.ports.actors import Registrar, RegistryMethods, RoutingMethods, ServiceMethods
-from raylite.actors.ports.rpc import Call, actor_in_words, is_not_running, remote, through_host
+from raylite.actors.ports.rpc import ActorCall, describe_actor, is_not_running, remote, through_host
 from raylite.actors.stream.handshake import Endpoint
 from raylite.policies import limits
 from raylite.policies.errors import Error, Unreachable
-from raylite.policies.hosting import is_copy
+from raylite.policies.hosting import is_primary_or_replica
 from raylite.policies.lru import SqlCache
 from raylite.policies.system import REGISTRY, ROUTING
 
 T = TypeVar("T")
 
-_REMEMBERED_GUESTS: Final = 10_000
+_MAX_CACHED_HOSTS: Final = 10_000
 """The number of primaries and replicas whose hosts a process caches."""
-_BATCH_SECONDS: Final = 0.1
+_LOOKUP_BATCH_SECONDS: Final = 0.1
 """Pause after a batch of lookups, during which the next batch gathers."""
 
 
@@ -34,13 +34,15 @@ class Peers:
         is_lookup_slow: Returns whether the cluster would be slow to find this actor, but not the routing actor.
     """
 
-    def __init__(self, call_process: Call, is_lookup_slow: Callable[[str], bool] = lambda _: False) -> None:
+    def __init__(
+        self, call_process: ActorCall, is_lookup_slow: Callable[[str], bool] = lambda _: False
+    ) -> None:
         self.call_process, self._is_lookup_slow = call_process, is_lookup_slow
-        self._hosts: SqlCache[str] = SqlCache(_REMEMBERED_GUESTS)
+        self._hosts: SqlCache[str] = SqlCache(_MAX_CACHED_HOSTS)
         self._pending: dict[str, None] = {}
-        self._batch: asyncio.Task[None] | None = None
+        self._lookup_batch: asyncio.Task[None] | None = None
         self._sending = asyncio.Lock()
-        self._sent_at = -_BATCH_SECONDS
+        self._last_lookup_at = -_LOOKUP_BATCH_SECONDS
 
     async def call(
         self, actor: str, method: str, /, *arguments: object, seconds: float = limits.CALL_SECONDS
@@ -50,10 +52,10 @@ class Peers:
         try:
             return await through_host(self.call_process, cached)(actor, method, *arguments, seconds=seconds)
         except Unreachable as error:
-            if not (is_copy(actor) and is_not_running(error)):
+            if not (is_primary_or_replica(actor) and is_not_running(error)):
                 raise
             try:
-                host = await self.registry(min(seconds, limits.REGISTRY_SECONDS)).locate(actor)
+                host = await self.registry(min(seconds, limits.LIVENESS_CHECK_SECONDS)).locate(actor)
             except Unreachable:
                 raise error from None
             if host == cached:
@@ -82,20 +84,20 @@ class Peers:
         """
         if refresh or actor not in self._hosts:
             self._pending[actor] = None
-            if self._batch is None:
-                self._batch = asyncio.create_task(self._look_up_pending())
-            await asyncio.shield(self._batch)
+            if self._lookup_batch is None:
+                self._lookup_batch = asyncio.create_task(self._look_up_pending())
+            await asyncio.shield(self._lookup_batch)
         return self.host_of(actor) or actor
 
     async def _look_up_pending(self) -> None:
         async with self._sending:
-            await asyncio.sleep(self._sent_at + _BATCH_SECONDS - boottime())
-            actors, self._pending, self._batch = tuple(self._pending), {}, None
+            await asyncio.sleep(self._last_lookup_at + _LOOKUP_BATCH_SECONDS - boottime())
+            actors, self._pending, self._lookup_batch = tuple(self._pending), {}, None
             with contextlib.suppress(Error):  # the last known locations stay
-                hosts = await self.registry(limits.REGISTRY_SECONDS).locate_all(actors)
+                hosts = await self.registry(limits.LIVENESS_CHECK_SECONDS).locate_all(actors)
                 for actor, host in zip(actors, hosts, strict=True):
                     self.remember_host(actor, host)
-            self._sent_at = boottime()
+            self._last_lookup_at = boottime()
 
     # Endpoints
 
@@ -105,14 +107,14 @@ class Peers:
         A call that is sent before Ray has noticed the death of an actor's process fails only a second or two later,
         when the next process may be listening already. This method therefore sends further calls meanwhile.
         """
-        return await first_answer(partial(self._endpoint, actor), actor)
+        return await first_successful_attempt(partial(self._look_up_endpoint, actor), actor)
 
-    async def _endpoint(self, actor: str) -> Endpoint:
+    async def _look_up_endpoint(self, actor: str) -> Endpoint:
         if self._is_lookup_slow(actor):  # the routing actor has called every primary, replica and host
             return await remote(RoutingMethods, self.call, ROUTING, limits.CONNECT_SECONDS).endpoint_of(actor)
-        return await self.ask_endpoint(actor)
+        return await self.request_endpoint(actor)
 
-    async def ask_endpoint(self, actor: str) -> Endpoint:
+    async def request_endpoint(self, actor: str) -> Endpoint:
         """Ask an actor once where it listens. Raises `Unreachable`."""
         return await remote(ServiceMethods, self.call, actor, limits.CONNECT_SECONDS).endpoint()
 
@@ -145,7 +147,7 @@ class Peers:
             await self.call(REGISTRY, "report_lost", replica)
 
 
-async def first_answer(attempt: Callable[[], Coroutine[object, object, T]], actor: str) -> T:
+async def first_successful_attempt(attempt: Callable[[], Coroutine[object, object, T]], actor: str) -> T:
     """Start another attempt every `LOOKUP_RETRY_SECONDS`, and return the result of the first one that succeeds.
 
     If all attempts that were started have failed, raise the last one's error. Raise `Unreachable` at the deadline.
@@ -163,7 +165,7 @@ async def first_answer(attempt: Callable[[], Coroutine[object, object, T]], acto
                     return (succeeded or list(done))[0].result()
     except TimeoutError as error:
         reason = f"the actor did not report its network address within {limits.CONNECT_SECONDS:g} s"
-        raise Unreachable(actor_in_words(actor), reason) from error
+        raise Unreachable(describe_actor(actor), reason) from error
     finally:
         for one in running:
             one.cancel()

@@ -14,11 +14,11 @@ from raylite.policies.system import REGISTRY, ROUTING
 
 T = TypeVar("T")
 
-NOT_RUNNING: Final = "the actor is not running"
+NOT_RUNNING_REASON: Final = "the actor is not running"
 """The reason of the `Unreachable` error for a name that no actor has. Such a call was never sent."""
 
 
-class Call(Protocol):
+class ActorCall(Protocol):
     """Calls a method of a named actor. Raises the method's `Error`, or `Unreachable`.
 
     The method may have run when the call raises `Unreachable`.
@@ -30,23 +30,23 @@ class Call(Protocol):
         """Return the method's result within `seconds`."""
 
 
-def remote(kind: Callable[..., T], call: Call, actor: str, seconds: float = limits.CALL_SECONDS) -> T:
+def remote(kind: Callable[..., T], call: ActorCall, actor: str, seconds: float = limits.CALL_SECONDS) -> T:
     """Return a proxy for an actor of the class or interface `kind`, so that a type checker sees each call.
 
     Only coroutine methods can be called, and only with positional arguments.
     """
-    return cast("T", _Proxy(call, actor, seconds))
+    return cast("T", _ActorProxy(call, actor, seconds))
 
 
-class _Proxy:
-    def __init__(self, call: Call, actor: str, seconds: float) -> None:
+class _ActorProxy:
+    def __init__(self, call: ActorCall, actor: str, seconds: float) -> None:
         self._call, self._actor, self._seconds = call, actor, seconds
 
     def __getattr__(self, method: str) -> Callable[..., Awaitable[Any]]:
         return partial(self._call, self._actor, method, seconds=self._seconds)
 
 
-def through_host(call: Call, host: str) -> Call:
+def through_host(call: ActorCall, host: str) -> ActorCall:
     """Return a function that calls the guests of one host. Without a host, return `call`."""
 
     async def call_guest(
@@ -59,7 +59,7 @@ def through_host(call: Call, host: str) -> Call:
                 raise
             raise Unreachable(actor, error.reason) from error
         if isinstance(result, GuestMissing):
-            raise Unreachable(actor, NOT_RUNNING)
+            raise Unreachable(actor, NOT_RUNNING_REASON)
         return result
 
     return call_guest if host else call
@@ -67,11 +67,11 @@ def through_host(call: Call, host: str) -> Call:
 
 def is_not_running(error: Unreachable) -> bool:
     """Return whether a call failed because no actor has the name."""
-    return error.reason == NOT_RUNNING
+    return error.reason == NOT_RUNNING_REASON
 
 
 @contextlib.contextmanager
-def changing(name: str) -> Generator[None]:
+def outcome_unknown_if_unreachable(name: str) -> Generator[None]:
     """Wrap a call that changes the named database. It may have run, so turn `Unreachable` into `OutcomeUnknown`."""
     try:
         yield
@@ -81,6 +81,6 @@ def changing(name: str) -> Generator[None]:
         ) from error
 
 
-def actor_in_words(actor: str) -> str:
+def describe_actor(actor: str) -> str:
     """Return how an error message names an actor. Names such as `primary:shop` are unchanged."""
     return {REGISTRY: "the registry", ROUTING: "the routing actor"}.get(actor, actor)

@@ -16,21 +16,21 @@ from raylite.actors.cold.access import ArchiveAccess, ArchiveWorker, describe_pr
 from raylite.actors.cold.archive import Archive, ArchiveState
 from raylite.actors.cold.names import SnapshotName, is_manifest
 from raylite.actors.cold.restore import restore
-from raylite.actors.cold.retention import Retention
-from raylite.actors.cold.schedule import start_delay
+from raylite.actors.cold.retention import RetentionPass
+from raylite.actors.cold.schedule import overdue_start_delay
 from raylite.actors.cold.snapshot import FilePages, SnapshotUpload
 from raylite.actors.cold.uploader import Uploader
 from raylite.actors.platform import machine, threads
-from raylite.actors.platform.machine import boottime, wall
-from raylite.actors.storage.directory import scratch_folder
-from raylite.actors.storage.files import RealFiles, translate_disk_full
+from raylite.actors.platform.machine import boottime, wall_seconds
+from raylite.actors.storage.directory import new_scratch_folder_path
+from raylite.actors.storage.files import RealFileSystem, translate_disk_full
 from raylite.policies import limits
 from raylite.policies.backoff import Backoff
 from raylite.policies.errors import Corrupt, Error, StorageFull
 
-_RETENTION_FILE: Final = "swept"
+_LAST_RETENTION_FILE: Final = "swept"
 """The file in the primary's directory that holds the Unix time of the last retention pass."""
-_OVERDUE_PASSES: Final = 24
+_MISSED_RETENTION_PASSES: Final = 24
 """The number of missed retention passes after which a primary runs one at its start.
 
 Fewer missed passes can wait, because history expires a day at a time.
@@ -50,21 +50,21 @@ class ArchiveMaintenance:
         self, access: ArchiveAccess, uploader: Uploader, directory: Path, retention_seconds: float
     ) -> None:
         self.problem = ""
-        self._access, self._uploader, self._directory = access, uploader, directory
+        self._archive_access, self._uploader, self._directory = access, uploader, directory
         self._retention_seconds = retention_seconds
-        self._worker = ArchiveWorker(access, pools.maintenance())
+        self._worker = ArchiveWorker(access, pools.create_maintenance_lane())
         self._changed = asyncio.Event()
-        self._retention_at = boottime() + limits.COLD_RETENTION_CHECK_SECONDS * (
+        self._next_retention_at = boottime() + limits.COLD_RETENTION_CHECK_SECONDS * (
             0.5 + 0.5 * machine.here.random()
         )
-        self._check_at, self._checked_at = math.inf, -math.inf
-        self._last_retention = _read_time(directory / _RETENTION_FILE)
+        self._next_check_at, self._last_check_at = math.inf, -math.inf
+        self._last_retention_at = _read_retention_time(directory / _LAST_RETENTION_FILE)
         self._is_retention_saved = True
         self._corrupt_objects: tuple[str, ...] = ()
-        self._missing_history = ""
-        self._unreadable: Error | None = None
-        self._restore_at = 0.0
-        self._verified: SnapshotName | None = None
+        self._missing_history_problem = ""
+        self._restore_error: Error | None = None
+        self._retry_restore_at = 0.0
+        self._verified_snapshot: SnapshotName | None = None
         self._schedule_overdue_retention()
 
     def inspected(self, held: ArchiveState | None) -> None:
@@ -73,37 +73,39 @@ class ArchiveMaintenance:
         Reusing the uploader's inspection saves a separate check each time the primary starts.
         """
         if held is not None and (held.problems or held.needs_snapshot()):
-            self._schedule_check(max(boottime(), self._checked_at + limits.COLD_SNAPSHOT_CHECK_SECONDS))
+            self._schedule_check(max(boottime(), self._last_check_at + limits.COLD_SNAPSHOT_CHECK_SECONDS))
         if (
-            self._last_retention is None
+            self._last_retention_at is None
         ):  # a new directory: assume no retention pass since the newest snapshot
             first_us = held.chain.ranges[0].segment.last_us if held and held.chain.ranges else None
-            self._last_retention = wall() if first_us is None else min(wall(), first_us / 1e6)
+            self._last_retention_at = (
+                wall_seconds() if first_us is None else min(wall_seconds(), first_us / 1e6)
+            )
             self._is_retention_saved = False
             self._schedule_overdue_retention()
             self._changed.set()
 
-    def segment_added(self) -> None:
+    def on_segment_added(self) -> None:
         """Schedule a check of the archive, because it has grown since it was last inspected."""
         self._schedule_check(boottime() + limits.COLD_SNAPSHOT_CHECK_SECONDS)
 
-    def repaired(self) -> None:
+    def on_archive_repaired(self) -> None:
         """Record that a snapshot of the live database has replaced an unreadable history."""
-        self._unreadable = None
+        self._restore_error = None
 
     async def run(self, on_retention: Callable[[], None]) -> None:
         """Run archive checks, snapshots and retention passes as they become due, until cancelled."""
         backoff, failures = Backoff(limits.COLD_RETRY_SECONDS, limits.COLD_LONGEST_RETRY_SECONDS), 0
         while True:
-            await self._until_due()
-            self._check_at, self._checked_at = math.inf, boottime()
-            runs_retention, lost_before, self._missing_history = (
-                boottime() >= self._retention_at,
-                self._missing_history,
+            await self._wait_until_work_is_due()
+            self._next_check_at, self._last_check_at = math.inf, boottime()
+            runs_retention, lost_before, self._missing_history_problem = (
+                boottime() >= self._next_retention_at,
+                self._missing_history_problem,
                 "",
             )
             try:
-                is_own = await self._maintain(runs_retention=runs_retention)
+                is_own = await self._check_and_maintain(runs_retention=runs_retention)
             except Error as error:
                 self.problem = describe_problem(error)
                 await asyncio.sleep(backoff.delay(failures, machine.here.random()))
@@ -112,56 +114,70 @@ class ArchiveMaintenance:
                 continue
             failures = 0
             if runs_retention:
-                self._retention_at = boottime() + limits.COLD_RETENTION_CHECK_SECONDS * (
+                self._next_retention_at = boottime() + limits.COLD_RETENTION_CHECK_SECONDS * (
                     0.9 + 0.2 * machine.here.random()
                 )
                 on_retention()
-            if self._missing_history or not is_own:
-                self.segment_added()
+            if self._missing_history_problem or not is_own:
+                self.on_segment_added()
             if (
-                self._missing_history and self._missing_history == lost_before
+                self._missing_history_problem and self._missing_history_problem == lost_before
             ):  # at first the uploader may be about to repair it
                 self._uploader.gap.set()
 
     def _schedule_check(self, at: float) -> None:
-        if at < self._check_at:
-            self._check_at = at
+        if at < self._next_check_at:
+            self._next_check_at = at
             self._changed.set()
 
     def _schedule_overdue_retention(self) -> None:
-        period = _OVERDUE_PASSES * limits.COLD_RETENTION_CHECK_SECONDS
-        overdue = -1.0 if self._last_retention is None else abs(wall() - self._last_retention) - period
+        period = _MISSED_RETENTION_PASSES * limits.COLD_RETENTION_CHECK_SECONDS
+        overdue = (
+            -1.0
+            if self._last_retention_at is None
+            else abs(wall_seconds() - self._last_retention_at) - period
+        )
         if overdue >= 0:
-            self._retention_at = min(self._retention_at, boottime() + start_delay(overdue, period))
+            self._next_retention_at = min(
+                self._next_retention_at, boottime() + overdue_start_delay(overdue, period)
+            )
 
-    async def _until_due(self) -> None:
+    async def _wait_until_work_is_due(self) -> None:
         while True:
             self._changed.clear()
             if not self._is_retention_saved:
                 self._is_retention_saved = True
-                await threads.run(_write_time, self._directory / _RETENTION_FILE, self._last_retention)
-            seconds = min(self._check_at, self._retention_at) - boottime()
+                await threads.run(
+                    _write_retention_time, self._directory / _LAST_RETENTION_FILE, self._last_retention_at
+                )
+            seconds = min(self._next_check_at, self._next_retention_at) - boottime()
             if seconds <= 0:
                 return
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(max(seconds, 1e-6)):
                     await self._changed.wait()
 
-    async def _maintain(self, *, runs_retention: bool) -> bool:
+    async def _check_and_maintain(self, *, runs_retention: bool) -> bool:
         """Inspect the archive, then take a snapshot and delete expired history if those are due.
 
         Return False, and change nothing, if the archive's newest entry is not in this primary's log.
         """
-        archive = self._access.archive(marker_age_seconds=0.0)  # never delete from another system's store
+        archive = self._archive_access.archive(
+            marker_age_seconds=0.0
+        )  # never delete from another system's store
         held = await self._worker.run_in_thread(archive.inspect)
-        if not await self._uploader.may_change(held):
+        if not await self._uploader.may_change_archive(held):
             self.problem = ""  # the uploader reports it
             return False
         problem = await self._worker.run_in_thread(partial(self._snapshot_if_due, archive, held))
         if runs_retention:
-            retention = Retention(archive, wall, self._retention_seconds, self._verified)
+            retention = RetentionPass(archive, wall_seconds, self._retention_seconds, self._verified_snapshot)
             report = await self._worker.run_in_thread(retention.delete_expired)
-            self._last_retention, self._is_retention_saved, self._verified = wall(), False, retention.checked
+            self._last_retention_at, self._is_retention_saved, self._verified_snapshot = (
+                wall_seconds(),
+                False,
+                retention.checked,
+            )
             # A manifest cannot be written again.
             self._corrupt_objects = tuple(name for name in report.corrupt if not is_manifest(name))
             problem = problem or report.problem
@@ -175,40 +191,45 @@ class ArchiveMaintenance:
         """
         if held is None:
             had = self._uploader.schedule.archived is not None
-            self._missing_history = "the database's snapshots are missing from cold storage" if had else ""
-            return self._missing_history
+            self._missing_history_problem = (
+                "the database's snapshots are missing from cold storage" if had else ""
+            )
+            return self._missing_history_problem
         if held.gap:
-            self._missing_history = held.gap
+            self._missing_history_problem = held.gap
         elif self._corrupt_objects or held.needs_snapshot():
-            if self._unreadable is not None and boottime() < self._restore_at:
-                self._missing_history = (
-                    self._unreadable.summary if isinstance(self._unreadable, Corrupt) else ""
+            if self._restore_error is not None and boottime() < self._retry_restore_at:
+                self._missing_history_problem = (
+                    self._restore_error.summary if isinstance(self._restore_error, Corrupt) else ""
                 )
-                return describe_problem(self._unreadable)
+                return describe_problem(self._restore_error)
             self._snapshot(archive, held)
         return "; ".join(held.problems)
 
     def _snapshot(self, archive: Archive, held: ArchiveState) -> None:
-        folder = scratch_folder(self._directory)
+        folder = new_scratch_folder_path(self._directory)
         try:
             with translate_disk_full(folder):
                 folder.mkdir()
-            state = restore(archive, held.newest.bookmark, RealFiles(), folder / "database")
+            state = restore(archive, held.newest.bookmark, RealFileSystem(), folder / "database")
             with FilePages(folder / "database", state) as pages:
                 archive.snapshot(
                     pages,
                     SnapshotUpload(self._worker.new_upload_id(), self._worker.now),
                     self._corrupt_objects,
                 )
-            self._corrupt_objects, self._unreadable = (), None
+            self._corrupt_objects, self._restore_error = (), None
         except (Corrupt, StorageFull) as error:  # the attempt was expensive, so do not repeat it soon
-            self._unreadable, self._restore_at = error, boottime() + limits.COLD_RETENTION_CHECK_SECONDS
+            self._restore_error, self._retry_restore_at = (
+                error,
+                boottime() + limits.COLD_RETENTION_CHECK_SECONDS,
+            )
             raise
         finally:
             shutil.rmtree(folder, ignore_errors=True)
 
 
-def _read_time(path: Path) -> float | None:
+def _read_retention_time(path: Path) -> float | None:
     try:
         seconds = float(path.read_bytes())
     except (OSError, ValueError):
@@ -216,6 +237,6 @@ def _read_time(path: Path) -> float | None:
     return seconds if math.isfinite(seconds) else None
 
 
-def _write_time(path: Path, seconds: float | None) -> None:
+def _write_retention_time(path: Path, seconds: float | None) -> None:
     with contextlib.suppress(OSError):  # without the file, the archive's age decides
         path.write_text(repr(seconds))

@@ -27,15 +27,15 @@ from raylite.actors.cold.uploader import Uploader
 from raylite.actors.features.extensions import READER_EXTENSIONS
 from raylite.actors.features.files.transfers import BookmarkedSnapshot
 from raylite.actors.platform import machine, threads
-from raylite.actors.platform.machine import boottime, wall, wall_us
+from raylite.actors.platform.machine import boottime, wall_seconds, wall_us
 from raylite.actors.primary.archive_maintenance import ArchiveMaintenance
 from raylite.actors.primary.committed_log import CommittedLog
 from raylite.actors.scheduler.cursors import Cursor
-from raylite.actors.scheduler.past_read import read_past
+from raylite.actors.scheduler.past_read import read_past_state
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.sqlite.snapshot import Snapshot
-from raylite.actors.storage.directory import scratch_folder
-from raylite.actors.storage.files import RealFiles, translate_disk_full
+from raylite.actors.storage.directory import new_scratch_folder_path
+from raylite.actors.storage.files import RealFileSystem, translate_disk_full
 from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.policies import limits
 from raylite.policies.backoff import Backoff
@@ -45,14 +45,14 @@ from raylite.policies.query import Query
 from raylite.policies.status import TimeSpan, Verified
 from raylite.policies.system import Settings
 
-_COMPACTION_BACKOFF: Final = 4
+_COMPACTION_BACKOFF_FACTOR: Final = 4
 """The factor by which the interval between repeats of a compaction request grows.
 
 The repeats end after 21 minutes, and start again with each retention pass.
 """
 
 
-class Archiving:
+class ArchiveManager:
     """A primary's interface to its database's archive.
 
     Args:
@@ -76,11 +76,11 @@ class Archiving:
         *,
         defer: bool = False,
     ) -> None:
-        self._source, self._directory, self._clock_us = source, directory, clock_us
-        self._access = access = ArchiveAccess(settings, database_id)
-        self._past_cache, self._config = past, settings.config
-        self._repairs = ArchiveWorker(access, pools.reads())
-        self._reads, self._queries = (
+        self._committed_log, self._directory, self._clock_us = source, directory, clock_us
+        self._archive_access = access = ArchiveAccess(settings, database_id)
+        self._past_cache_directory, self._config = past, settings.config
+        self._repair_worker = ArchiveWorker(access, pools.reads())
+        self._read_worker, self._query_worker = (
             ArchiveWorker(access, pools.reads()),
             ArchiveWorker(access, pools.queries()),
         )
@@ -89,21 +89,21 @@ class Archiving:
         )
         self._maintenance = ArchiveMaintenance(access, self._uploader, directory, settings.retention_seconds)
         self._uploader.watcher = self._maintenance
-        self._counted_bytes = 0
-        self._count_timer: asyncio.TimerHandle | None = None
+        self._counted_log_bytes = 0
+        self._backlog_count_timer: asyncio.TimerHandle | None = None
         self._compaction_timer: asyncio.TimerHandle | None = None
-        self._is_compaction_due = False
-        self._count_committed()
+        self._is_compaction_scheduled = False
+        self._count_committed_bytes()
         if defer:
-            self._uploader.schedule.defer(boottime() + limits.COLD_SEGMENT_SECONDS)
+            self._uploader.schedule.defer_inspection(boottime() + limits.COLD_SEGMENT_SECONDS)
 
     # Uploads
 
     def committed(self) -> None:
         """Schedule a count of newly committed bytes. This is called on the write path, so it must be cheap."""
-        if self._count_timer is None and not self._access.is_fenced:
-            self._count_timer = asyncio.get_running_loop().call_later(
-                limits.COLD_BACKLOG_COUNT_SECONDS, self._count_committed
+        if self._backlog_count_timer is None and not self._archive_access.is_fenced:
+            self._backlog_count_timer = asyncio.get_running_loop().call_later(
+                limits.COLD_BACKLOG_COUNT_SECONDS, self._count_committed_bytes
             )
 
     @property
@@ -118,8 +118,8 @@ class Archiving:
 
     async def flush(self, position: Bookmark) -> None:
         """Return once everything up to the committed entry `position` is uploaded, or raise `Unreachable`."""
-        self._access.check_not_fenced()
-        self._count_committed()
+        self._archive_access.check_not_fenced()
+        self._count_committed_bytes()
         await self._uploader.flush(position, limits.COLD_FLUSH_SECONDS)
 
     async def run(self, take_snapshot: Callable[[], Awaitable[BookmarkedSnapshot]]) -> None:
@@ -128,26 +128,26 @@ class Archiving:
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._uploader.run())
                 group.create_task(self._maintenance.run(on_retention=self._compact_later))
-                await self._bridge_gaps(take_snapshot)
+                await self._repair_log_gaps(take_snapshot)
         finally:
             self.fence()
 
     def fence(self) -> None:
         """Send no more requests to cold storage, from any thread. Safe to repeat."""
-        self._access.fence()
-        for timer in (self._count_timer, self._compaction_timer):
+        self._archive_access.fence()
+        for timer in (self._backlog_count_timer, self._compaction_timer):
             if timer is not None:
                 timer.cancel()
 
-    def _count_committed(self) -> None:
+    def _count_committed_bytes(self) -> None:
         """Tell the uploader how many bytes of log were committed since the last call."""
-        if self._count_timer is not None:
-            self._count_timer.cancel()
-            self._count_timer = None
-        committed = self._source.committed_bytes()
-        if committed > self._counted_bytes:
-            self._uploader.committed(committed - self._counted_bytes)
-            self._counted_bytes = committed
+        if self._backlog_count_timer is not None:
+            self._backlog_count_timer.cancel()
+            self._backlog_count_timer = None
+        committed = self._committed_log.committed_bytes()
+        if committed > self._counted_log_bytes:
+            self._uploader.committed(committed - self._counted_log_bytes)
+            self._counted_log_bytes = committed
 
     # Log compaction
 
@@ -160,51 +160,55 @@ class Archiving:
         The delay lets an actor that is just starting from the archive still find the later entries.
         """
         held = self._uploader.schedule.archived
-        if held is not None and not self._is_compaction_due:
-            self._is_compaction_due = True
+        if held is not None and not self._is_compaction_scheduled:
+            self._is_compaction_scheduled = True
             self._schedule_compaction(held, limits.COMPACTION_DELAY_SECONDS)
 
     def _schedule_compaction(self, held: Bookmark, seconds: float) -> None:
         if self._compaction_timer is not None:
             self._compaction_timer.cancel()
-        if not self._access.is_fenced:
+        if not self._archive_access.is_fenced:
             self._compaction_timer = asyncio.get_running_loop().call_later(
                 seconds, self._compact, held, seconds
             )
 
     def _compact(self, held: Bookmark, waited_seconds: float) -> None:
         """Ask the followers to compact. They can miss the request, so it is repeated at growing intervals."""
-        self._is_compaction_due = False
+        self._is_compaction_scheduled = False
         if self._uploader.schedule.covers(held):  # otherwise the archive has turned out to be corrupt
-            self._source.compact(held)
+            self._committed_log.compact(held)
         if self._uploader.schedule.archived != held:
             self._compact_later()
-        elif waited_seconds * _COMPACTION_BACKOFF < limits.COLD_RETENTION_CHECK_SECONDS:
-            self._schedule_compaction(held, waited_seconds * _COMPACTION_BACKOFF)
+        elif waited_seconds * _COMPACTION_BACKOFF_FACTOR < limits.COLD_RETENTION_CHECK_SECONDS:
+            self._schedule_compaction(held, waited_seconds * _COMPACTION_BACKOFF_FACTOR)
 
     # Repairs
 
-    async def foreign_entry(self) -> Bookmark | None:
+    async def find_foreign_entry(self) -> Bookmark | None:
         """Return the archive's newest entry if it is not in this primary's log, or else None.
 
         That can happen after a disk was cloned.
         """
-        await self._uploader.may_change(await self._repairs.run_in_thread(self._access.archive().inspect))
+        await self._uploader.may_change_archive(
+            await self._repair_worker.run_in_thread(self._archive_access.archive().inspect)
+        )
         return self._uploader.foreign
 
-    async def restart_from(self, take_snapshot: Callable[[], Awaitable[BookmarkedSnapshot]]) -> None:
+    async def restart_from_snapshot(self, take_snapshot: Callable[[], Awaitable[BookmarkedSnapshot]]) -> None:
         """Continue the archive from a snapshot of the live database. Nothing is deleted.
 
         Readers follow the history that reaches the highest epoch, so this primary's must be above any foreign entry.
         """
-        async with _scratch(self._directory) as folder:
+        async with _temporary_folder(self._directory) as folder:
             taken = await take_snapshot()
-            await threads.run(_clone, taken.snapshot, folder / "live")
-            write = partial(self._write_snapshot, folder / "live", taken.bookmark, self._source.epochs())
-            await self._repairs.run_in_thread(write)
+            await threads.run(_clone_snapshot, taken.snapshot, folder / "live")
+            write = partial(
+                self._write_snapshot, folder / "live", taken.bookmark, self._committed_log.epochs()
+            )
+            await self._repair_worker.run_in_thread(write)
         self._uploader.resume()
 
-    async def _bridge_gaps(self, take_snapshot: Callable[[], Awaitable[BookmarkedSnapshot]]) -> None:
+    async def _repair_log_gaps(self, take_snapshot: Callable[[], Awaitable[BookmarkedSnapshot]]) -> None:
         """Upload a live snapshot whenever the archive lacks entries that the followers have already compacted."""
         backoff, failures = (
             Backoff(limits.COLD_SNAPSHOT_CHECK_SECONDS, limits.COLD_RETENTION_CHECK_SECONDS),
@@ -213,10 +217,10 @@ class Archiving:
         while True:
             await self._uploader.gap.wait()
             try:
-                if await self.foreign_entry() is None:
-                    await self.restart_from(take_snapshot)
+                if await self.find_foreign_entry() is None:
+                    await self.restart_from_snapshot(take_snapshot)
                 failures = 0
-                self._maintenance.repaired()
+                self._maintenance.on_archive_repaired()
             except Error:  # the next upload fails too, and reports the reason
                 await asyncio.sleep(backoff.delay(failures, machine.here.random()))
                 failures += 1
@@ -224,11 +228,16 @@ class Archiving:
 
     def _write_snapshot(self, path: Path, position: Bookmark, epochs: tuple[tuple[int, int], ...]) -> None:
         pages = path.stat().st_size // PAGE_SIZE
-        state = SnapshotState(self._access.database_id, position, self._clock_us(), pages, epochs=epochs)
+        state = SnapshotState(
+            self._archive_access.database_id, position, self._clock_us(), pages, epochs=epochs
+        )
         with FilePages(path, state) as source:
-            store = self._access.archive(marker_age_seconds=0.0).store
+            store = self._archive_access.archive(marker_age_seconds=0.0).store
             write_snapshot(
-                store, source, None, SnapshotUpload(self._repairs.new_upload_id(), self._repairs.now)
+                store,
+                source,
+                None,
+                SnapshotUpload(self._repair_worker.new_upload_id(), self._repair_worker.now),
             )
 
     # Reading. Each `goal` is a committed entry, which is uploaded first.
@@ -238,16 +247,18 @@ class Archiving:
 
         Raises `ParameterError` if no such entry is kept, and `Unreachable` if the store fails.
         """
-        await self.flush(self._source.newest())
-        found = await self._reads.run_in_thread(
-            partial(timeline.entry_at_time, self._access.archive(), time_us, self._clock_us())
+        await self.flush(self._committed_log.newest())
+        found = await self._read_worker.run_in_thread(
+            partial(timeline.entry_at_time, self._archive_access.archive(), time_us, self._clock_us())
         )
         return str(found.bookmark)
 
     async def span(self) -> TimeSpan:
         """Return the range of history that can be read."""
-        await self.flush(self._source.newest())
-        found = await self._reads.run_in_thread(partial(timeline.restorable_range, self._access.archive()))
+        await self.flush(self._committed_log.newest())
+        found = await self._read_worker.run_in_thread(
+            partial(timeline.restorable_range, self._archive_access.archive())
+        )
         oldest, newest = found.oldest, found.newest
         return TimeSpan(str(oldest.bookmark), oldest.time_us, str(newest.bookmark), newest.time_us)
 
@@ -258,8 +269,10 @@ class Archiving:
         """
         deadline = boottime() + query.seconds
         path = await self.file(goal)
-        execution = await self._queries.run_in_thread(
-            lambda: read_past(path, query, deadline - boottime(), self._config, READER_EXTENSIONS, cursor)
+        execution = await self._query_worker.run_in_thread(
+            lambda: read_past_state(
+                path, query, deadline - boottime(), self._config, READER_EXTENSIONS, cursor
+            )
         )
         if execution.forward:
             raise NotAllowed(
@@ -275,16 +288,18 @@ class Archiving:
         Raises `BookmarkError` if that state is no longer kept, `StorageFull`, and what the store raises.
         """
         await self.flush(goal)
-        archive = self._access.archive()
-        return await self._reads.run_in_thread(
-            lambda: PastStateCache(self._past_cache, RealFiles(), wall).file(archive, goal)
+        archive = self._archive_access.archive()
+        return await self._read_worker.run_in_thread(
+            lambda: PastStateCache(self._past_cache_directory, RealFileSystem(), wall_seconds).file(
+                archive, goal
+            )
         )
 
     async def fork(self, fork_id: str, goal: Bookmark) -> int:
         """Start the archive of a fork at `goal`, and return that entry's time in microseconds. Safe to repeat."""
         await self.flush(goal)
-        manifest = await self._reads.run_in_thread(
-            partial(fork, self._access.archive(), fork_id, goal, boottime)
+        manifest = await self._read_worker.run_in_thread(
+            partial(fork, self._archive_access.archive(), fork_id, goal, boottime)
         )
         return manifest.state.time_us
 
@@ -293,30 +308,30 @@ class Archiving:
 
         The snapshot is copied and closed first, because cold storage can be slow.
         """
-        self._access.check_not_fenced()
-        async with _scratch(self._directory) as folder:
+        self._archive_access.check_not_fenced()
+        async with _temporary_folder(self._directory) as folder:
             live = await threads.run(copy_live_database, snapshot, folder)
             await self.flush(goal)
             try:
-                return await self._queries.run_in_thread(
-                    partial(verify, self._access.archive(), goal, live, READER_EXTENSIONS)
+                return await self._query_worker.run_in_thread(
+                    partial(verify, self._archive_access.archive(), goal, live, READER_EXTENSIONS)
                 )
             except OSError:
-                self._access.check_not_fenced()  # the next primary has removed the folder
+                self._archive_access.check_not_fenced()  # the next primary has removed the folder
                 raise
 
 
 @contextlib.asynccontextmanager
-async def _scratch(directory: Path) -> AsyncGenerator[Path]:
+async def _temporary_folder(directory: Path) -> AsyncGenerator[Path]:
     """Yield the path for a temporary folder in the primary's directory, and remove the folder afterwards."""
-    folder = scratch_folder(directory)
+    folder = new_scratch_folder_path(directory)
     try:
         yield folder
     finally:
         await threads.run(partial(shutil.rmtree, folder, ignore_errors=True))
 
 
-def _clone(snapshot: Snapshot, path: Path) -> None:
+def _clone_snapshot(snapshot: Snapshot, path: Path) -> None:
     with contextlib.closing(snapshot):
         with translate_disk_full(path.parent):
             path.parent.mkdir()

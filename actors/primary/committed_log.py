@@ -55,7 +55,7 @@ class CommittedLog:
         self._replicator.compact(uploaded)
 
     def epochs(self) -> tuple[tuple[int, int], ...]:
-        """Return the log's table of epochs. See `History`."""
+        """Return the log's table of epochs. See `LogHistory`."""
         history = self._replicator.core.history
         assert history is not None, "the takeover is complete"
         return history.epochs
@@ -66,7 +66,7 @@ class CommittedLog:
         assert history is not None, "the takeover is complete"
         if not history.contains(position):
             return False
-        if history.remembers(position):
+        if history.has_digest_for(position):
             return True
         # A clone counts the same epochs and sequences as its original. Only the digest tells them apart.
         response = await self._replicator.read(position)

@@ -11,23 +11,23 @@ import msgspec
 
 from raylite.actors.core.gate import HeldResponse
 from raylite.actors.platform.machine import boottime
-from raylite.actors.primary.archiving import Archiving
+from raylite.actors.primary.archiving import ArchiveManager
 from raylite.actors.primary.replicator import Replicator
 from raylite.actors.scheduler.cursors import Cursors
 from raylite.actors.scheduler.job import wait_until
-from raylite.actors.scheduler.read_pool import Counters, ReadPool
+from raylite.actors.scheduler.read_pool import ReadPool, WriterCounters
 from raylite.actors.scheduler.request import Request, RequestState, Transition
-from raylite.actors.scheduler.workers import Workers
+from raylite.actors.scheduler.workers import DatabaseWorkers
 from raylite.actors.service.idle_timer import IdleTimer
 from raylite.actors.service.service import Service
-from raylite.actors.sqlite.engine import Extensions
+from raylite.actors.sqlite.engine import ExtensionFactories
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.stream.connection import Connection, DeferredReply
 from raylite.actors.writer.checkpointer import Checkpointer
 from raylite.actors.writer.file import JobResult, PrimaryFile
 from raylite.actors.writer.handoff import ChunkHandoff
 from raylite.actors.writer.jobs import FileJob, JobFactory, WriteJob
-from raylite.actors.writer.transactions import Transactions
+from raylite.actors.writer.transactions import TransactionManager
 from raylite.actors.writer.writer import Writer
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
@@ -44,7 +44,7 @@ from raylite.policies.errors import (
 from raylite.policies.query import NEEDS_WRITER, Answer, Failure, Mode, Query
 
 
-class Dispatcher:
+class QueryDispatcher:
     """Admits an open primary's queries, runs them on the read pool or the writer, and sends the responses.
 
     All methods must be called on the event loop, except `position` and `counters`.
@@ -63,34 +63,34 @@ class Dispatcher:
         service: Service,
         replicator: Replicator,
         file: PrimaryFile,
-        workers: Workers,
+        workers: DatabaseWorkers,
         handoff: ChunkHandoff,
         idleness: IdleTimer,
-        archiving: Archiving | None,
+        archiving: ArchiveManager | None,
         cursors: Cursors,
         report_corruption: Callable[[Exception], None],
-        reader_extensions: Extensions,
+        reader_extensions: ExtensionFactories,
         job_factories: Mapping[type[Query], JobFactory],
         after_write: Callable[[], None],
     ) -> None:
         core, config = replicator.core, service.settings.config
         assert core.queries is not None, "the takeover is complete"
         assert core.leader is not None, "the takeover is complete"
-        self._name, self._gate, self._leader = core.name, core.queries, core.leader
+        self._name, self._output_gate, self._leader = core.name, core.queries, core.leader
         self._service, self._responder, self._replicator, self._file = (
             service,
             service.responder,
             replicator,
             file,
         )
-        self._handoff, self._idleness, self._archiving = handoff, idleness, archiving
-        self._report_corruption, self._max_seconds = report_corruption, config.max_query_seconds
+        self._chunk_handoff, self._idle_timer, self._archive_manager = handoff, idleness, archiving
+        self._report_corruption, self._max_query_seconds = report_corruption, config.max_query_seconds
         self._loop, self._cursors = asyncio.get_running_loop(), cursors
-        self._queries: dict[Request, DeferredReply[Answer | Failure]] = {}
+        self._pending_responses: dict[Request, DeferredReply[Answer | Failure]] = {}
         self._jobs: dict[Request, asyncio.Future[tuple[JobResult, Bookmark]]] = {}
         self._is_stuck = False
         self._admission = workers.resources.admission
-        self._admitted = self._drains = 0
+        self._admitted_count = self._drains = 0
         self.drained_until = 0.0
         self._job_factories, self._after_write = job_factories, after_write
         self.writer = Writer(core.name, file, workers, handoff, self, config.transaction_seconds)
@@ -104,7 +104,7 @@ class Dispatcher:
             on_primary=True,
             extensions=reader_extensions,
         )
-        self.transactions = Transactions(core.name, self.writer, idleness, config)
+        self.transactions = TransactionManager(core.name, self.writer, idleness, config)
         self.checkpointer = Checkpointer(core.name, file, self.writer, self.reads, core.leader, service.spawn)
 
     # Requests
@@ -119,28 +119,28 @@ class Dispatcher:
             waited: Seconds since the query arrived.
             caller: The client's connection. A transaction that the query begins ends when the connection closes.
         """
-        arrived, seconds = boottime() - waited, min(query.seconds, self._max_seconds)
+        arrived, seconds = boottime() - waited, min(query.seconds, self._max_query_seconds)
         response: DeferredReply[Answer | Failure]
         if (query.only_reads or query.expect_read) and type(query) is Query:
             if query.transaction:  # it would stay open on a pooled connection
                 raise NotAllowed("a transaction on a read-only connection", "Send the reads as a batch.")
             self._admit(query.bookmark, in_transaction=query.step > 0, checks_key=query.mode is Mode.SETTLE)
             read = Request(query, arrived, seconds)
-            response = self._queries[read] = DeferredReply(loop=self._loop)
+            response = self._pending_responses[read] = DeferredReply(loop=self._loop)
             if (inline := self.reads.read_inline(query, seconds - waited)) is None:
                 read.cursor = self._cursors.prepare(query)
                 self.reads.submit(read)
             else:
                 read.apply(Transition.START)
-                self.read_finished(read, *inline)
+                self.on_read_finished(read, *inline)
             return response
         write = self._job_factories[type(query)](query, arrived, seconds)
         query = write.query
         self._admit(query.bookmark, in_transaction=query.step > 0, checks_key=query.mode is Mode.SETTLE)
-        response = self._queries[write] = DeferredReply(loop=self._loop)
+        response = self._pending_responses[write] = DeferredReply(loop=self._loop)
         try:
             if query.transaction:
-                self.transactions.attach(write, caller)
+                self.transactions.attach_step(write, caller)
         except TransactionLost as error:
             self.fail(write, error)
         else:
@@ -159,11 +159,11 @@ class Dispatcher:
         try:
             return await future
         except asyncio.CancelledError:
-            self.writer.withdraw(job, Cancelled("the request"))
+            self.writer.reject_if_queued(job, Cancelled("the request"))
             raise
 
     @contextlib.contextmanager
-    def admitted(self, bookmark: str) -> Generator[None]:
+    def count_as_query(self, bookmark: str) -> Generator[None]:
         """Count the enclosed block, such as a historical read, as a query in flight. Raises as `submit` does."""
         self._admit(bookmark)
         try:
@@ -172,9 +172,9 @@ class Dispatcher:
             self._end_query()
 
     @property
-    def in_flight(self) -> list[tuple[Query, float]]:
+    def queries_in_flight(self) -> list[tuple[Query, float]]:
         """The queries without a response and the idle transactions, each with its start time."""
-        return [(one.query, one.arrived) for one in self._queries] + self.transactions.idle
+        return [(one.query, one.arrived) for one in self._pending_responses] + self.transactions.idle
 
     def committed(self) -> None:
         """Start a checkpoint or the next group commit, if one was waiting for the commit index to advance."""
@@ -195,7 +195,7 @@ class Dispatcher:
         self._drains += 1
         try:
             async with asyncio.timeout(seconds):
-                await wait_until(partial(self._drain_step, force))
+                await wait_until(partial(self._advance_drain, force))
         except TimeoutError:
             return False
         finally:
@@ -206,20 +206,24 @@ class Dispatcher:
         self.drained_until = boottime() + limits.QUIESCED_RESTART_SECONDS
         return True
 
-    def _drain_step(self, force: bool) -> bool:
+    def _advance_drain(self, force: bool) -> bool:
         """Reject the scripts and jobs that have not started, and return whether the drain is complete.
 
         Each of them commits alone, so a backlog could outlast the drain. The next primary runs them instead.
         """
         scripts = [
-            one for one in self._queries if one.query.mode is Mode.SCRIPT and not one.query.transaction
+            one
+            for one in self._pending_responses
+            if one.query.mode is Mode.SCRIPT and not one.query.transaction
         ]
         writes = [one for one in (*scripts, *self._jobs) if isinstance(one, WriteJob)]
         for request in writes:
-            self.writer.withdraw(request, NotPrimary(self._name, self._replicator.core.epoch))
+            self.writer.reject_if_queued(request, NotPrimary(self._name, self._replicator.core.epoch))
         if force:
-            return self._admitted == len(self._queries) and all(one.is_final for one in writes)
-        return not (self._admitted or self.transactions.idle)
+            return self._admitted_count == len(self._pending_responses) and all(
+                one.is_final for one in writes
+            )
+        return not (self._admitted_count or self.transactions.idle)
 
     def stop(self) -> None:
         """Fail every request. Nothing starts or is acknowledged after this call."""
@@ -227,7 +231,7 @@ class Dispatcher:
         self.reads.stop()
         self.transactions.stop()
         reason = "the database's primary stopped before it responded"
-        for request in (*self._queries, *self._jobs):
+        for request in (*self._pending_responses, *self._jobs):
             if isinstance(request, WriteJob):
                 self.fail(request, NoReply(self._name, reason))
             else:
@@ -241,40 +245,40 @@ class Dispatcher:
 
     def _admit(self, bookmark: str, *, in_transaction: bool = False, checks_key: bool = False) -> None:
         """Admit a query or raise. A rejected query still resets the idle timer."""
-        self._idleness.add(1)
+        self._idle_timer.add(1)
         now = boottime()
         try:
             if (self._drains or now < self.drained_until) and not (in_transaction or checks_key):
                 raise NotPrimary(self._name, self._replicator.core.epoch)
             if not in_transaction:
-                self._admission.check(self._name, self._admitted)
-            self._gate.admit(
+                self._admission.check(self._name, self._admitted_count)
+            self._output_gate.admit(
                 Bookmark.parse(bookmark) if bookmark else None, now, in_transaction=in_transaction
             )
         except Error as error:
             self._responder.fail(error)
-            self._idleness.add(-1)
+            self._idle_timer.add(-1)
             raise
-        self._admitted += 1
-        self._admission.in_flight += 1
+        self._admitted_count += 1
+        self._admission.queries_in_flight += 1
 
     def _end_query(self) -> None:
-        self._admitted -= 1
-        self._admission.in_flight -= 1
-        self._idleness.add(-1)
-        self._gate.release_slot()
+        self._admitted_count -= 1
+        self._admission.queries_in_flight -= 1
+        self._idle_timer.add(-1)
+        self._output_gate.release_slot()
 
     # Responses
 
-    def read_finished(self, request: Request, execution: Execution, position: Bookmark) -> None:
+    def on_read_finished(self, request: Request, execution: Execution, position: Bookmark) -> None:
         """Respond to a read that has run, once everything that it saw is committed."""
         self._finish(request, JobResult(execution, position, False))
 
-    def write_finished(self, request: WriteJob, result: JobResult) -> None:
+    def on_write_finished(self, request: WriteJob, result: JobResult) -> None:
         """Respond to a write job that has run, once its log entry is committed."""
         error = result.execution.error
         if request.transaction is not None:
-            self.transactions.step_ended(request.transaction, error)
+            self.transactions.on_step_ended(request.transaction, error)
         elif isinstance(error, TransactionLost):  # a retried COMMIT; the engine does not know the reason
             lost = self.transactions.lost(request.query)
             result = msgspec.structs.replace(result, execution=Execution([], False, lost))
@@ -288,10 +292,10 @@ class Dispatcher:
         has_run = request.state is RequestState.AWAITING_QUORUM
         request.apply(Transition.FAIL)
         if isinstance(request, WriteJob) and request.transaction is not None and not has_run:
-            self.transactions.step_ended(request.transaction, error)
+            self.transactions.on_step_ended(request.transaction, error)
         self._end_query()
-        if request in self._queries:
-            self._queries.pop(request).resolve(self._responder.fail(error))
+        if request in self._pending_responses:
+            self._pending_responses.pop(request).resolve(self._responder.fail(error))
         elif not (future := self._jobs.pop(request)).done():
             future.set_exception(error)
 
@@ -321,36 +325,36 @@ class Dispatcher:
             if not (future := self._jobs.pop(request)).done():
                 future.set_result((result, bookmark))
         elif result.execution.forward:
-            self._queries.pop(request).resolve(NEEDS_WRITER)
+            self._pending_responses.pop(request).resolve(NEEDS_WRITER)
         else:
             answer = self._responder.answer(
                 request.query, result.execution, bookmark, request.arrived, ran_at
             )
             if type(answer) is Failure and isinstance(request, WriteJob):
-                answer = request.add_details(answer, result.execution)
-            self._queries.pop(request).resolve(answer)
+                answer = request.add_failure_details(answer, result.execution)
+            self._pending_responses.pop(request).resolve(answer)
 
     # The state of the primary, for the writer and the read pool
 
-    def awaits_quorum(self) -> bool:
+    def is_awaiting_quorum(self) -> bool:
         """Return whether log entries are waiting for a quorum."""
         return self._leader.commit_index.uncommitted > 0
 
     def refusal(self) -> Error | None:
         """Return the error for writes while the followers' disks are full or uploads lag, or None."""
-        return self._gate.write_rejection(boottime()) or (
-            self._archiving.refusal if self._archiving else None
+        return self._output_gate.write_rejection_error(boottime()) or (
+            self._archive_manager.refusal if self._archive_manager else None
         )
 
-    def wal_refusal(self) -> Error | None:
+    def wal_limit_rejection(self) -> Error | None:
         """Return the error for writes while the WAL is too large and awaits a checkpoint, or None."""
         return self.checkpointer.refusal()
 
     def position(self, deadline: float) -> Bookmark:
         """Return a log position at or after the newest commit that any read connection has seen."""
-        return self._file.read_position(deadline)
+        return self._file.wait_for_read_position(deadline)
 
-    def counters(self) -> Counters:
+    def counters(self) -> WriterCounters:
         """Return the write connection's row counters, which reads report too."""
         return self._file.engine.counters
 
@@ -377,7 +381,7 @@ class Dispatcher:
         """
         if not self._is_stuck:
             self._is_stuck = True
-            self._handoff.close()
+            self._chunk_handoff.close()
             self._service.crash_soon(error)
 
     def crash(self, error: BaseException) -> None:

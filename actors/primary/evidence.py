@@ -13,22 +13,22 @@ from raylite.actors.cold.catch_up import open_archive
 from raylite.actors.core.takeover import Takeover
 from raylite.actors.platform import log
 from raylite.actors.service.service import Service
-from raylite.actors.storage.directory import FileRecord
+from raylite.actors.storage.directory import DatabaseFileRecord
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Corrupt, Error
-from raylite.policies.system import Settings, copy_directory
+from raylite.policies.system import Settings, primary_or_replica_directory
 
 
-async def supply_evidence(takeover: Takeover, service: Service, name: str) -> None:
+async def supply_commit_evidence(takeover: Takeover, service: Service, name: str) -> None:
     """Tell the takeover of the newest entry that is known to be committed, if it needs that evidence.
 
     An ordinary takeover needs none, and then no file and no cold storage is read.
     """
-    takeover.expects_evidence = True
+    takeover.awaits_required_position = True
     while takeover.adopted is None:
-        if takeover.awaited_members and takeover.expects_evidence:
-            takeover.require(await newest_committed(service, takeover.database))
+        if takeover.awaited_members and takeover.awaits_required_position:
+            takeover.require_position(await find_newest_committed_entry(service, takeover.database))
         await asyncio.sleep(limits.RETRY_SECONDS)
     if takeover.awaited_members:
         absent = ", ".join(one.follower for one in takeover.awaited_members)
@@ -39,18 +39,18 @@ async def supply_evidence(takeover: Takeover, service: Service, name: str) -> No
         log.write_event(log.Event("problem", text, "primary", service.region, name, takeover.epoch))
 
 
-async def newest_committed(service: Service, database_id: str) -> Bookmark | None:
+async def find_newest_committed_entry(service: Service, database_id: str) -> Bookmark | None:
     """Return the newest entry in this node's database files or in cold storage. Skip a source that fails or is slow."""
-    directory = service.path(copy_directory(database_id, "primary")).parent
+    directory = service.path(primary_or_replica_directory(database_id, "primary")).parent
     entries: list[Bookmark] = []
     with suppress(Error, TimeoutError):
-        async with asyncio.timeout(limits.EVIDENCE_SECONDS):
-            entries += await asyncio.to_thread(_in_local_files, directory)
-            entries += await asyncio.to_thread(_in_cold_storage, service.settings, database_id)
+        async with asyncio.timeout(limits.COMMIT_SEARCH_SECONDS):
+            entries += await asyncio.to_thread(_entries_in_local_files, directory)
+            entries += await asyncio.to_thread(_entries_in_cold_storage, service.settings, database_id)
     return max(entries, default=None)
 
 
-def _in_local_files(directory: Path) -> list[Bookmark]:
+def _entries_in_local_files(directory: Path) -> list[Bookmark]:
     """Return the log position that each database file under `directory` has recorded.
 
     A reboot invalidates a file, but its record still proves that the entry was committed.
@@ -59,11 +59,11 @@ def _in_local_files(directory: Path) -> list[Bookmark]:
     with suppress(OSError):
         for path in directory.glob("*/record"):
             with suppress(OSError, Corrupt):
-                record = FileRecord.decode(path.read_bytes())
+                record = DatabaseFileRecord.decode(path.read_bytes())
                 entries.append(record.goal or record.applied)
     return entries
 
 
-def _in_cold_storage(settings: Settings, database_id: str) -> list[Bookmark]:
+def _entries_in_cold_storage(settings: Settings, database_id: str) -> list[Bookmark]:
     held = open_archive(settings.cold, settings.system_id, database_id).inspect() if settings.cold else None
     return [held.newest.bookmark] if held else []

@@ -8,7 +8,7 @@ from functools import partial
 
 from raylite.actors.core.leader import Leader
 from raylite.actors.ports.actors import Registrar
-from raylite.actors.primary.archiving import Archiving
+from raylite.actors.primary.archiving import ArchiveManager
 from raylite.actors.service.idle_timer import IdleTimer
 from raylite.actors.service.service import Service
 from raylite.actors.writer.file import PrimaryFile
@@ -35,9 +35,9 @@ async def request_hibernation(
                 await registrar.hibernate_if_idle(database_id)
 
 
-async def upload_and_check_idle(leader: Leader, archiving: Archiving | None) -> bool:
+async def upload_and_check_idle(leader: Leader, archiving: ArchiveManager | None) -> bool:
     """Upload the committed log, and return whether nothing else is pending: no entry, repair or conflict."""
-    if leader.is_repairing or leader.conflicts or leader.commit_index.uncommitted:
+    if leader.is_repairing_follower or leader.conflicts or leader.commit_index.uncommitted:
         return False
     position = leader.committed
     if archiving is not None:
@@ -54,7 +54,7 @@ async def checkpoint(writer: Writer, file: PrimaryFile, committed: Bookmark) -> 
     if file.wal_bytes:
         with contextlib.suppress(Error, TimeoutError):  # the next primary then replays the entries
             async with asyncio.timeout(limits.QUIESCE_SECONDS):
-                await writer.maintain(partial(file.checkpoint, committed))
+                await writer.run_maintenance(partial(file.checkpoint, committed))
 
 
 class RestartTimer:

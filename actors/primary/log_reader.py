@@ -9,9 +9,9 @@ from itertools import takewhile
 import msgspec
 
 from raylite.actors.core import messages as m
-from raylite.actors.core.chunk import describe_all
+from raylite.actors.core.chunk import parse_chunks_metadata
 from raylite.actors.core.primary import PrimaryCore
-from raylite.actors.service.links import Link
+from raylite.actors.service.links import ActorLink
 from raylite.actors.stream.codec import Payload
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
@@ -22,9 +22,9 @@ from raylite.policies.quorum import Member
 class LogReader:
     """Reads the log for one primary. `link` returns the connection to a follower, and dials it if necessary."""
 
-    def __init__(self, core: PrimaryCore, link: Callable[[Member], Link]) -> None:
+    def __init__(self, core: PrimaryCore, link: Callable[[Member], ActorLink]) -> None:
         self._core, self._link = core, link
-        self._silent: set[Member] = set()
+        self._unresponsive_followers: set[Member] = set()
 
     async def read(self, after: Bookmark, *, committed: bool = False) -> m.Chunks | m.PositionNotFound:
         """Return the chunks after a position from some follower, or `PositionNotFound` if none that responds has it.
@@ -53,10 +53,10 @@ class LogReader:
             best_reply: m.Chunks | m.PositionNotFound | None = None
             leader = self._core.leader
             agreeing, agreed = (leader.matching_followers, leader.window.start) if leader else ([], after)
-            for member in sorted(agreeing, key=lambda one: one in self._silent):
-                if isinstance(best_reply, m.PositionNotFound) and member in self._silent:
+            for member in sorted(agreeing, key=lambda one: one in self._unresponsive_followers):
+                if isinstance(best_reply, m.PositionNotFound) and member in self._unresponsive_followers:
                     break
-                reply = await self._read_from(member, after)
+                reply = await self._read_from_follower(member, after)
                 if isinstance(reply, m.Chunks):
                     if committed and reply.chunks:
                         reply = await self._committed(after, reply, agreed)
@@ -74,22 +74,22 @@ class LogReader:
 
     async def _committed(self, after: Bookmark, reply: m.Chunks, agreed: Bookmark) -> m.Chunks:
         """Return the reply with only its committed chunks. For `agreed`, see `Leader.has_committed`."""
-        chunks = await asyncio.to_thread(describe_all, after, reply.chunks)
+        chunks = await asyncio.to_thread(parse_chunks_metadata, after, reply.chunks)
         leader = self._core.leader
         assert leader is not None, "only a leader reads the log"
         count = sum(1 for _ in takewhile(lambda chunk: leader.has_committed(chunk.position, agreed), chunks))
         return msgspec.structs.replace(reply, chunks=reply.chunks[:count])
 
-    async def _read_from(self, member: Member, after: Bookmark) -> Payload | None:
+    async def _read_from_follower(self, member: Member, after: Bookmark) -> Payload | None:
         connection = self._link(member).connection
         if connection is None:
-            self._link(member).want()
+            self._link(member).request_connection()
             return None
         request = m.ReadChunks(self._core.database, member.incarnation, after, limits.READ_BYTES)
         try:
             reply = await connection.call(request, limits.LOG_READ_SECONDS)
         except (Unreachable, NoReply):
-            self._silent.add(member)
+            self._unresponsive_followers.add(member)
             return None
-        self._silent.discard(member)
+        self._unresponsive_followers.discard(member)
         return reply

@@ -14,7 +14,7 @@ from typing import Final
 
 from raylite.actors.core import messages as m
 from raylite.actors.core.leader import Leader
-from raylite.actors.core.primary import Phase
+from raylite.actors.core.primary import PrimaryPhase
 from raylite.actors.core.progress import follower_peer_id
 from raylite.actors.core.takeover import Takeover
 from raylite.actors.platform.machine import boottime
@@ -25,25 +25,28 @@ from raylite.policies import limits
 from raylite.policies.errors import Error, NotAllowed, NotPrimary, Unreachable
 from raylite.policies.quorum import Member, Members
 
-_NO_SPARE: Final = "no spare follower is available"
+_NO_SPARE_MESSAGE: Final = "no spare follower is available"
 _SPARE_ADVICE: Final = (
     "A spare must respond, have free disk space and accept this database's log. "
     "Check the other followers with `raylite status`, or add a node"
 )
 
 
-class _ReviewTimer:
-    """Paces a task that reviews the membership. On an on-demand primary, it also waits for the event `due`."""
+class _MembershipReviewTimer:
+    """Paces a task that reviews the membership.
+
+    On an on-demand primary, it also waits for the event `review_requested`.
+    """
 
     def __init__(self, replicator: Replicator) -> None:
-        self._on_demand, self.due = replicator.core.on_demand, asyncio.Event()
-        replicator.member_reviews.append(self.due)
+        self._is_on_demand, self.review_requested = replicator.core.on_demand, asyncio.Event()
+        replicator.membership_review_events.append(self.review_requested)
 
     async def next(self) -> None:
-        if self._on_demand:
-            await self.due.wait()
+        if self._is_on_demand:
+            await self.review_requested.wait()
         await asyncio.sleep(limits.REJOIN_SECONDS / 4)
-        self.due.clear()
+        self.review_requested.clear()
 
 
 class FollowerReplacer:
@@ -63,21 +66,21 @@ class FollowerReplacer:
         registered: Members | None = None,
     ) -> None:
         self._replicator, self._registrar, self._send_request = replicator, registrar, send_request
-        self._requested: dict[str, str] = {}
-        self._excluded: set[str] = set()
-        self._registered = registered
-        self._reviews = _ReviewTimer(replicator)
+        self._requested_replacements: dict[str, str] = {}
+        self._excluded_followers: set[str] = set()
+        self._registered_members = registered
+        self._review_timer = _MembershipReviewTimer(replicator)
         self.problem = ""
 
     async def run(self) -> None:
         """Review the membership periodically, until cancelled."""
         while True:
-            if self._requested or self._registered != self._replicator.core.members:
-                self._reviews.due.set()
-            await self._reviews.next()
+            if self._requested_replacements or self._registered_members != self._replicator.core.members:
+                self._review_timer.review_requested.set()
+            await self._review_timer.next()
             leader = self._replicator.core.leader
             if leader is not None and not leader.members.following:
-                await self._review(leader)
+                await self._review_membership(leader)
 
     async def replace(self, follower: str, other: str) -> str:
         """Replace a follower with `other`, or with the registry's choice if `other` is "".
@@ -99,57 +102,57 @@ class FollowerReplacer:
                 f"replacing {follower} with {other}",
                 f"Choose another replacement, because {other} is already a follower of this database.",
             )
-        self._requested[follower], self.problem = other, ""
-        self._reviews.due.set()
+        self._requested_replacements[follower], self.problem = other, ""
+        self._review_timer.review_requested.set()
         try:
-            async with asyncio.timeout(limits.REPLACING_SECONDS):
+            async with asyncio.timeout(limits.FOLLOWER_REPLACEMENT_SECONDS):
                 while follower in self._follower_names():
                     if self.problem:
-                        raise self._failure(follower)
+                        raise self._replacement_error(follower)
                     await asyncio.sleep(limits.REJOIN_SECONDS / 20)
         except TimeoutError:
             raise Unreachable(
                 f"the replacement of {follower} is not finished",
-                f"the new follower did not catch up within {limits.REPLACING_SECONDS:g} s",
+                f"the new follower did not catch up within {limits.FOLLOWER_REPLACEMENT_SECONDS:g} s",
                 "The replacement may still complete. Check `raylite status` before you try again.",
             ) from None
         finally:
-            self._requested.pop(follower, None)
+            self._requested_replacements.pop(follower, None)
         return next(iter(self._follower_names() - before), "")
 
-    def _failure(self, follower: str) -> Unreachable:
+    def _replacement_error(self, follower: str) -> Unreachable:
         """Return the `Unreachable` error that says why this follower cannot be replaced."""
         what = f"cannot replace {follower}"
-        if self.problem == _no_spare(follower):
-            return Unreachable(what, _NO_SPARE, f"{_SPARE_ADVICE}.")
+        if self.problem == _format_no_spare_problem(follower):
+            return Unreachable(what, _NO_SPARE_MESSAGE, f"{_SPARE_ADVICE}.")
         return Unreachable(what, self.problem)
 
     def _follower_names(self) -> set[str]:
         leader = self._replicator.core.leader
-        if leader is None or self._replicator.core.phase is Phase.OVER:
+        if leader is None or self._replicator.core.phase is PrimaryPhase.OVER:
             raise NotPrimary(self._replicator.core.name, self._replicator.core.epoch)
-        return {one.follower for one in leader.members.everyone}
+        return {one.follower for one in leader.members.all_members}
 
-    async def _review(self, leader: Leader) -> None:
+    async def _review_membership(self, leader: Leader) -> None:
         try:
-            if self._registered != leader.members:
+            if self._registered_members != leader.members:
                 members = leader.members
                 await self._registrar.record_members(leader.database, members)
-                self._registered = members
+                self._registered_members = members
             outgoing, now = self._member_to_replace(leader), boottime()
             if outgoing is None and leader.pending_replacement is not None:
                 former, newcomer = leader.pending_replacement
                 if leader.is_progressing(former, now) and not leader.is_progressing(newcomer, now):
-                    self._replicator.keep_members()
-            self.problem = await self._replace(leader, outgoing) if outgoing else ""
+                    self._replicator.abandon_membership_change()
+            self.problem = await self._start_replacement(leader, outgoing) if outgoing else ""
         except Error as error:
             self.problem = error.summary
 
     def _member_to_replace(self, leader: Leader) -> Member | None:
         """Return the member to replace: one that an operator has named, or else the one that is silent longest."""
         current, now = leader.members.current, boottime()
-        wanted = [one for one in current if one.follower in self._requested]
-        if wanted or not leader.voters.has_quorum(now):
+        wanted = [one for one in current if one.follower in self._requested_replacements]
+        if wanted or not leader.voters.has_responsive_quorum(now):
             return wanted[0] if wanted else None
 
         def silence(member: Member) -> float:
@@ -160,34 +163,34 @@ class FollowerReplacer:
         longest = max(current, key=silence)
         return longest if silence(longest) >= limits.FOLLOWER_GONE_SECONDS else None
 
-    async def _replace(self, leader: Leader, outgoing: Member) -> str:
+    async def _start_replacement(self, leader: Leader, outgoing: Member) -> str:
         """Start a replacement, unless some new follower is catching up. Return why it cannot start, or ""."""
-        wanted = self._requested.get(outgoing.follower, "")
+        wanted = self._requested_replacements.get(outgoing.follower, "")
         if leader.pending_replacement is not None:
             former, newcomer = leader.pending_replacement
             is_another = former == outgoing and wanted not in ("", newcomer.follower)
             if leader.is_progressing(newcomer, boottime()) and not is_another:
                 return ""
-            self._excluded.add(newcomer.follower)
-        name = wanted or await self._choose(leader, outgoing)
+            self._excluded_followers.add(newcomer.follower)
+        name = wanted or await self._choose_substitute(leader, outgoing)
         if not name:
-            return _no_spare(outgoing.follower)
+            return _format_no_spare_problem(outgoing.follower)
         try:
             reply = await self._send_request(name, m.Join(leader.database))
         except Error:
-            self._excluded.add(name)
+            self._excluded_followers.add(name)
             raise
         if isinstance(reply, m.Joined):
             self._replicator.replace_member(outgoing, Member(name, reply.incarnation))
         return ""
 
-    async def _choose(self, leader: Leader, outgoing: Member) -> str:
+    async def _choose_substitute(self, leader: Leader, outgoing: Member) -> str:
         stay = [one.follower for one in leader.members.current if one != outgoing]
         response = await self._registrar.substitute(
-            leader.database, stay, (outgoing.follower, *self._excluded)
+            leader.database, stay, (outgoing.follower, *self._excluded_followers)
         )
         if not response:
-            self._excluded.clear()
+            self._excluded_followers.clear()
         return response
 
 
@@ -206,25 +209,25 @@ class MemberDiscovery:
 
     async def run(self) -> None:
         """Inspect the followers periodically, until a quorum has accepted the primary."""
-        while not self._has_succeeded():
+        while not self._has_takeover_succeeded():
             await asyncio.sleep(limits.MEMBER_LOOKUP_SECONDS)
-            if self._has_succeeded():
+            if self._has_takeover_succeeded():
                 return
             inspections = (self._inspect(one) for one in sorted(await self._follower_names()))
             holdings = [one for one in await asyncio.gather(*inspections) if one is not None]
             if holdings:
                 newest = max(holdings, key=lambda one: (one.tail.epoch, one.tail.sequence))
-                self._takeover.learn(newest.members)
+                self._takeover.update_members(newest.members)
 
-    def _has_succeeded(self) -> bool:
+    def _has_takeover_succeeded(self) -> bool:
         return self._takeover.adopted is not None
 
     async def _follower_names(self) -> set[str]:
-        known: tuple[Member, ...] = self._takeover.members.everyone
+        known: tuple[Member, ...] = self._takeover.members.all_members
         with contextlib.suppress(Error, TimeoutError):
             async with asyncio.timeout(limits.MEMBER_LOOKUP_SECONDS):
                 registered = await self._registrar.members_of(self._takeover.database)
-                known += registered.everyone if registered else ()
+                known += registered.all_members if registered else ()
         return {one.follower for one in known}
 
     async def _inspect(self, follower: str) -> m.LogStatus | None:
@@ -244,13 +247,13 @@ class FollowerRejoiner:
 
     def __init__(self, replicator: Replicator) -> None:
         self._replicator = replicator
-        self._refusing_since: dict[Member, float] = {}
-        self._reviews = _ReviewTimer(replicator)
+        self._log_missing_since: dict[Member, float] = {}
+        self._review_timer = _MembershipReviewTimer(replicator)
 
     async def run(self) -> None:
         """Review the membership periodically, until cancelled."""
         while True:
-            await self._reviews.next()
+            await self._review_timer.next()
             leader = self._replicator.core.leader
             if leader is not None and not leader.members.following:
                 lost = self._member_to_rejoin(leader)
@@ -258,7 +261,7 @@ class FollowerRejoiner:
                     leader.pending_replacement[1], boottime()
                 )
                 if lost is not None and not in_progress:
-                    await self._replace(leader, lost)
+                    await self._rejoin_member(leader, lost)
 
     def _member_to_rejoin(self, leader: Leader) -> Member | None:
         """Return the member that has been without a log for the longest time.
@@ -267,11 +270,13 @@ class FollowerRejoiner:
         """
         now = boottime()
         refusing = [one for one in leader.members.current if leader.peers[follower_peer_id(one)].has_no_log]
-        self._refusing_since = {one: self._refusing_since.get(one, now) for one in refusing}
-        longest = min(self._refusing_since, key=self._refusing_since.__getitem__, default=None)
-        return longest if longest and now - self._refusing_since[longest] >= limits.REJOIN_SECONDS else None
+        self._log_missing_since = {one: self._log_missing_since.get(one, now) for one in refusing}
+        longest = min(self._log_missing_since, key=self._log_missing_since.__getitem__, default=None)
+        return (
+            longest if longest and now - self._log_missing_since[longest] >= limits.REJOIN_SECONDS else None
+        )
 
-    async def _replace(self, leader: Leader, lost: Member) -> None:
+    async def _rejoin_member(self, leader: Leader, lost: Member) -> None:
         try:
             reply = await self._replicator.send_request(lost, m.Join(leader.database))
         except Error:
@@ -280,5 +285,5 @@ class FollowerRejoiner:
             self._replicator.replace_member(lost, Member(lost.follower, reply.incarnation))
 
 
-def _no_spare(follower: str) -> str:
-    return f"{_NO_SPARE} to replace {follower}. {_SPARE_ADVICE}"
+def _format_no_spare_problem(follower: str) -> str:
+    return f"{_NO_SPARE_MESSAGE} to replace {follower}. {_SPARE_ADVICE}"

@@ -8,7 +8,7 @@ from collections.abc import AsyncGenerator, Callable
 from contextlib import AbstractContextManager
 
 from raylite.actors.platform.machine import boottime
-from raylite.actors.primary.dispatcher import Dispatcher
+from raylite.actors.primary.dispatcher import QueryDispatcher
 from raylite.actors.stream.connection import Connection, DeferredReply
 from raylite.actors.writer.file import JobResult
 from raylite.actors.writer.jobs import FileJob
@@ -18,7 +18,7 @@ from raylite.policies.errors import Corrupt, NotPrimary, StorageFull, Unreachabl
 from raylite.policies.query import Answer, Failure, Query
 
 
-class Opening:
+class StartupGate:
     """Holds requests while a primary opens its database, then routes them to its dispatcher. Implements `JobRunner`.
 
     A primary is open once its first entry is committed and its file is up to date.
@@ -33,38 +33,38 @@ class Opening:
     """
 
     def __init__(self, database: str, database_id: str, epoch: Callable[[], int]) -> None:
-        self._database, self._database_id, self._epoch = database, database_id, epoch
-        self._decided = asyncio.Event()
-        self._dispatcher: Dispatcher | None = None
+        self._database, self._database_id, self._get_epoch = database, database_id, epoch
+        self._wait_ended = asyncio.Event()
+        self._dispatcher: QueryDispatcher | None = None
         self._drained_until = 0.0
         self.problem: StorageFull | Unreachable | None = None
 
     def failed(self, problem: StorageFull | Unreachable) -> None:
         """Record why the database cannot be opened for now. The primary tries again."""
         self.problem = problem
-        self._decided.set()
+        self._wait_ended.set()
 
-    def succeeded(self, dispatcher: Dispatcher) -> None:
+    def on_opened(self, dispatcher: QueryDispatcher) -> None:
         """Route requests to the dispatcher from now on."""
         self.problem, self._dispatcher = None, dispatcher
         dispatcher.drained_until = self._drained_until
-        self._decided.set()
+        self._wait_ended.set()
 
     def close(self) -> None:
         """Reject all requests from now on, because the primary is fenced or is stopping."""
         self._dispatcher = None
-        self._decided.set()
+        self._wait_ended.set()
 
     async def wait(self, seconds: float = limits.START_SECONDS) -> None:
         """Wait for up to `seconds` while the primary is opening, which saves the client a retry."""
-        if self._decided.is_set():
+        if self._wait_ended.is_set():
             return
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
-                await self._decided.wait()
+                await self._wait_ended.wait()
 
     async def drain(self, seconds: float, force: bool) -> bool:
-        """Reject new queries and return whether the running ones ended in time. See `Dispatcher.drain`.
+        """Reject new queries and return whether the running ones ended in time. See `QueryDispatcher.drain`.
 
         A primary that is not open yet returns True at once, and starts in the drained state.
         """
@@ -76,32 +76,32 @@ class Opening:
     def submit(
         self, query: Query, waited: float, caller: Connection | None
     ) -> DeferredReply[Answer | Failure]:
-        """Submit a query to the dispatcher. Raises as `_require_dispatcher` and `Dispatcher.submit` do."""
+        """Submit a query to the dispatcher. Raises as `_require_dispatcher` and `QueryDispatcher.submit` do."""
         return self._require_dispatcher(query.database).submit(query, waited, caller)
 
     async def run(self, database_id: str, job: FileJob) -> tuple[JobResult, Bookmark]:
-        """Run a job through the dispatcher. Raises as `_require_dispatcher` and `Dispatcher.run` do."""
+        """Run a job through the dispatcher. Raises as `_require_dispatcher` and `QueryDispatcher.run` do."""
         return await self._require_dispatcher(database_id).run(job)
 
-    def admitted(self, database: str, bookmark: str) -> AbstractContextManager[None]:
+    def count_as_query(self, database: str, bookmark: str) -> AbstractContextManager[None]:
         """Return a context manager that counts its block as a query in flight.
 
-        Raises as `_require_dispatcher` and `Dispatcher.admitted` do.
+        Raises as `_require_dispatcher` and `QueryDispatcher.count_as_query` do.
         """
-        return self._require_dispatcher(database).admitted(bookmark)
+        return self._require_dispatcher(database).count_as_query(bookmark)
 
     @contextlib.asynccontextmanager
-    async def admitted_once_open(self, database_id: str) -> AsyncGenerator[None]:
+    async def count_as_query_once_open(self, database_id: str) -> AsyncGenerator[None]:
         """Wait while the primary is opening, then count the block as a query in flight."""
-        await self.wait(limits.OPENING_SECONDS)
-        with self.admitted(database_id, ""):
+        await self.wait(limits.PRIMARY_OPEN_WAIT_SECONDS)
+        with self.count_as_query(database_id, ""):
             yield
 
     def report_corruption(self, error: Corrupt) -> None:
         """Report that the primary's database file is corrupt."""
         self._require_dispatcher(self._database_id).report_corruption(error)
 
-    def _require_dispatcher(self, database: str) -> Dispatcher:
+    def _require_dispatcher(self, database: str) -> QueryDispatcher:
         """Return the dispatcher of the database with this id.
 
         Raises the error of the last failed attempt to open the database, or else `NotPrimary` if it is not open.
@@ -109,5 +109,5 @@ class Opening:
         if self.problem is not None:
             raise self.problem
         if self._dispatcher is None or database != self._database_id:
-            raise NotPrimary(self._database, self._epoch())
+            raise NotPrimary(self._database, self._get_epoch())
         return self._dispatcher

@@ -9,30 +9,30 @@ from collections.abc import Callable
 from raylite.actors.core.chunk import describe
 from raylite.actors.core.entry_writer import NewChunk, WalChunk
 from raylite.actors.core.sending import SendAppend
-from raylite.actors.core.window import Window
+from raylite.actors.core.window import ChunkWindow
 from raylite.actors.platform import threads
 from raylite.actors.platform.executor import DaemonExecutor
-from raylite.actors.service.service import Spawn
+from raylite.actors.service.service import SpawnTask
 from raylite.policies.errors import Corrupt
 
-_readers = DaemonExecutor(2, "chunks")
+_chunk_read_executor = DaemonExecutor(2, "chunks")
 """The threads that read chunks from the WAL. Heartbeats wait for them, so no file copy or export may share them."""
 Send = Callable[[SendAppend, list[bytes]], None]
-Missing = Callable[[str, int], None]
+OnChunksMissing = Callable[[str, int], None]
 
 
-class Outbox:
+class PeerOutbox:
     """Sends append messages to one follower or replica, in order. Its queue is almost always empty.
 
     Chunks that are not in memory are read off the event loop. `window` is the leader's, and holds only `NewChunk`s.
     """
 
-    def __init__(self, window: Window, send: Send, missing: Missing, spawn: Spawn) -> None:
+    def __init__(self, window: ChunkWindow, send: Send, missing: OnChunksMissing, spawn: SpawnTask) -> None:
         self._window, self._send, self._missing, self._spawn = window, send, missing, spawn
         self._waiting: deque[SendAppend] = deque()
-        self._draining = False
+        self._is_draining = False
 
-    def ship(self, ship: SendAppend) -> None:
+    def send_or_queue(self, ship: SendAppend) -> None:
         """Send the message now if its chunks are in memory and the queue is empty, and otherwise once they are read."""
         if not self._waiting and (ship.first >= self._window.first or ship.first == ship.end):
             made = self._window.run(ship.first, ship.end)
@@ -43,8 +43,8 @@ class Outbox:
                 self._send(ship, chunks)
                 return
         self._waiting.append(ship)
-        if not self._draining:
-            self._draining = True
+        if not self._is_draining:
+            self._is_draining = True
             self._spawn(self._drain())
 
     def clear(self) -> None:
@@ -63,7 +63,7 @@ class Outbox:
             else:
                 self._waiting.popleft()
                 self._send(ship, chunks)
-        self._draining = False
+        self._is_draining = False
 
     async def _load(self, ship: SendAppend) -> list[bytes] | None:
         """Load the message's chunks. Return None if one has left the window or its WAL has restarted."""
@@ -76,7 +76,7 @@ class Outbox:
             source = made.source
             if isinstance(source, WalChunk):
                 try:
-                    loading = asyncio.get_running_loop().run_in_executor(_readers, source.load)
+                    loading = asyncio.get_running_loop().run_in_executor(_chunk_read_executor, source.load)
                     source = await threads.join(loading)  # it borrows the WAL's descriptor
                     if describe(before, source).position != made.position:
                         return None

@@ -14,23 +14,23 @@ import msgspec
 from raylite.actors.cold.access import describe_problem
 from raylite.actors.core import messages as m
 from raylite.actors.core.entry_writer import EntryWriter, NewChunk
-from raylite.actors.core.history import History
+from raylite.actors.core.history import LogHistory
 from raylite.actors.core.leader import Leader
 from raylite.actors.core.takeover import AdoptedLog
 from raylite.actors.features.calls.jobs import PrimaryCalls
 from raylite.actors.features.calls.run import CallContext
 from raylite.actors.features.extensions import READER_EXTENSIONS, WRITER_EXTENSIONS
 from raylite.actors.features.files.imports import PrimaryTransfers
-from raylite.actors.features.live.watchers import Watchers
-from raylite.actors.features.vectors.indexing import VectorIndexing
-from raylite.actors.hosting import Hosting
-from raylite.actors.platform.machine import boottime, token_hex, wall, wall_us
-from raylite.actors.platform.shutdown import Shutdown
+from raylite.actors.features.live.watchers import LongPolls
+from raylite.actors.features.vectors.indexing import VectorIndexScheduler
+from raylite.actors.hosting import ProcessContext
+from raylite.actors.platform.machine import boottime, token_hex, wall_seconds, wall_us
+from raylite.actors.platform.shutdown import SharedShutdown
 from raylite.actors.ports.actors import Registrar
-from raylite.actors.ports.cluster import Surroundings
-from raylite.actors.primary.archiving import Archiving
+from raylite.actors.ports.cluster import ActorEnvironment
+from raylite.actors.primary.archiving import ArchiveManager
 from raylite.actors.primary.committed_log import CommittedLog
-from raylite.actors.primary.dispatcher import Dispatcher
+from raylite.actors.primary.dispatcher import QueryDispatcher
 from raylite.actors.primary.hibernation import (
     RestartTimer,
     checkpoint,
@@ -38,20 +38,20 @@ from raylite.actors.primary.hibernation import (
     upload_and_check_idle,
 )
 from raylite.actors.primary.members import FollowerRejoiner, FollowerReplacer, MemberDiscovery
-from raylite.actors.primary.opening import Opening
+from raylite.actors.primary.opening import StartupGate
 from raylite.actors.primary.replay import ArchiveReplay, recover_file
 from raylite.actors.primary.replicator import Replicator
-from raylite.actors.primary.resolution import Resolution
+from raylite.actors.primary.resolution import ConflictResolver
 from raylite.actors.primary.restore_check import RestoreCheck
 from raylite.actors.primary.startup import create_core, open_file
 from raylite.actors.primary.status import primary_status
 from raylite.actors.primary.time_travel import TimeTravel
 from raylite.actors.scheduler.cursors import Cursors
-from raylite.actors.scheduler.workers import Workers
+from raylite.actors.scheduler.workers import DatabaseWorkers
 from raylite.actors.service.idle_timer import IdleTimer
 from raylite.actors.service.service import Service
 from raylite.actors.storage.directory import DatabaseDirectory
-from raylite.actors.storage.generation import Generation
+from raylite.actors.storage.generation import DatabaseGeneration
 from raylite.actors.storage.spool import Spool
 from raylite.actors.stream.codec import Payload
 from raylite.actors.stream.connection import Connection, DeferredReply
@@ -74,7 +74,7 @@ from raylite.policies.features.transfer import TransferRequest
 from raylite.policies.query import Answer, Failure, Query, Watch
 from raylite.policies.quorum import Members
 from raylite.policies.status import ActorStatus, FileCheck, Restored, TimeSpan, Verified
-from raylite.policies.system import PrimaryConfig, Settings, copy_directory, primary_name
+from raylite.policies.system import PrimaryConfig, Settings, primary_name, primary_or_replica_directory
 
 
 class Primary(Service):
@@ -84,42 +84,46 @@ class Primary(Service):
         self,
         config: PrimaryConfig,
         settings: Settings,
-        surroundings: Surroundings,
-        hosting: Hosting | None = None,
+        surroundings: ActorEnvironment,
+        hosting: ProcessContext | None = None,
     ) -> None:
         self.config = config
-        self.hosting = hosting or Hosting.dedicated(config.database, settings.config, surroundings.crash)
+        self.hosting = hosting or ProcessContext.dedicated(
+            config.database, settings.config, surroundings.crash
+        )
         super().__init__(
             self._actor_name(), config.region, settings, surroundings, primary=True, host=self.hosting.host
         )
-        self._handoff = ChunkHandoff(self._replicate)
-        self._workers = Workers(config.database, surroundings.crash, self.hosting.resources)
+        self._chunk_handoff = ChunkHandoff(self._replicate)
+        self._workers = DatabaseWorkers(config.database, surroundings.crash, self.hosting.resources)
         self._directory: DatabaseDirectory | None = None
         self.replicator: Replicator | None = None
         self._entry_writer: EntryWriter | None = None
         self._file: PrimaryFile | None = None
-        self.archiving: Archiving | None = None
-        self._dispatcher: Dispatcher | None = None
+        self.archive_manager: ArchiveManager | None = None
+        self._dispatcher: QueryDispatcher | None = None
         self._accepts_queries = False
-        self._transfers: PrimaryTransfers | None = None
-        self._calls: PrimaryCalls | None = None
+        self._transfer_handler: PrimaryTransfers | None = None
+        self._function_calls: PrimaryCalls | None = None
         self._cursors: Cursors | None = None
-        self._replacer: FollowerReplacer | None = None
+        self._follower_replacer: FollowerReplacer | None = None
         self._restore_check: RestoreCheck | None = None
-        self.watchers: Watchers | None = None
+        self.watchers: LongPolls | None = None
         self.idleness = IdleTimer()
-        self._opened_at, self._problem = 0.0, ""
+        self._opened_at, self._corruption_problem = 0.0, ""
         self._replaces_corrupt_file = False
-        self._restart, self._shutdown = RestartTimer(self), Shutdown()
-        self._generation: Generation | None = None
-        self._opening = Opening(config.database, config.database_id, self._epoch)
+        self._restart, self._shutdown = RestartTimer(self), SharedShutdown()
+        self._generation: DatabaseGeneration | None = None
+        self._startup_gate = StartupGate(config.database, config.database_id, self._current_epoch)
         self.past = TimeTravel(
             config.database,
             config.database_id,
-            self._opening,
+            self._startup_gate,
             cold=bool(settings.cold),
-            archive=lambda: self.archiving,
-            primary_directory=lambda database_id: self.path(copy_directory(database_id, "primary")),
+            archive=lambda: self.archive_manager,
+            primary_directory=lambda database_id: self.path(
+                primary_or_replica_directory(database_id, "primary")
+            ),
             spawn=self.spawn,
         )
         self.spawn(self._start())
@@ -142,7 +146,7 @@ class Primary(Service):
                     if not self.is_guest:
                         response = self._dispatcher.submit(payload, caller=connection)
                     else:
-                        response = self._submit_on_demand(self._dispatcher, payload, connection)
+                        response = self._submit_hosted_query(self._dispatcher, payload, connection)
                     return response.result() if response.done() else response
                 return self._submit_when_open(payload, connection)
             case m.Follow(database=self.config.database_id) if (
@@ -151,37 +155,37 @@ class Primary(Service):
                 self.replicator.follow(connection, payload)
                 return None
             case m.ReadChunks(database=self.config.database_id):
-                return self._locate(payload.after)
+                return self._check_replica_position(payload.after)
             case _ if isinstance(payload, CursorRequest):
                 if self._cursors is None:
-                    raise NotPrimary(self.config.database, self._epoch())
+                    raise NotPrimary(self.config.database, self._current_epoch())
                 self.idleness.end()
                 return self._cursors.handle(payload)
-            case _ if isinstance(payload, TransferRequest) and self._transfers is not None:
+            case _ if isinstance(payload, TransferRequest) and self._transfer_handler is not None:
                 self.idleness.end()
-                return self._transfers.answer(payload, connection)
+                return self._transfer_handler.answer(payload, connection)
             case _:
-                raise NotPrimary(self.config.database, self._epoch())
+                raise NotPrimary(self.config.database, self._current_epoch())
 
     def _watch(self, query: Query, watch: Watch) -> Awaitable[Answer | Failure]:
         if query.database != self.config.database_id:
-            raise NotPrimary(self.config.database, self._epoch())
+            raise NotPrimary(self.config.database, self._current_epoch())
         self.idleness.end()
         if self.watchers is None:
-            self.watchers = Watchers(
-                self, self.hosting.watch_budget, self._progress, self.idleness, primary=True
+            self.watchers = LongPolls(
+                self, self.hosting.watch_budget, self._get_log_progress, self.idleness, primary=True
             )
         return self.watchers.submit(query, watch)
 
-    def _progress(self) -> tuple[Bookmark, History]:
+    def _get_log_progress(self) -> tuple[Bookmark, LogHistory]:
         """Return the commit index and the log's history for live queries, or raise if the primary is not open."""
         position, history = self.position, self.replicator.core.history if self.replicator else None
         if not self._accepts_queries or position is None or history is None:
-            raise self._opening.problem or NotPrimary(self.config.database, self._epoch())
+            raise self._startup_gate.problem or NotPrimary(self.config.database, self._current_epoch())
         return position, history
 
-    def _submit_on_demand(
-        self, dispatcher: Dispatcher, query: Query, caller: Connection | None
+    def _submit_hosted_query(
+        self, dispatcher: QueryDispatcher, query: Query, caller: Connection | None
     ) -> DeferredReply[Answer | Failure]:
         """Submit a query on a hosted primary. For a read, renew the lease while the read runs."""
         assert self.replicator is not None, "the dispatcher is created after the replicator"
@@ -190,22 +194,24 @@ class Primary(Service):
         try:
             return dispatcher.submit(query, caller=caller)
         except (NoQuorum, NotPrimary):
-            self.replicator.rejected()
+            self.replicator.on_query_rejected()
             raise
 
     async def up(self) -> None:
         """Return once the database is open, an attempt to open it has failed, or `START_SECONDS` have passed."""
-        await self._opening.wait()
+        await self._startup_gate.wait()
 
     async def check(self) -> FileCheck:
         """Check the whole database file on the writer's thread. Raises `NotPrimary` before the database is open."""
         if self._file is None or self._dispatcher is None:
             raise NotPrimary(self.config.database, 0)
-        return await self._dispatcher.writer.maintain(partial(self._file.check, self.name, self.region))
+        return await self._dispatcher.writer.run_maintenance(
+            partial(self._file.check, self.name, self.region)
+        )
 
     def under_way(self) -> Collection[tuple[Query, float]]:
         """Return the queries in progress, idle transactions and running cursors, each with its start time."""
-        in_flight = self._dispatcher.in_flight if self._dispatcher else ()
+        in_flight = self._dispatcher.queries_in_flight if self._dispatcher else ()
         return (
             *self.idleness.queries.values(),
             *in_flight,
@@ -220,32 +226,32 @@ class Primary(Service):
 
     async def status(self) -> ActorStatus:
         """Return the primary's state and problems."""
-        full = self._dispatcher.checkpointer.full if self._dispatcher else self._opening.problem
+        full = self._dispatcher.checkpointer.full if self._dispatcher else self._startup_gate.problem
         found = primary_status(
             self.name,
             self.region,
             self.replicator.core if self.replicator else None,
             self._file.wal_bytes if self._file else 0,
-            self.archiving.state() if self.archiving else None,
+            self.archive_manager.state() if self.archive_manager else None,
             self._restore_check.age_seconds if self._restore_check else None,
             [
                 *self.port_problems(),
                 describe_problem(full) if full else "",
-                self._problem,
-                self._replacer.problem if self._replacer else "",
+                self._corruption_problem,
+                self._follower_replacer.problem if self._follower_replacer else "",
                 self._restore_check.problem if self._restore_check else "",
             ],
             self.idleness.seconds,
             self.responder.work,
         )
-        size = self._file.engine.known_bytes if self._file else 0
+        size = self._file.engine.cached_size_bytes if self._file else 0
         return msgspec.structs.replace(found, database_bytes=size, under_way=len(self.under_way()))
 
     async def _submit_when_open(self, query: Query, caller: Connection | None = None) -> Answer | Failure:
         """Respond to a time-travel query, or to a query that arrived before the primary was open."""
         began = boottime()
         with self.idleness.ended(query):
-            await self._opening.wait(min(query.seconds, limits.OPENING_SECONDS))
+            await self._startup_gate.wait(min(query.seconds, limits.PRIMARY_OPEN_WAIT_SECONDS))
             if query.at:
                 if self.replicator is not None:
                     self.replicator.renew()
@@ -253,17 +259,17 @@ class Primary(Service):
                     query, self._cursors.prepare(query) if self._cursors else None
                 )
                 return self.responder.answer(query, execution, goal, began)
-        if self._opening.problem is not None:
-            return self.responder.fail(self._opening.problem)
-        return await self._opening.submit(query, boottime() - began, caller)
+        if self._startup_gate.problem is not None:
+            return self.responder.fail(self._startup_gate.problem)
+        return await self._startup_gate.submit(query, boottime() - began, caller)
 
-    async def _locate(self, position: Bookmark) -> m.Chunks | m.PositionNotFound | None:
+    async def _check_replica_position(self, position: Bookmark) -> m.Chunks | m.PositionNotFound | None:
         """Check a starting replica's position. Return None if the log contains it.
 
         Otherwise return the followers' response to a read from that position.
         """
         if self.replicator is None or not await self.replicator.has_lease():
-            raise NotPrimary(self.config.database, self._epoch())
+            raise NotPrimary(self.config.database, self._current_epoch())
         return (
             None
             if await CommittedLog(self.replicator).has(position)
@@ -278,17 +284,17 @@ class Primary(Service):
 
     async def replace_follower(self, follower: str, other: str = "") -> str:
         """Replace a follower, and return the name of the new one. See `FollowerReplacer.replace`."""
-        await self._opening.wait()
-        if self._replacer is None:
+        await self._startup_gate.wait()
+        if self._follower_replacer is None:
             raise NotPrimary(self.config.database, 0)
-        return await self._replacer.replace(follower, other)
+        return await self._follower_replacer.replace(follower, other)
 
     async def current_members(self) -> tuple[str, ...]:
         """Return the names of the followers, or () if the membership is not certain.
 
         Unlike `status`, this renews the lease of a hosted primary.
         """
-        leader = self._leader()
+        leader = self._leader_state()
         if (
             self.replicator is None
             or leader is None
@@ -305,38 +311,38 @@ class Primary(Service):
         """
         if not self.settings.cold:
             return
-        await self._opening.wait()
-        leader = self._leader()
-        if leader is None or self.archiving is None:
-            raise self._opening.problem or NotPrimary(self.config.database, self._epoch())
-        await self.archiving.flush(leader.committed)
+        await self._startup_gate.wait()
+        leader = self._leader_state()
+        if leader is None or self.archive_manager is None:
+            raise self._startup_gate.problem or NotPrimary(self.config.database, self._current_epoch())
+        await self.archive_manager.flush(leader.committed)
 
     async def resolve_followers(self, others: Sequence[str]) -> list[str]:
         """Accept the loss of committed entries that this primary's log lacks, and reset conflicting followers.
 
-        Return messages that say what was done. See `Resolution`.
+        Return messages that say what was done. See `ConflictResolver`.
         """
         if self.replicator is None:
             raise NotPrimary(self.config.database, 0)
-        resolution = Resolution(self, self.replicator)
-        done = resolution.unblock()
+        resolution = ConflictResolver(self, self.replicator)
+        done = resolution.unblock_takeover()
         if done:
-            await self._opening.wait()
-        return [*done, *await resolution.release_followers(others)]
+            await self._startup_gate.wait()
+        return [*done, *await resolution.reset_conflicting_followers(others)]
 
     async def resolve_cold_storage(self, take: bool) -> list[str]:
         """Report a conflicting history in cold storage or, with `take`, supersede it with this primary's.
 
-        Return messages for the operator. See `Resolution`.
+        Return messages for the operator. See `ConflictResolver`.
         """
         if not self.settings.cold:
             return []
-        if self.replicator is None or self.archiving is None:
-            raise NotPrimary(self.config.database, self._epoch())
-        resolution = Resolution(self, self.replicator)
+        if self.replicator is None or self.archive_manager is None:
+            raise NotPrimary(self.config.database, self._current_epoch())
+        resolution = ConflictResolver(self, self.replicator)
         if not take:
-            return await resolution.check_cold_storage(self.archiving)
-        return await resolution.take_cold_storage(self.archiving, self.past.take)
+            return await resolution.check_cold_storage(self.archive_manager)
+        return await resolution.take_cold_storage(self.archive_manager, self.past.take)
 
     # Time travel. These methods raise `DatabaseNotFound` if the name now belongs to a database with another id.
 
@@ -383,15 +389,15 @@ class Primary(Service):
             return
         self._replaces_corrupt_file = self._directory.is_invalidated()
         spool = Spool(self._directory.spool, clear=False)
-        self._transfers = PrimaryTransfers(self.name, self.region, spool, self._opening)
+        self._transfer_handler = PrimaryTransfers(self.name, self.region, spool, self._startup_gate)
         self._cursors = Cursors(
             config.database,
             spool.folder,
             self.settings.config,
             self.responder,
-            self._opening.report_corruption,
+            self._startup_gate.report_corruption,
         )
-        self.idleness.holds += self._transfers.any_open, self._cursors.any_open
+        self.idleness.holds += self._transfer_handler.any_open, self._cursors.any_open
         core = create_core(config, self._directory, self.settings.config.lease_seconds, hosted=self.is_guest)
         self.replicator = Replicator(self, self, core)
         self.spawn(MemberDiscovery(core.takeover, self.registrar(), self.ask_once).run())
@@ -424,13 +430,13 @@ class Primary(Service):
             replay,
             partial(self._create_file, self._entry_writer),
             self._workers,
-            self._opening.failed,
+            self._startup_gate.failed,
         )
         if self.is_fenced:
             return
         self._generation = generation
         if self.settings.cold:
-            self.archiving = Archiving(
+            self.archive_manager = ArchiveManager(
                 self.settings,
                 self.config.database_id,
                 CommittedLog(self.replicator),
@@ -441,63 +447,63 @@ class Primary(Service):
             )
         report_corruption = partial(self._handle_corruption, generation)
         config = self.settings.config
-        self._calls = PrimaryCalls(
+        self._function_calls = PrimaryCalls(
             CallContext(self.config.database, self.name, self.region, config, self.hosting.functions)
         )
-        indexing = VectorIndexing(database_id, self._file, self._opening, self.spawn)
-        self._dispatcher = Dispatcher(
+        indexing = VectorIndexScheduler(database_id, self._file, self._startup_gate, self.spawn)
+        self._dispatcher = QueryDispatcher(
             self,
             self.replicator,
             self._file,
             self._workers,
-            self._handoff,
+            self._chunk_handoff,
             self.idleness,
-            self.archiving,
+            self.archive_manager,
             self._cursors,
             report_corruption,
             reader_extensions=READER_EXTENSIONS,
-            job_factories={Query: QueryJob, Call: self._calls.create_job},
-            after_write=indexing.start_if_due,
+            job_factories={Query: QueryJob, Call: self._function_calls.create_job},
+            after_write=indexing.start_if_needed,
         )
-        indexing.start_if_due()
+        indexing.start_if_needed()
         self._accepts_queries = True
         self._opened_at = boottime()
         self.replicator.replayed()
-        self._opening.succeeded(self._dispatcher)
+        self._startup_gate.on_opened(self._dispatcher)
         self._start_background_tasks(self.replicator, self._directory)
         await self.on_open()
 
     def _start_background_tasks(self, replicator: Replicator, directory: DatabaseDirectory) -> None:
         """Start follower repair, the spare process, uploads and restore checks."""
         registered = self.config.members if self.is_guest else None
-        self._replacer = FollowerReplacer(replicator, self.registrar(), self.ask_once, registered)
+        self._follower_replacer = FollowerReplacer(replicator, self.registrar(), self.ask_once, registered)
         self.spawn(FollowerRejoiner(replicator).run())
-        self.spawn(self._replacer.run())
+        self.spawn(self._follower_replacer.run())
         if not self.is_guest:
-            self.spawn(self.surroundings.keep_spare(self.path("spare")))
-        if self.archiving is not None:
-            self.spawn(self.archiving.run(self.past.take))
-            self._restore_check = RestoreCheck(self.past.verify, directory.path / "drill", wall)
+            self.spawn(self.surroundings.ensure_spare_worker(self.path("spare")))
+        if self.archive_manager is not None:
+            self.spawn(self.archive_manager.run(self.past.take))
+            self._restore_check = RestoreCheck(self.past.verify, directory.path / "drill", wall_seconds)
             self.spawn(self._restore_check.run())
 
-    def _create_file(self, writer: EntryWriter, generation: Generation) -> PrimaryFile:
+    def _create_file(self, writer: EntryWriter, generation: DatabaseGeneration) -> PrimaryFile:
         return PrimaryFile(
             generation,
             writer,
-            self._handoff.put,
+            self._chunk_handoff.put,
             self.settings.config,
             cached_statements=self.hosting.resources.cached_statements,
             extensions=WRITER_EXTENSIONS,
         )
 
-    def _handle_corruption(self, generation: Generation, error: Exception) -> None:
+    def _handle_corruption(self, generation: DatabaseGeneration, error: Exception) -> None:
         """Discard the corrupt database file and restart the primary.
 
         If the file was just rebuilt, the corruption is in the log itself. Then only report it, unless a commit is lost.
         """
         if self._replaces_corrupt_file and boottime() - self._opened_at < limits.DAMAGED_AGAIN_SECONDS:
             cause = error.summary if isinstance(error, Error) else str(error)
-            self._problem = (
+            self._corruption_problem = (
                 f"the database is still corrupt after the primary rebuilt its file: {cause}. "
                 "Recover an earlier state with `raylite time-travel restore` or `raylite fork`"
             )
@@ -532,35 +538,42 @@ class Primary(Service):
             DatabaseNotFound: This primary belongs to a database with another id.
         """
         self.past.of(database_id)
-        leader = self._leader()
+        leader = self._leader_state()
         if not idle_seconds:
             return (
-                await self._last_upload(leader) if leader is not None and self._replacer is not None else None
+                await self._stop_and_upload_log(leader)
+                if leader is not None and self._follower_replacer is not None
+                else None
             )
         if leader is None or self.idleness.seconds < idle_seconds:
             return None
-        if self.settings.cold and self.archiving is None:  # not open yet, so it cannot upload the last writes
+        if (
+            self.settings.cold and self.archive_manager is None
+        ):  # not open yet, so it cannot upload the last writes
             return None
         if compacts and self.replicator is not None:
             await self.replicator.reconnect()
         if self._dispatcher is not None and self._file is not None:
             await checkpoint(self._dispatcher.writer, self._file, leader.committed)
-        if not await upload_and_check_idle(leader, self.archiving) or self.idleness.seconds < idle_seconds:
+        if (
+            not await upload_and_check_idle(leader, self.archive_manager)
+            or self.idleness.seconds < idle_seconds
+        ):
             return None
-        if compacts and self.replicator is not None and self.archiving is not None:
+        if compacts and self.replicator is not None and self.archive_manager is not None:
             self.replicator.compact(leader.committed)
         self.fence()
         self._restart.start()
         await self._shutdown.run(self._close)
         return leader.members
 
-    async def _last_upload(self, leader: Leader) -> Members:
+    async def _stop_and_upload_log(self, leader: Leader) -> Members:
         """Stop serving, and return once cold storage has every acknowledged write. Raises `Unreachable`."""
-        self._opening.close()
+        self._startup_gate.close()
         self._stop_queries()
         self._restart.start()
-        if self.archiving is not None:
-            await self.archiving.flush(leader.committed)
+        if self.archive_manager is not None:
+            await self.archive_manager.flush(leader.committed)
         return leader.members
 
     def propose(self, members: Members) -> None:
@@ -571,22 +584,22 @@ class Primary(Service):
 
     async def _propose(self, writer: Writer, file: PrimaryFile, members: Members) -> None:
         with contextlib.suppress(Unreachable):  # the writer has closed; the next primary continues the change
-            await writer.maintain(partial(file.log_members, members))
+            await writer.run_maintenance(partial(file.log_membership_change, members))
 
     def committed(self) -> None:
         """Notify the writer, the checkpointer, uploads and live queries that the commit index has advanced."""
         if self.replicator is not None:
-            self._handoff.regulate(self.replicator.core.leader)
+            self._chunk_handoff.update_backpressure(self.replicator.core.leader)
         if self._dispatcher is not None:
             self._dispatcher.committed()
-        if self.archiving is not None:
-            self.archiving.committed()
+        if self.archive_manager is not None:
+            self.archive_manager.committed()
         if self.watchers is not None:
             self.watchers.committed()
 
     def fenced(self, epoch: int) -> None:
         """Terminate this actor without a restart, because another primary has taken over."""
-        self._opening.close()
+        self._startup_gate.close()
         self.surroundings.leave()
 
     @property
@@ -597,18 +610,18 @@ class Primary(Service):
     @property
     def memory_bytes(self) -> int:
         """The estimated memory use of the replication window, the log's history and the idempotency keys."""
-        leader, history = self._leader(), self.replicator.core.history if self.replicator else None
+        leader, history = self._leader_state(), self.replicator.core.history if self.replicator else None
         keys = self._generation.keys.memory_bytes if self._generation else 0
         return keys + (leader.window.size if leader else 0) + (history.memory_bytes if history else 0)
 
     async def drain(self, seconds: float, force: bool = False) -> bool:
-        """Reject new queries and wait for running ones, before a move. See `Dispatcher.drain`."""
-        return await self._opening.drain(seconds, force)
+        """Reject new queries and wait for running ones, before a move. See `QueryDispatcher.drain`."""
+        return await self._startup_gate.drain(seconds, force)
 
     def fence(self) -> None:
         """Stop serving and replicating at once. See `Service.fence`."""
-        self._handoff.close()
-        self._opening.close()
+        self._chunk_handoff.close()
+        self._startup_gate.close()
         self._accepts_queries = False
         if self.replicator is not None:
             self.replicator.stop()
@@ -617,14 +630,14 @@ class Primary(Service):
             self._cursors.stop()
         if self.watchers is not None:
             self.watchers.stop()
-        if self.archiving is not None:
-            self.archiving.fence()
+        if self.archive_manager is not None:
+            self.archive_manager.fence()
         super().fence()
 
     def _stop_queries(self) -> None:
         self._accepts_queries = False
-        if self._calls is not None:
-            self._calls.stop()
+        if self._function_calls is not None:
+            self._function_calls.stop()
         if self._dispatcher is not None:
             self._dispatcher.stop()
 
@@ -638,8 +651,8 @@ class Primary(Service):
         if self.replicator is not None:
             await self.replicator.release()
         await super().stop()
-        if self._transfers is not None:
-            await self._transfers.stop()
+        if self._transfer_handler is not None:
+            await self._transfer_handler.stop()
         if self._dispatcher is not None:
             await self._dispatcher.close()
         if self._cursors is not None:
@@ -657,10 +670,10 @@ class Primary(Service):
             return
         if chunks:
             self.replicator.replicate(chunks)
-        self._handoff.regulate(self.replicator.core.leader)
+        self._chunk_handoff.update_backpressure(self.replicator.core.leader)
 
-    def _epoch(self) -> int:
+    def _current_epoch(self) -> int:
         return self.replicator.core.epoch if self.replicator else 0
 
-    def _leader(self) -> Leader | None:
+    def _leader_state(self) -> Leader | None:
         return self.replicator.core.leader if self.replicator else None

@@ -13,7 +13,7 @@ from raylite.actors.cold.catch_up import catch_up, catch_up_to
 from raylite.actors.core import messages as m
 from raylite.actors.platform import threads
 from raylite.actors.storage.directory import DatabaseDirectory
-from raylite.actors.storage.generation import FileReplay, Generation
+from raylite.actors.storage.generation import DatabaseFileReplay, DatabaseGeneration
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Corrupt, Unreachable
 from raylite.policies.system import Settings
@@ -27,7 +27,7 @@ class ArchiveReplay:
     def __init__(self, settings: Settings, database_id: str, until: Bookmark) -> None:
         self._settings, self._database_id, self._until = settings, database_id, until
 
-    async def __call__(self, generation: Generation, goal: Bookmark | None) -> Generation:
+    async def __call__(self, generation: DatabaseGeneration, goal: Bookmark | None) -> DatabaseGeneration:
         """Bring the file to `goal`, or to the newest entry in cold storage. Do nothing without cold storage.
 
         The thread writes to the primary's directory, so a cancellation waits for it. It ends at its next request.
@@ -41,7 +41,7 @@ class ArchiveReplay:
             if goal
             else partial(catch_up, archive, generation, self._until)
         )
-        future = asyncio.get_running_loop().run_in_executor(pools.restores(), job)
+        future = asyncio.get_running_loop().run_in_executor(pools.create_restore_lane(), job)
         try:
             await asyncio.wait([future])
         except asyncio.CancelledError:
@@ -54,31 +54,31 @@ class ArchiveReplay:
 
 async def recover_file(
     read: Read, catch_up: ArchiveReplay, directory: DatabaseDirectory, database_id: str, position: Bookmark
-) -> Generation:
+) -> DatabaseGeneration:
     """Return a generation whose file holds exactly the log up to the committed entry `position`.
 
     The existing file is used if the log contains its recorded digest and its state is certain. Otherwise the file is
     rebuilt from the start of the log or from cold storage. Raises what `read` and `catch_up` raise.
     """
-    generation = await threads.run(Generation.begin, directory, database_id)
+    generation = await threads.run(DatabaseGeneration.begin, directory, database_id)
     try:
-        return await _recover_to(read, catch_up, generation, position)
+        return await _advance_file_to(read, catch_up, generation, position)
     except Corrupt as error:
-        fresh = await threads.run(Generation.create_empty, directory, database_id, str(error))
-        return await _recover_to(read, catch_up, fresh, position)
+        fresh = await threads.run(DatabaseGeneration.create_empty, directory, database_id, str(error))
+        return await _advance_file_to(read, catch_up, fresh, position)
 
 
-async def _recover_to(
-    read: Read, catch_up: ArchiveReplay, generation: Generation, position: Bookmark
-) -> Generation:
+async def _advance_file_to(
+    read: Read, catch_up: ArchiveReplay, generation: DatabaseGeneration, position: Bookmark
+) -> DatabaseGeneration:
     first: m.Chunks | None = None
     if generation.applied.digest != position.digest:
         response = await read(generation.applied)
         if isinstance(response, m.Chunks):
             first = response
         elif response.base.sequence > generation.applied.sequence:
-            generation = await _from_cold(read, catch_up, generation, response.base)
-    generation = await _replay(read, generation, position, first)
+            generation = await _advance_from_cold_storage(read, catch_up, generation, response.base)
+    generation = await _replay_follower_log(read, generation, position, first)
     if generation.goal is not None:
         raise Corrupt(
             "the database file",
@@ -88,9 +88,9 @@ async def _recover_to(
     return generation
 
 
-async def _from_cold(
-    read: Read, catch_up: ArchiveReplay, generation: Generation, base: Bookmark
-) -> Generation:
+async def _advance_from_cold_storage(
+    read: Read, catch_up: ArchiveReplay, generation: DatabaseGeneration, base: Bookmark
+) -> DatabaseGeneration:
     """Advance the file to the newest entry in cold storage.
 
     The log lacks that entry if the followers were restored to an older state. The file then advances to `base`, after
@@ -111,11 +111,11 @@ async def _from_cold(
     return generation
 
 
-async def _replay(
-    read: Read, generation: Generation, position: Bookmark, first: m.Chunks | None
-) -> Generation:
+async def _replay_follower_log(
+    read: Read, generation: DatabaseGeneration, position: Bookmark, first: m.Chunks | None
+) -> DatabaseGeneration:
     """Apply the followers' log up to `position`. `first` is its first batch, if that was already read."""
-    with FileReplay(generation, position) as replay:
+    with DatabaseFileReplay(generation, position) as replay:
         while replay.reached.digest != position.digest:
             response, first = first or await read(replay.reached), None
             if isinstance(response, m.PositionNotFound) or not response.chunks:
@@ -124,11 +124,11 @@ async def _replay(
                     f"entry {replay.reached}",
                     "the followers' logs do not continue from the file's last entry",
                 )
-            await threads.run(_write, replay, response.chunks, position)
+            await threads.run(_apply_chunks_up_to, replay, response.chunks, position)
     return generation
 
 
-def _write(replay: FileReplay, chunks: list[bytes], position: Bookmark) -> None:
+def _apply_chunks_up_to(replay: DatabaseFileReplay, chunks: list[bytes], position: Bookmark) -> None:
     for chunk in chunks:
         if replay.write(chunk).digest == position.digest:
             return

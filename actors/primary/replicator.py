@@ -11,7 +11,7 @@ from raylite.actors.core import leader as lead
 from raylite.actors.core import messages as m
 from raylite.actors.core import primary as core
 from raylite.actors.core.catch_up import FetchChunks, ForwardChunks, SendRebase
-from raylite.actors.core.chunk import describe_all
+from raylite.actors.core.chunk import parse_chunks_metadata
 from raylite.actors.core.entry_writer import NewChunk
 from raylite.actors.core.gate import HeldResponse, Respond
 from raylite.actors.core.leader import ProposeMembers
@@ -19,11 +19,11 @@ from raylite.actors.core.progress import PeerState, follower_peer_id
 from raylite.actors.core.sending import SendAppend
 from raylite.actors.core.takeover import AdoptedLog, RequestPromise
 from raylite.actors.platform.machine import boottime, wall_us
-from raylite.actors.primary.compaction import Compaction
-from raylite.actors.primary.evidence import supply_evidence
+from raylite.actors.primary.compaction import CompactionRequester
+from raylite.actors.primary.evidence import supply_commit_evidence
 from raylite.actors.primary.log_reader import LogReader
-from raylite.actors.primary.outbox import Outbox
-from raylite.actors.service.links import Link
+from raylite.actors.primary.outbox import PeerOutbox
+from raylite.actors.service.links import ActorLink
 from raylite.actors.service.service import Service
 from raylite.actors.stream.codec import Payload
 from raylite.actors.stream.connection import Connection
@@ -62,23 +62,24 @@ class Replicator:
 
     Attributes:
         is_idle: The primary is on demand and has no work, so no timer is running.
-        member_reviews: Events that are set when the members may need attention. See `review_members`.
+        membership_review_events: Events that are set when the members may need attention. See
+            `request_membership_review`.
     """
 
     def __init__(self, service: Service, owner: ReplicatorOwner, primary_core: core.PrimaryCore) -> None:
         self.core, self.cork = primary_core, service.cork
         self._service, self._owner = service, owner
-        self._links: dict[str, Link] = {}
-        self._outboxes: dict[str, Outbox] = {}
+        self._links: dict[str, ActorLink] = {}
+        self._outboxes: dict[str, PeerOutbox] = {}
         self._replicas: dict[str, Connection] = {}
-        self._has_epochs: set[str] = set()
-        self._committed_us = 0
-        self.is_idle, self._woken = False, asyncio.Event()
-        self.member_reviews: list[asyncio.Event] = []
-        self._compaction = Compaction(self.core, self._link)
+        self._replicas_sent_epochs: set[str] = set()
+        self._last_commit_us = 0
+        self.is_idle, self._wake_event = False, asyncio.Event()
+        self.membership_review_events: list[asyncio.Event] = []
+        self._compaction_requester = CompactionRequester(self.core, self._link)
         self.read = LogReader(primary_core, self._link).read
-        service.spawn(supply_evidence(primary_core.takeover, service, primary_core.name))
-        self._ticker = service.spawn(self._tick())
+        service.spawn(supply_commit_evidence(primary_core.takeover, service, primary_core.name))
+        self._tick_task = service.spawn(self._tick())
 
     # Events from the database
 
@@ -97,11 +98,11 @@ class Replicator:
     def stop(self) -> None:
         """End the epoch, and fail the responses that wait in the output gate."""
         self._carry_out(self.core.stop())
-        self._ticker.cancel()
+        self._tick_task.cancel()
 
     async def release(self) -> None:
         """Release the lease, so that the next primary need not wait for it to expire."""
-        for member in self.core.members.everyone:
+        for member in self.core.members.all_members:
             release = m.ReleaseLease(self.core.database, member.incarnation, self.core.epoch)
             if (link := self._links.get(follower_peer_id(member))) is not None:
                 link.post(release, lambda reply: None)
@@ -109,12 +110,12 @@ class Replicator:
 
     def compact(self, uploaded: Bookmark) -> None:
         """Ask the followers to compact their logs up to this committed entry, which cold storage holds."""
-        self._carry_out(self.core.spread_commit(boottime()))
-        self._compaction.start(uploaded)
+        self._carry_out(self.core.broadcast_commit_position(boottime()))
+        self._compaction_requester.start(uploaded)
 
     async def reconnect(self) -> None:
         """Wait briefly for followers that were disconnected during an idle period to reconnect and catch up."""
-        self._carry_out(self.core.spread_commit(boottime()))
+        self._carry_out(self.core.broadcast_commit_position(boottime()))
         leader, deadline = self.core.leader, boottime() + limits.RETRY_SECONDS
         while self.core.on_demand and leader is not None and (now := boottime()) < deadline:
             if all(
@@ -129,7 +130,7 @@ class Replicator:
         """Renew the lease of an on-demand primary. See `PrimaryCore.renew`."""
         self._carry_out(self.core.renew(boottime()))
 
-    def rejected(self) -> None:
+    def on_query_rejected(self) -> None:
         """Contact the followers after an on-demand primary has rejected a query.
 
         A retry of the query is then judged by the followers' current state.
@@ -150,26 +151,26 @@ class Replicator:
 
     def resume(self) -> None:
         """Contact all followers, including silent ones, and send each what it lacks."""
-        if self.core.phase is not core.Phase.OVER:
+        if self.core.phase is not core.PrimaryPhase.OVER:
             for peer in self._links:
-                self._compaction.repeat(peer)
+                self._compaction_requester.repeat(peer)
             self._carry_out(self.core.resume(boottime()))
             self._wake()
 
-    def owes(self, follower: str) -> bool:
+    def has_pending_work_for(self, follower: str) -> bool:
         """Return whether this follower is unresponsive, or may still lack a log entry or a compaction request."""
         leader = self.core.leader
         if leader is None:
             return False
         return leader.commit_index.uncommitted > 0 or any(
-            not one.is_responsive(boottime()) or self._compaction.is_owed(one.id)
+            not one.is_responsive(boottime()) or self._compaction_requester.is_unacknowledged(one.id)
             for one in leader.peers.values()
             if one.member is not None and one.member.follower == follower
         )
 
-    def review_members(self) -> None:
+    def request_membership_review(self) -> None:
         """Wake the tasks that rejoin and replace followers."""
-        for due in self.member_reviews:
+        for due in self.membership_review_events:
             due.set()
 
     def replace_member(self, former: Member, newcomer: Member) -> None:
@@ -179,7 +180,7 @@ class Replicator:
         if former in current and newcomer not in current:
             self._carry_out(self.core.change_members(following, boottime()))
 
-    def keep_members(self) -> None:
+    def abandon_membership_change(self) -> None:
         """Abandon a membership change whose new follower has not caught up."""
         self._carry_out(self.core.change_members(self.core.members.current, boottime()))
 
@@ -210,26 +211,26 @@ class Replicator:
         self._service.spawn(self._watch(peer, connection))
         self._carry_out(effects)
 
-    def _link(self, member: Member) -> Link:
+    def _link(self, member: Member) -> ActorLink:
         peer = follower_peer_id(member)
         if peer not in self._links:
-            self._links[peer] = Link(
+            self._links[peer] = ActorLink(
                 self._service,
                 member.follower,
-                on_up=lambda connection: self._connected(peer),
+                on_up=lambda connection: self._on_peer_connected(peer),
                 on_down=lambda: self._lost(peer),
                 handler=lambda connection, payload: None,
                 on_demand=self.core.on_demand,
             )
         return self._links[peer]
 
-    def _connected(self, peer: str) -> None:
-        self._compaction.repeat(peer)
+    def _on_peer_connected(self, peer: str) -> None:
+        self._compaction_requester.repeat(peer)
         self._carry_out(self.core.connected(peer, boottime()))
 
     def _lost(self, peer: str) -> None:
         self._replicas.pop(peer, None)
-        self._has_epochs.discard(peer)
+        self._replicas_sent_epochs.discard(peer)
         if peer in self._outboxes:
             self._outboxes[peer].clear()
         self.core.lost(peer)
@@ -262,11 +263,11 @@ class Replicator:
                     if effect.peer not in self._outboxes:
                         assert self.core.leader is not None, "only a leader ships chunks"
                         window = self.core.leader.window
-                        outbox = Outbox(window, self._append, self._missing, self._service.spawn)
+                        outbox = PeerOutbox(window, self._append, self._missing, self._service.spawn)
                         self._outboxes[effect.peer] = outbox
-                    self._outboxes[effect.peer].ship(effect)
+                    self._outboxes[effect.peer].send_or_queue(effect)
                 case RequestPromise():
-                    self._send_request(effect)
+                    self._send_promise_request(effect)
                 case ForwardChunks():
                     self._append(effect, list(effect.chunks))
                 case FetchChunks():
@@ -276,20 +277,20 @@ class Replicator:
                 case lead.SendDiverged():
                     self._diverge(effect.peer)
                 case lead.Committed():
-                    self._committed_us = wall_us()
+                    self._last_commit_us = wall_us()
                     self._owner.committed()
                 case _:
-                    self._tell_owner(effect)
-        if self.is_idle and self.core.has_work(boottime()):
+                    self._forward_effect_to_owner(effect)
+        if self.is_idle and self.core.needs_tick(boottime()):
             self._wake()
 
     def _wake(self) -> None:
         self.is_idle = False
-        self._woken.set()
+        self._wake_event.set()
         for link in self._links.values():
-            link.want()
+            link.request_connection()
 
-    def _tell_owner(self, effect: core.Effect) -> None:
+    def _forward_effect_to_owner(self, effect: core.Effect) -> None:
         match effect:
             case core.BeginEpoch():
                 self._owner.begin(effect.adopted)
@@ -297,23 +298,23 @@ class Replicator:
                 self._owner.replay(effect.position)
             case ProposeMembers():
                 self._owner.propose(effect.members)
-                self.review_members()
+                self.request_membership_review()
             case lead.Fenced():
                 self._owner.fenced(effect.epoch)
             case _:
                 raise TypeError(f"no one carries out {effect}")
 
-    def _send_request(self, effect: RequestPromise) -> None:
+    def _send_promise_request(self, effect: RequestPromise) -> None:
         peer = follower_peer_id(effect.member)
         self._link(effect.member).post(effect.message, lambda reply: self._received(peer, reply))
 
     def _missing(self, peer: str, first: int) -> None:
-        self._carry_out(self.core.chunks_unavailable(peer, first, boottime()))
+        self._carry_out(self.core.on_chunks_unavailable(peer, first, boottime()))
 
     def _append(self, effect: SendAppend | ForwardChunks, chunks: list[bytes]) -> None:
         leader = self.core.leader
         peer = effect.peer
-        if leader is None or peer not in leader.peers or self.core.phase is core.Phase.OVER:
+        if leader is None or peer not in leader.peers or self.core.phase is core.PrimaryPhase.OVER:
             return
         member = leader.peers[peer].member
         if member is None:
@@ -324,8 +325,8 @@ class Replicator:
             return
         epochs: tuple[tuple[int, int], ...] = ()
         newest: Bookmark | None = None
-        if member is None and peer not in self._has_epochs and self.core.history is not None:
-            self._has_epochs.add(peer)
+        if member is None and peer not in self._replicas_sent_epochs and self.core.history is not None:
+            self._replicas_sent_epochs.add(peer)
             epochs, newest = self.core.history.epochs, leader.committed
         message = m.Append(
             self.core.database,
@@ -337,7 +338,7 @@ class Replicator:
             chunks,
             effect.position,
             effect.committed,
-            self._committed_us,
+            self._last_commit_us,
             epochs,
             newest,
             self.core.on_demand,
@@ -351,7 +352,7 @@ class Replicator:
     def _fetched(self, effect: FetchChunks, reply: Payload | Error | None) -> None:
         if not isinstance(reply, m.FromFollower):
             reply = m.NoSuchLog(self.core.database, 0)
-        chunks = describe_all(reply.after, reply.chunks) if isinstance(reply, m.Chunks) else []
+        chunks = parse_chunks_metadata(reply.after, reply.chunks) if isinstance(reply, m.Chunks) else []
         self._carry_out(self.core.fetched(effect.peer, reply, chunks, boottime()))
 
     def _rebase(self, effect: SendRebase) -> None:
@@ -373,31 +374,33 @@ class Replicator:
 
     async def _tick(self) -> None:
         while True:
-            for member in self.core.contacts:
-                self._link(member).want()
-            self._forget_former({follower_peer_id(member) for member in self.core.contacts})
+            for member in self.core.followers_to_connect:
+                self._link(member).request_connection()
+            self._close_former_member_links(
+                {follower_peer_id(member) for member in self.core.followers_to_connect}
+            )
             self._carry_out(self.core.tick(boottime()))
-            if self.core.is_stranded(boottime()):
+            if self.core.is_adopted_log_lost(boottime()):
                 raise Unreachable(
                     f"database {self.core.name!r}",
                     "the primary is restarting, because no follower that responds has the log "
                     "that the primary chose during failover",
                 )
-            self._compaction.tick()
+            self._compaction_requester.tick()
             if self.core.on_demand:
                 await self._wait_for_work()
             await asyncio.sleep(limits.TICK_SECONDS)
 
     async def _wait_for_work(self) -> None:
         leader = self.core.leader
-        if not self.core.has_work(boottime()):
+        if not self.core.needs_tick(boottime()):
             self.is_idle = True
-            self._woken.clear()
-            await self._woken.wait()
-        elif leader is not None and leader.is_repairing:
-            self.review_members()
+            self._wake_event.clear()
+            await self._wake_event.wait()
+        elif leader is not None and leader.is_repairing_follower:
+            self.request_membership_review()
 
-    def _forget_former(self, contacts: set[str]) -> None:
+    def _close_former_member_links(self, contacts: set[str]) -> None:
         """Close the links to followers that are neither members nor joining."""
         for peer in [one for one in self._links if one not in contacts]:
             self._links.pop(peer).close()

@@ -12,33 +12,33 @@ from raylite.actors.core import messages as m
 from raylite.actors.features.files.transfers import BookmarkedSnapshot
 from raylite.actors.platform import log, threads
 from raylite.actors.platform.machine import token_hex
-from raylite.actors.primary.archiving import Archiving
+from raylite.actors.primary.archiving import ArchiveManager
 from raylite.actors.primary.replay import ArchiveReplay, recover_file
 from raylite.actors.primary.replicator import Replicator
 from raylite.actors.service.service import Service
 from raylite.actors.storage.directory import DatabaseDirectory
-from raylite.actors.storage.files import RealFiles, translate_disk_full
+from raylite.actors.storage.files import RealFileSystem, translate_disk_full
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Error, NotPrimary, Unreachable
 
 
-class Resolution:
+class ConflictResolver:
     """The steps of `raylite resolve`. Each is safe to repeat, and returns messages that say what it did."""
 
     def __init__(self, service: Service, replicator: Replicator) -> None:
         self._service, self._replicator, self._core = service, replicator, replicator.core
 
-    def unblock(self) -> list[str]:
+    def unblock_takeover(self) -> list[str]:
         """Let a takeover continue although its followers lack a committed entry."""
         takeover = self._core.takeover
-        if not takeover.is_blocked:
+        if not takeover.is_blocked_on_absent_members:
             return []
         messages = self._audit(f"accepted the loss of the missing log entries up to {takeover.required}")
-        takeover.require(None)
+        takeover.require_position(None)
         return [messages]
 
-    async def release_followers(self, others: Sequence[str]) -> list[str]:
+    async def reset_conflicting_followers(self, others: Sequence[str]) -> list[str]:
         """Save each conflicting log as a SQLite file, then empty it, so that its follower can rejoin.
 
         Args:
@@ -47,7 +47,7 @@ class Resolution:
         leader, history = self._core.leader, self._core.history
         if leader is None or history is None:
             raise NotPrimary(self._core.name, self._core.epoch)
-        followers = sorted({*others, *(one.follower for one in self._core.contacts)})
+        followers = sorted({*others, *(one.follower for one in self._core.followers_to_connect)})
         inspect = m.InspectLog(self._core.database)
         requests = (self._service.ask_once(one, inspect) for one in followers)
         answers = await asyncio.gather(*requests, return_exceptions=True)
@@ -61,7 +61,7 @@ class Resolution:
             elif isinstance(holding, BaseException):
                 raise holding
             elif isinstance(holding, m.LogStatus) and not history.contains(holding.committed):
-                path = await self._save(follower, holding)
+                path = await self._save_conflicting_log(follower, holding)
                 messages.append(
                     self._audit(
                         f"saved the conflicting data of {follower} as {path} on {self._service.surroundings.host()}"
@@ -71,7 +71,7 @@ class Resolution:
         return messages
 
     async def take_cold_storage(
-        self, archiving: Archiving, take_snapshot: Callable[[], Awaitable[BookmarkedSnapshot]]
+        self, archiving: ArchiveManager, take_snapshot: Callable[[], Awaitable[BookmarkedSnapshot]]
     ) -> list[str]:
         """Supersede a conflicting history in cold storage with this primary's. Return messages for the operator.
 
@@ -79,29 +79,29 @@ class Resolution:
             NotPrimary: The other history has reached this primary's epoch. The primary restarts in a higher epoch,
                 and the caller must repeat the request.
         """
-        foreign, leader = await archiving.foreign_entry(), self._core.leader
+        foreign, leader = await archiving.find_foreign_entry(), self._core.leader
         if foreign is None:
             return []
         if leader is None or not await self._replicator.has_lease():
             raise NotPrimary(self._core.name, self._core.epoch)
         if foreign.epoch >= leader.epoch:
-            await self._restart_above(foreign.epoch)
+            await self._restart_above_epoch(foreign.epoch)
             raise NotPrimary(self._core.name, self._core.epoch)
-        await archiving.restart_from(take_snapshot)
+        await archiving.restart_from_snapshot(take_snapshot)
         return [
             self._audit(
                 f"resumed uploads to cold storage, superseding the conflicting history that ends at {foreign}"
             )
         ]
 
-    async def check_cold_storage(self, archiving: Archiving) -> list[str]:
+    async def check_cold_storage(self, archiving: ArchiveManager) -> list[str]:
         """Return a message for the operator if cold storage holds a conflicting history, or else an empty list."""
-        foreign = await archiving.foreign_entry()
+        foreign = await archiving.find_foreign_entry()
         if foreign is None:
             return []
         return [f"did not change cold storage, which holds a conflicting history up to {foreign}"]
 
-    async def _restart_above(self, epoch: int) -> None:
+    async def _restart_above_epoch(self, epoch: int) -> None:
         core = self._core
         self._replicator.stop()  # or the promises would fence this primary, and a fenced primary is not restarted
         try:
@@ -109,7 +109,7 @@ class Resolution:
                 self._service.ask_once(
                     one.follower, m.Promise(core.database, one.incarnation, 0, epoch, core.directory)
                 )
-                for one in core.members.everyone
+                for one in core.members.all_members
             )
             await asyncio.gather(*requests, return_exceptions=True)
         finally:
@@ -120,7 +120,7 @@ class Resolution:
                 )
             )
 
-    async def _save(self, follower: str, holding: m.LogStatus) -> Path:
+    async def _save_conflicting_log(self, follower: str, holding: m.LogStatus) -> Path:
         """Save a follower's conflicting log as a SQLite file, and return the file's path.
 
         The file includes the follower's last entry, because that may have been acknowledged too.
@@ -157,7 +157,7 @@ class Resolution:
 
 
 def _move_durably(source: Path, target: Path) -> None:
-    files = RealFiles()
+    files = RealFileSystem()
     descriptor = files.open(source)
     try:
         files.fdatasync(descriptor)

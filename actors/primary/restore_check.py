@@ -11,7 +11,7 @@ import msgspec
 
 from raylite.actors.cold import pools
 from raylite.actors.cold.access import describe_problem
-from raylite.actors.cold.schedule import start_delay
+from raylite.actors.cold.schedule import overdue_start_delay
 from raylite.actors.platform import machine, threads
 from raylite.actors.storage.files import as_storage_full
 from raylite.policies import limits
@@ -42,8 +42,8 @@ class RestoreCheck:
 
     def __init__(self, verify: Callable[[], Awaitable[Verified]], record: Path, clock: Clock) -> None:
         self._verify, self._path, self._clock = verify, record, clock
-        self._last = _read(record)
-        self._failed, self._failures = "", 0
+        self._last = _read_check_record(record)
+        self._failure_message, self._failure_count = "", 0
 
     @property
     def age_seconds(self) -> float | None:
@@ -58,7 +58,7 @@ class RestoreCheck:
             return (
                 f"the restore test from cold storage failed at {found.bookmark}: {'; '.join(found.problems)}"
             )
-        return self._failed
+        return self._failure_message
 
     async def run(self) -> None:
         """Run restore checks until cancelled. An attempt that fails does not count as a check, and is retried."""
@@ -70,39 +70,39 @@ class RestoreCheck:
         while True:
             await asyncio.sleep(self._pause())
             try:
-                async with pools.restore_check_turn():
+                async with pools.acquire_restore_check_slot():
                     found = await self._verify()
                 await self.record_result(found)
             except Error as error:
-                self._failed = f"cold storage could not be verified: {describe_problem(error)}"
-                self._failures += 1
+                self._failure_message = f"cold storage could not be verified: {describe_problem(error)}"
+                self._failure_count += 1
 
     async def record_result(self, found: Verified) -> None:
         """Record the result of a scheduled or manual verification."""
         await self._store(_CheckRecord(self._clock(), found))
-        self._failed, self._failures = "", 0
+        self._failure_message, self._failure_count = "", 0
 
     async def _store(self, record: _CheckRecord) -> None:
         self._last = record
-        await threads.run(_write, self._path, record)
+        await threads.run(_write_check_record, self._path, record)
 
     def _pause(self) -> float:
-        if self._failures:
-            longer = limits.COLD_LONGEST_RETRY_SECONDS * 2.0 ** min(self._failures, 9)
+        if self._failure_count:
+            longer = limits.COLD_LONGEST_RETRY_SECONDS * 2.0 ** min(self._failure_count, 9)
             return min(longer, limits.DRILL_SECONDS * 0.1)
         assert self._last is not None, "`run` has written a record"
         due = limits.DRILL_SECONDS * (0.9 + 0.2 * machine.here.random()) - (self._clock() - self._last.at)
-        return min(due, limits.DRILL_SECONDS) if due > 0 else start_delay(-due, limits.DRILL_SECONDS)
+        return min(due, limits.DRILL_SECONDS) if due > 0 else overdue_start_delay(-due, limits.DRILL_SECONDS)
 
 
-def _read(path: Path) -> _CheckRecord | None:
+def _read_check_record(path: Path) -> _CheckRecord | None:
     try:
         return msgspec.json.decode(path.read_bytes(), type=_CheckRecord)
     except (OSError, ValueError, RecursionError):
         return None
 
 
-def _write(path: Path, record: _CheckRecord) -> None:
+def _write_check_record(path: Path, record: _CheckRecord) -> None:
     try:
         path.write_bytes(msgspec.json.encode(record))
     except OSError as error:

@@ -26,28 +26,28 @@ class RestoreJob(FileJob):
 
     def __init__(self, path: Path, bookmark: str) -> None:
         """Open the file. Raises `Unreachable` if it has already been removed."""
-        self._source = open_immutable(path)
+        self._source_connection = open_immutable(path)
         super().__init__(limits.TRANSFER_SECONDS, bookmark)
-        self._in_use = threading.Lock()  # never waited for
+        self._source_lock = threading.Lock()  # never waited for
         self._is_closed = False
         self.undo = ""
 
     def close(self) -> None:
         """Close the file. If a stopping primary has left `run` behind, `run` closes the file when it ends."""
         self._is_closed = True
-        if self._in_use.acquire(blocking=False):
-            self._source.close()
+        if self._source_lock.acquire(blocking=False):
+            self._source_connection.close()
 
     def run(self, file: PrimaryFile, seconds: float, refusal: Error | None) -> JobResult:
         """Replace the content. Raises the refusal or SQLite's error, and then nothing has changed."""
         if refusal is not None:
             raise refusal.with_traceback(None)
-        if not self._in_use.acquire(blocking=False):
+        if not self._source_lock.acquire(blocking=False):
             raise Interrupted("the restore")
         try:
-            before, result = file.replace(self._source)
+            before, result = file.replace(self._source_connection)
         finally:
-            self._in_use.release()
+            self._source_lock.release()
             if self._is_closed:
                 self.close()
         self.undo = str(before)

@@ -8,13 +8,13 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 
 from raylite.actors.cold.access import describe_problem
-from raylite.actors.core.on_demand import GUEST_BOUNDS
+from raylite.actors.core.on_demand import HOSTED_FLOW_LIMITS
 from raylite.actors.core.primary import PrimaryCore
-from raylite.actors.core.sending import DEFAULT_BOUNDS
+from raylite.actors.core.sending import DEFAULT_FLOW_LIMITS
 from raylite.actors.platform import machine, threads
-from raylite.actors.scheduler.workers import Workers
+from raylite.actors.scheduler.workers import DatabaseWorkers
 from raylite.actors.storage.directory import DatabaseDirectory
-from raylite.actors.storage.generation import Generation
+from raylite.actors.storage.generation import DatabaseGeneration
 from raylite.actors.writer.file import PrimaryFile
 from raylite.policies import limits
 from raylite.policies.errors import Corrupt, Error, StorageFull, Unreachable
@@ -31,7 +31,7 @@ def create_core(
         config.members,
         directory.id,
         jitter=machine.here.random(),
-        bounds=GUEST_BOUNDS if hosted else DEFAULT_BOUNDS,
+        bounds=HOSTED_FLOW_LIMITS if hosted else DEFAULT_FLOW_LIMITS,
         lease_seconds=lease_seconds,
         on_demand=hosted,
     )
@@ -39,17 +39,17 @@ def create_core(
         with contextlib.suppress(Corrupt, OSError):  # the takeover then has one more round trip
             record = directory.read_record()
             if record is not None and record.database_id == config.database_id:
-                core.takeover.start_above((record.goal or record.applied).epoch)
+                core.takeover.start_above_epoch((record.goal or record.applied).epoch)
     return core
 
 
 async def open_file(
     actor: str,
-    replay: Callable[[], Awaitable[Generation]],
-    connect: Callable[[Generation], PrimaryFile],
-    workers: Workers,
+    replay: Callable[[], Awaitable[DatabaseGeneration]],
+    connect: Callable[[DatabaseGeneration], PrimaryFile],
+    workers: DatabaseWorkers,
     failed: Callable[[StorageFull | Unreachable], None],
-) -> tuple[Generation, PrimaryFile]:
+) -> tuple[DatabaseGeneration, PrimaryFile]:
     """Bring the file up to date and open it, retrying until that succeeds.
 
     Args:
@@ -60,7 +60,7 @@ async def open_file(
         failed: Receives the reason of each failed attempt.
     """
     while True:
-        generation: Generation | None = None
+        generation: DatabaseGeneration | None = None
         try:
             generation = await replay()
             opening = workers.run(partial(connect, generation))
@@ -71,4 +71,4 @@ async def open_file(
             if isinstance(error, Corrupt) and generation is not None:
                 generation.invalidate()  # the replay succeeded, so the local file is corrupt
             failed(Unreachable(actor, f"the database cannot be opened: {describe_problem(error)}"))
-        await asyncio.sleep(limits.FULL_RETRY_SECONDS)
+        await asyncio.sleep(limits.DISK_FULL_RETRY_SECONDS)

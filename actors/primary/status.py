@@ -9,7 +9,7 @@ from raylite.actors.cold.upload_schedule import UploadState
 from raylite.actors.core.primary import PrimaryCore
 from raylite.actors.platform.machine import boottime
 from raylite.policies.quorum import majority
-from raylite.policies.status import BLOCKED, ActorStatus, Work
+from raylite.policies.status import BLOCKED_STATE, ActorStatus, Work
 
 
 def primary_status(
@@ -30,13 +30,17 @@ def primary_status(
     """
     leader = core.leader if core else None
     knows_members = leader is not None and leader.holds_lease(boottime()) and not leader.is_changing_members
-    problems = [*_problems(core, boottime()), *other_problems, uploads.problem if uploads else ""]
+    problems = [
+        *_list_replication_problems(core, boottime()),
+        *other_problems,
+        uploads.problem if uploads else "",
+    ]
     return ActorStatus(
         name,
         "primary",
         region,
         os.getpid(),
-        _state(core),
+        _describe_state(core),
         core.epoch if core else 0,
         str(leader.committed) if leader else "",
         None,
@@ -52,17 +56,21 @@ def primary_status(
     )
 
 
-def _state(core: PrimaryCore | None) -> str:
+def _describe_state(core: PrimaryCore | None) -> str:
     if core is None:
         return "claiming its directory"
-    return BLOCKED if core.takeover.is_blocked else core.phase.name.lower().replace("_", " ")
+    return (
+        BLOCKED_STATE
+        if core.takeover.is_blocked_on_absent_members
+        else core.phase.name.lower().replace("_", " ")
+    )
 
 
-def _takeover_problem(core: PrimaryCore | None) -> str:
+def _describe_takeover_problem(core: PrimaryCore | None) -> str:
     if core is None:
         return "the primary is starting and has not locked its directory yet"
-    if core.takeover.conflicting:
-        names = ", ".join(one.follower for one in core.takeover.conflicting)
+    if core.takeover.conflicting_followers:
+        names = ", ".join(one.follower for one in core.takeover.conflicting_followers)
         return (
             f"data loss: the committed log entries on {names} conflict with those on the other followers. "
             "Start all of the database's followers"
@@ -74,7 +82,7 @@ def _takeover_problem(core: PrimaryCore | None) -> str:
             "If this persists, check that the followers' nodes are running"
         )
     absent = ", ".join(one.follower for one in core.takeover.awaited_members)
-    if not core.takeover.is_blocked:
+    if not core.takeover.is_blocked_on_absent_members:
         return f"waiting briefly for {absent}, because other followers have restarted"
     return (
         f"the database stays closed to prevent data loss: log entry {core.takeover.required} was committed, but the "
@@ -83,9 +91,9 @@ def _takeover_problem(core: PrimaryCore | None) -> str:
     )
 
 
-def _problems(core: PrimaryCore | None, now: float) -> list[str]:
+def _list_replication_problems(core: PrimaryCore | None, now: float) -> list[str]:
     if core is None or core.leader is None:
-        return [_takeover_problem(core)]
+        return [_describe_takeover_problem(core)]
     leader = core.leader
     followers = [(one, one.member.follower) for one in leader.peers.values() if one.member is not None]
     silent = [name for one, name in followers if not one.is_responsive(now) and not one.conflict]
@@ -102,5 +110,8 @@ def _problems(core: PrimaryCore | None, now: float) -> list[str]:
             f"{one} has lost its log of this database. The primary rebuilds the log automatically"
             for one in lost
         ),
-        *(f"{one} has no space left on its disk. Free space on that disk" for one in leader.voters.low_space),
+        *(
+            f"{one} has no space left on its disk. Free space on that disk"
+            for one in leader.voters.followers_low_on_space
+        ),
     ]

@@ -8,17 +8,17 @@ from collections.abc import Callable, Coroutine
 from contextlib import closing
 from pathlib import Path
 
-from raylite.actors.cold.fork import fork_base
+from raylite.actors.cold.fork import fork_start_position
 from raylite.actors.features.files.imports import take_snapshot
 from raylite.actors.features.files.transfers import BookmarkedSnapshot
 from raylite.actors.platform import threads
-from raylite.actors.primary.archiving import Archiving
-from raylite.actors.primary.opening import Opening
+from raylite.actors.primary.archiving import ArchiveManager
+from raylite.actors.primary.opening import StartupGate
 from raylite.actors.primary.restore_job import RestoreJob
 from raylite.actors.scheduler.cursors import Cursor
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.sqlite.snapshot import Snapshot
-from raylite.actors.storage.generation import Generation
+from raylite.actors.storage.generation import DatabaseGeneration
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.catalogue import Fork
@@ -44,16 +44,16 @@ class TimeTravel:
         self,
         database: str,
         database_id: str,
-        opening: Opening,
+        opening: StartupGate,
         *,
         cold: bool,
-        archive: Callable[[], Archiving | None],
+        archive: Callable[[], ArchiveManager | None],
         primary_directory: Callable[[str], Path],
         spawn: Callable[[Coroutine[object, object, None]], object],
     ) -> None:
         self._database, self._database_id, self._cold = database, database_id, cold
-        self._opening, self._archive = opening, archive
-        self._primary_directory, self._spawn = primary_directory, spawn
+        self._startup_gate, self._get_archive_manager = opening, archive
+        self._get_primary_directory, self._spawn = primary_directory, spawn
 
     def of(self, database_id: str) -> TimeTravel:
         """Check the database id and return `self`. Raise `DatabaseNotFound` if the id is another database's."""
@@ -63,30 +63,30 @@ class TimeTravel:
 
     async def read(self, query: Query, cursor: Cursor | None = None) -> tuple[Execution, Bookmark]:
         """Run a query on the state at `query.at`. Return its result and that bookmark. See `Archiving.read`."""
-        with self._opening.admitted(query.database, query.at):
+        with self._startup_gate.count_as_query(query.database, query.at):
             goal = Bookmark.parse(query.at)
             return await self._require_archive().read(query, goal, cursor), goal
 
     async def moment(self, time_us: int) -> str:
         """Return the bookmark of the database's state at a Unix time in microseconds. See `Archiving.moment`."""
-        await self._opening.wait()
+        await self._startup_gate.wait()
         return await self._require_archive().moment(time_us)
 
     async def span(self) -> TimeSpan:
         """Return the oldest and the newest state that time travel can read."""
-        await self._opening.wait()
+        await self._startup_gate.wait()
         return await self._require_archive().span()
 
     async def prepare(self, bookmark: str) -> Path:
         """Return a file in this node's cache with the state at a bookmark. Raises as `Archiving.file` does."""
-        await self._opening.wait()
-        with self._opening.admitted(self._database_id, bookmark):
+        await self._startup_gate.wait()
+        with self._startup_gate.count_as_query(self._database_id, bookmark):
             return await self._require_archive().file(Bookmark.parse(bookmark))
 
     async def restore(self, bookmark: str) -> Restored:
         """Restore the database to its state at a bookmark, as one new log entry. Raises as a write does."""
         with closing(RestoreJob(await self.prepare(bookmark), bookmark)) as job:
-            _, position = await self._opening.run(self._database_id, job)
+            _, position = await self._startup_gate.run(self._database_id, job)
             return Restored(str(position), job.undo)
 
     async def fork(self, fork_id: str, bookmark: str) -> Fork:
@@ -99,32 +99,32 @@ class TimeTravel:
             BookmarkError: That state is no longer kept.
             Unreachable: Cold storage is unavailable.
         """
-        await self._opening.wait()
-        with self._opening.admitted(self._database_id, bookmark):
-            taken = await take_snapshot(self._opening, self._database_id, bookmark)
+        await self._startup_gate.wait()
+        with self._startup_gate.count_as_query(self._database_id, bookmark):
+            taken = await take_snapshot(self._startup_gate, self._database_id, bookmark)
             goal = Bookmark.parse(bookmark) if bookmark else taken.bookmark
             try:
                 if goal.digest == taken.bookmark.digest:
-                    await self._seed(fork_id, goal, taken.snapshot)
+                    await self._clone_for_fork(fork_id, goal, taken.snapshot)
             finally:
                 taken.snapshot.close()  # before cold storage is asked, which may take long
             time_us = await self._require_archive().fork(fork_id, goal)
         return Fork(self._database, str(goal), time_us)
 
-    async def _seed(self, fork_id: str, goal: Bookmark, snapshot: Snapshot) -> None:
+    async def _clone_for_fork(self, fork_id: str, goal: Bookmark, snapshot: Snapshot) -> None:
         """Clone the snapshot for the fork's primary, and remove the clone after a while if it is unused.
 
         A primary that finds no complete clone builds its file from cold storage.
         """
-        primary_directory, base = self._primary_directory(fork_id), fork_base(fork_id, goal)
-        self._spawn(_unseed_later(primary_directory))
+        primary_directory, base = self._get_primary_directory(fork_id), fork_start_position(fork_id, goal)
+        self._spawn(_remove_unused_clone_later(primary_directory))
         with contextlib.suppress(Error, OSError):
-            await threads.run(Generation.seed, primary_directory, fork_id, base, snapshot.clone)
+            await threads.run(DatabaseGeneration.seed, primary_directory, fork_id, base, snapshot.clone)
 
     async def take(self) -> BookmarkedSnapshot:
         """Return a snapshot of the current state, once it is committed. The caller closes the snapshot."""
-        await self._opening.wait()
-        return await take_snapshot(self._opening, self._database_id, "")
+        await self._startup_gate.wait()
+        return await take_snapshot(self._startup_gate, self._database_id, "")
 
     async def verify(self) -> Verified:
         """Compare the whole database with a restore from cold storage at the same entry. See `cold.past.verify`.
@@ -137,12 +137,12 @@ class TimeTravel:
         finally:
             taken.snapshot.close()
         if isinstance(found, Corrupt):
-            self._opening.report_corruption(found)
+            self._startup_gate.report_corruption(found)
             raise found
         return found
 
-    def _require_archive(self) -> Archiving:
-        archive = self._archive()
+    def _require_archive(self) -> ArchiveManager:
+        archive = self._get_archive_manager()
         if archive is not None:
             return archive
         if not self._cold:
@@ -154,7 +154,7 @@ class TimeTravel:
         raise NotPrimary(self._database, 0)
 
 
-async def _unseed_later(primary_directory: Path) -> None:
+async def _remove_unused_clone_later(primary_directory: Path) -> None:
     await asyncio.sleep(limits.SEED_SECONDS)
     with contextlib.suppress(OSError):
-        await threads.run(Generation.unseed, primary_directory)
+        await threads.run(DatabaseGeneration.remove_unused_seed, primary_directory)

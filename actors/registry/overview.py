@@ -9,9 +9,9 @@ from typing import Final
 
 from raylite.actors.core import messages as m
 from raylite.actors.registry.catalogue.databases import Databases
-from raylite.actors.registry.followers.calls import FollowerCalls
+from raylite.actors.registry.followers.calls import FollowerClient
 from raylite.actors.registry.followers.surveyor import NodeSurveyor
-from raylite.actors.registry.repair.audit import FollowerAudit, followers_of, missing_logs
+from raylite.actors.registry.repair.audit import FollowerAudit, find_missing_logs, followers_of
 from raylite.actors.stream.connection import Connection
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
@@ -20,11 +20,11 @@ from raylite.policies.placement.followers import crowded, tolerated_nodes
 from raylite.policies.quorum import Member, Members
 from raylite.policies.regions import Regions
 from raylite.policies.status import Overview
-from raylite.policies.system import REGISTRY, Site
+from raylite.policies.system import REGISTRY, FollowerSite
 
-CHECKED_DATABASES: Final = 100
+MAX_CHECKED_DATABASES: Final = 100
 """Number of databases, besides the dedicated ones, whose followers an overview asks. The audit covers the others."""
-_FULL_SCAN_SECONDS: Final = 2.0
+_FULL_SCAN_WAIT_SECONDS: Final = 2.0
 """Time that an overview waits for a new registry to check all databases."""
 
 Dial = Callable[[str], Awaitable[Connection]]
@@ -37,7 +37,7 @@ class OverviewBuilder:
         self,
         databases: Databases,
         surveyor: NodeSurveyor,
-        followers: FollowerCalls,
+        followers: FollowerClient,
         audit: FollowerAudit,
         dial: Dial,
     ) -> None:
@@ -45,13 +45,13 @@ class OverviewBuilder:
         self._audit, self._dial = audit, dial
         self._first_page: Sequence[DatabaseEntry] = ()
         self._total = 0
-        self._assumed_no_tolerance = False
+        self._has_assumed_zero_tolerance = False
         self._cached_tolerance: tuple[object, tuple[int, bool]] = None, (0, False)
 
     @property
     def problem(self) -> str:
         """The status problem if an overview had to assume that no node may be lost, or ""."""
-        if self._assumed_no_tolerance and not self._audit.is_complete.is_set():
+        if self._has_assumed_zero_tolerance and not self._audit.first_scan_done.is_set():
             return "the registry is still checking the databases' followers, and assumes that no node may be lost"
         return ""
 
@@ -60,14 +60,14 @@ class OverviewBuilder:
     ) -> Overview:
         """Return the overview. Without a quorum it uses the last known catalogue, to show which actors are down."""
         present, catalogue, awake = (
-            await self._surveyor.present_sites(),
+            await self._surveyor.sites_on_live_nodes(),
             self._databases.catalogue,
             self._databases.awake,
         )
         if has_quorum:
             with contextlib.suppress(Unavailable):
                 self._first_page, self._total = (
-                    await catalogue.page("", CHECKED_DATABASES),
+                    await catalogue.page("", MAX_CHECKED_DATABASES),
                     await catalogue.count(),
                 )
         is_covered = self._total <= len(self._first_page) or await self._wait_for_full_scan()
@@ -77,8 +77,8 @@ class OverviewBuilder:
         audited = self._audit.holder_sets if self._total > len(self._first_page) else set[frozenset[str]]()
         asleep = [one for one in entries if one.asleep]
         found, missing, responding = await asyncio.gather(
-            log_holders(self._dial, running | {registry_id: members}),
-            missing_logs(self._followers.ask, asleep),
+            find_log_holders(self._dial, running | {registry_id: members}),
+            find_missing_logs(self._followers.ask, asleep),
             self._followers.responding([site.follower for site in present] if audited else ()),
         )
         holder_sets = {frozenset(names) for names in found.values()}
@@ -95,14 +95,14 @@ class OverviewBuilder:
             )
         tolerated, is_crowded = self._cached_tolerance[1]
         if not is_covered:
-            tolerated, self._assumed_no_tolerance = min(tolerated, 0), True
+            tolerated, self._has_assumed_zero_tolerance = min(tolerated, 0), True
 
         # A follower that was replaced everywhere, and whose node is gone, is not missed.
         named = {
             one.follower
             for some in (members, *(one.members for one in entries))
             if some
-            for one in some.everyone
+            for one in some.all_members
         }
         named = named.union((site.follower for site in present), *audited)
         actors = (
@@ -115,12 +115,14 @@ class OverviewBuilder:
 
     async def _wait_for_full_scan(self) -> bool:
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_FULL_SCAN_SECONDS):
-                await self._audit.is_complete.wait()
-        return self._audit.is_complete.is_set()
+            async with asyncio.timeout(_FULL_SCAN_WAIT_SECONDS):
+                await self._audit.first_scan_done.wait()
+        return self._audit.first_scan_done.is_set()
 
 
-def _fault_tolerance(holder_sets: Collection[frozenset[str]], present: Sequence[Site]) -> tuple[int, bool]:
+def _fault_tolerance(
+    holder_sets: Collection[frozenset[str]], present: Sequence[FollowerSite]
+) -> tuple[int, bool]:
     """Return the number of nodes that may be lost, and whether some database's followers could spread out."""
     tolerated = min(
         tolerated_nodes([site for site in present if site.follower in names], limits.FOLLOWERS)
@@ -130,7 +132,7 @@ def _fault_tolerance(holder_sets: Collection[frozenset[str]], present: Sequence[
     return tolerated, any(crowded("", present, names, "", Regions()) for names in whole)
 
 
-async def log_holders(dial: Dial, databases: Mapping[str, Members]) -> Mapping[str, set[str]]:
+async def find_log_holders(dial: Dial, databases: Mapping[str, Members]) -> Mapping[str, set[str]]:
     """Return by database id the followers that respond, hold the log, and are members according to the newest log.
 
     A follower that has lost its disk or dropped the database is left out. `databases` has the members from the
@@ -146,18 +148,18 @@ async def log_holders(dial: Dial, databases: Mapping[str, Members]) -> Mapping[s
                 holder_sets[found.database][follower] = found
 
     await asyncio.gather(*(inspect_follower(one) for one in followers))
-    return {database: _members_among(found) for database, found in holder_sets.items()}
+    return {database: _members_by_newest_log(found) for database, found in holder_sets.items()}
 
 
 def _is_member(members: Members, follower: str) -> bool:
     return any(one.follower == follower for one in members.current)
 
 
-def _members_among(found: Mapping[str, m.LogStatus]) -> set[str]:
+def _members_by_newest_log(found: Mapping[str, m.LogStatus]) -> set[str]:
     if not found:
         return set()
     newest = max(found.values(), key=lambda one: (one.tail.epoch, one.tail.sequence)).members
-    return {name for name, one in found.items() if Member(name, one.incarnation) in newest.everyone}
+    return {name for name, one in found.items() if Member(name, one.incarnation) in newest.all_members}
 
 
 async def _inspect_logs(dial: Dial, follower: str, databases: Sequence[str]) -> list[m.LogStatus]:

@@ -14,34 +14,34 @@ from typing import Final
 import msgspec
 
 from raylite.actors.platform.machine import boottime, token_hex, wall_us
-from raylite.actors.ports.cluster import Cluster, Surroundings
+from raylite.actors.ports.cluster import ActorEnvironment, Cluster
 from raylite.actors.registry.catalogue.awake import primary_config
 from raylite.actors.registry.catalogue.catalogue import Catalogue
 from raylite.actors.registry.catalogue.databases import Databases
 from raylite.actors.registry.catalogue.primary import CataloguePrimary
 from raylite.actors.registry.catalogue.tokens import TokenStore
-from raylite.actors.registry.draining.draining import Drains
-from raylite.actors.registry.draining.evacuation import Evacuation
-from raylite.actors.registry.draining.retirement import Retirement
+from raylite.actors.registry.draining.draining import DrainCoordinator
+from raylite.actors.registry.draining.evacuation import NodeEvacuator
+from raylite.actors.registry.draining.retirement import FollowerRetirement
 from raylite.actors.registry.followers.bootstrap import LogBootstrapper
-from raylite.actors.registry.followers.calls import FollowerCalls
+from raylite.actors.registry.followers.calls import FollowerClient
 from raylite.actors.registry.followers.rebuilding import DatabaseRebuilder
 from raylite.actors.registry.followers.surveyor import NodeSurveyor
-from raylite.actors.registry.lifecycle.deletion import Deletion
-from raylite.actors.registry.lifecycle.hibernation import Hibernation
-from raylite.actors.registry.lifecycle.removal import ColdRemoval, FollowerRemoval
+from raylite.actors.registry.lifecycle.deletion import DatabaseDeleter
+from raylite.actors.registry.lifecycle.hibernation import Hibernator
+from raylite.actors.registry.lifecycle.removal import ColdStorageRemover, FollowerDataRemover
 from raylite.actors.registry.lifecycle.waking import DatabaseWaker
 from raylite.actors.registry.overview import OverviewBuilder
-from raylite.actors.registry.placement.balancer import Balancer
+from raylite.actors.registry.placement.balancer import PlacementBalancer
 from raylite.actors.registry.placement.host_supervisor import HostSupervisor
-from raylite.actors.registry.placement.hosts import Hosts
-from raylite.actors.registry.placement.moves import Moves
+from raylite.actors.registry.placement.hosts import HostPool
+from raylite.actors.registry.placement.moves import DatabaseMover
 from raylite.actors.registry.placement.reconciler import Reconciler
 from raylite.actors.registry.placement.route_publisher import RoutePublisher
 from raylite.actors.registry.placement.versions import MessageVersions
 from raylite.actors.registry.repair.audit import FollowerAudit, followers_of
 from raylite.actors.registry.repair.membership import MembershipRepair
-from raylite.actors.registry.repair.reports import FailureReports
+from raylite.actors.registry.repair.reports import FailureReportHandler
 from raylite.actors.registry.supervision.liveness import FailureDetector
 from raylite.actors.registry.supervision.supervisor import ActorSupervisor
 from raylite.actors.registry.upkeep import PeriodicChecks
@@ -76,13 +76,13 @@ from raylite.policies.status import (
 )
 from raylite.policies.system import (
     REGISTRY_DATABASE,
+    FollowerSite,
     PrimaryConfig,
     Settings,
-    Site,
 )
 from raylite.policies.tokens import Token
 
-OPEN_SECONDS: Final = 30.0
+CATALOGUE_OPEN_SECONDS: Final = 30.0
 """Time that a caller waits for the catalogue to open, with the default lease."""
 
 
@@ -104,13 +104,13 @@ class Registry:
         self,
         config: PrimaryConfig,
         settings: Settings,
-        surroundings: Surroundings,
+        surroundings: ActorEnvironment,
         cluster: Cluster,
-        sites: Sequence[Site],
+        sites: Sequence[FollowerSite],
         rebuilt: Rebuilt | None = None,
     ) -> None:
         self.primary = primary = CataloguePrimary(
-            config, settings, surroundings, self, self._open, self._problems
+            config, settings, surroundings, self, self._open, self._collect_problems
         )
         self._id, self._settings, self._cluster = config.database_id, settings, cluster
         self._was_never_rebuilt, spawn = rebuilt is None, primary.spawn
@@ -118,17 +118,17 @@ class Registry:
         self._tokens = TokenStore(catalogue.run)
         self._versions = MessageVersions()
         self._databases = databases = Databases(catalogue, self._on_write_in_doubt)
-        self._awake = databases.awake
+        self._awake_databases = databases.awake
 
         self._surveyor = surveyor = NodeSurveyor(cluster, sites, settings.virtual)
         # A takeover waits out the previous primary's lease. Allow time for a second attempt.
         open_seconds = limits.START_SECONDS + 2 * extra_takeover_seconds(settings.config)
         detector = FailureDetector(cluster, lambda: surveyor.sites, open_seconds)
-        self._route_publisher = RoutePublisher(self._awake, cluster, self._versions, detector)
-        self._followers = followers = FollowerCalls(primary.ask_once, primary.dial, self._id)
+        self._route_publisher = RoutePublisher(self._awake_databases, cluster, self._versions, detector)
+        self._followers = followers = FollowerClient(primary.ask_once, primary.dial, self._id)
         self._bootstrapper = bootstrapper = LogBootstrapper(followers, surveyor, settings.regions)
         self._rebuilding = DatabaseRebuilder(catalogue, settings, self._id, rebuilt, followers.ask)
-        self._hosts = hosts = Hosts(
+        self._hosts = hosts = HostPool(
             cluster,
             databases,
             self._versions,
@@ -152,52 +152,60 @@ class Registry:
             spawn,
         )
 
-        self._waking = DatabaseWaker(databases, reconciler, spawn)
+        self._waker = DatabaseWaker(databases, reconciler, spawn)
         self._audit = FollowerAudit(
             catalogue.page, self._present_followers, followers.ask, self._repair, self._max_repairs
         )
-        self._hibernation = Hibernation(
+        self._hibernation = Hibernator(
             databases, reconciler, cluster, settings.hibernate_seconds, spawn, self._audit.add_holder_set
         )
-        self._membership = MembershipRepair(
-            databases, cluster, bootstrapper, self._waking, self._hibernation, spawn
+        self._membership_repair = MembershipRepair(
+            databases, cluster, bootstrapper, self._waker, self._hibernation, spawn
         )
-        moves = Moves(databases, reconciler, hosts, cluster)
-        self._balancer = Balancer(databases, moves, cluster, surveyor, settings.config, spawn)
+        moves = DatabaseMover(databases, reconciler, hosts, cluster)
+        self._balancer = PlacementBalancer(databases, moves, cluster, surveyor, settings.config, spawn)
         supervision = ActorSupervisor(
             cluster,
             primary_config,
             followers.inspect,
             detector,
-            databases.locked_entry,
+            databases.lock_entry,
             bootstrapper.bootstrap,
             config=settings.config,
         )
-        self._reports = FailureReports(databases, reconciler, supervision, self._membership, self.lookup)
-        self._deletion = Deletion(databases, reconciler, cluster, primary.time_us, cold=bool(settings.cold))
-        self._removal = FollowerRemoval(catalogue, followers.ask, cold=bool(settings.cold))
-        self._cold_removal = ColdRemoval(
-            catalogue, self._removal, settings, primary.time_us, is_foreign=primary.has_foreign_archive
+        self._failure_reports = FailureReportHandler(
+            databases, reconciler, supervision, self._membership_repair, self.lookup
         )
-        self._overviews = OverviewBuilder(databases, surveyor, followers, self._audit, primary.dial)
+        self._deleter = DatabaseDeleter(
+            databases, reconciler, cluster, primary.time_us, cold=bool(settings.cold)
+        )
+        self._follower_removal = FollowerDataRemover(catalogue, followers.ask, cold=bool(settings.cold))
+        self._cold_removal = ColdStorageRemover(
+            catalogue,
+            self._follower_removal,
+            settings,
+            primary.time_us,
+            is_foreign=primary.has_foreign_archive,
+        )
+        self._overview_builder = OverviewBuilder(databases, surveyor, followers, self._audit, primary.dial)
 
         self._is_open, self._open_attempted = False, asyncio.Event()
         self._open_error: StorageFull | UnsupportedVersion | None = None
-        self._undeleting, self._recovering = asyncio.Lock(), asyncio.Lock()
-        self._upkeep = PeriodicChecks(
-            databases, reconciler, surveyor, self._route_publisher, self._removal, spawn
+        self._undelete_lock, self._recovery_lock = asyncio.Lock(), asyncio.Lock()
+        self._periodic_checks = PeriodicChecks(
+            databases, reconciler, surveyor, self._route_publisher, self._follower_removal, spawn
         )
-        self._drains = Drains(
+        self._drains = DrainCoordinator(
             primary,
             surveyor,
-            Evacuation(databases, moves, hosts, surveyor, self._route_publisher, cluster, settings, spawn),
-            Retirement(primary, databases, surveyor, self._waking, self._hibernation, cluster),
+            NodeEvacuator(databases, moves, hosts, surveyor, self._route_publisher, cluster, settings, spawn),
+            FollowerRetirement(primary, databases, surveyor, self._waker, self._hibernation, cluster),
             self._audit,
             cluster,
             settings,
-            self._upkeep.survey_soon,
+            self._periodic_checks.request_survey,
         )
-        spawn(self._upkeep.survey())
+        spawn(self._periodic_checks.survey())
 
     def __repr__(self) -> str:
         return repr(self.primary)
@@ -226,7 +234,9 @@ class Registry:
 
     async def _wait_until_open(self) -> None:
         try:
-            async with asyncio.timeout(OPEN_SECONDS + extra_takeover_seconds(self._settings.config)):
+            async with asyncio.timeout(
+                CATALOGUE_OPEN_SECONDS + extra_takeover_seconds(self._settings.config)
+            ):
                 await self._open_attempted.wait()
         except TimeoutError:
             found = self._rebuilding.problem or "; ".join((await self.status()).problems)
@@ -256,26 +266,26 @@ class Registry:
             ) as error:  # a restart would not help, so tell callers why
                 self._open_error = error
                 self._open_attempted.set()
-                await asyncio.sleep(limits.FULL_RETRY_SECONDS)
+                await asyncio.sleep(limits.DISK_FULL_RETRY_SECONDS)
         self._versions.epoch = self.primary.epoch
-        await self._reconciler.adopt()
+        await self._reconciler.adopt_running_actors()
         self._is_open, self._open_error = True, None
         self._open_attempted.set()
-        self._upkeep.on_catalogue_open()
+        self._periodic_checks.on_catalogue_open()
         for task in (
             self._route_publisher.run(),
             self._balancer.run(),
-            self._upkeep.remove_deleted(self.primary.time_us),
+            self._periodic_checks.run_follower_removal(self.primary.time_us),
             self._cold_removal.run(),
             self._audit.run(),
             self._drains.run(),
         ):
             self.primary.spawn(task)
 
-    def _problems(self) -> tuple[str, ...]:
+    def _collect_problems(self) -> tuple[str, ...]:
         error = self._open_error
         unopened = f"cannot open the catalogue: {error.summary}. {error.advice}" if error else ""
-        own = (unopened, self._rebuilding.problem, self._cold_removal.problem, self._overviews.problem)
+        own = (unopened, self._rebuilding.problem, self._cold_removal.problem, self._overview_builder.problem)
         return (*filter(None, own), *self._surveyor.problems, *self._reconciler.problems)
 
     def _on_write_in_doubt(self, name: str) -> None:
@@ -290,13 +300,13 @@ class Registry:
         return self._hibernation.unclosable_guests(host)
 
     async def _repair(self, entry: DatabaseEntry, gone: str) -> None:
-        await self._membership.repair(entry, gone)
+        await self._membership_repair.repair(entry, gone)
 
     async def _max_repairs(self) -> int:
         return limits.REPAIR_WAKES_PER_NODE * max(1, len(await self._surveyor.serving_nodes(cached=True)))
 
     async def _present_followers(self) -> set[str]:
-        return {site.follower for site in await self._surveyor.present_sites()}
+        return {site.follower for site in await self._surveyor.sites_on_live_nodes()}
 
     # Reading the catalogue
 
@@ -306,7 +316,7 @@ class Registry:
         entry = await self._catalogue.resolve(name)
         if entry.members is not None:
             return entry
-        async with self._databases.locked_entry(entry) as entry:
+        async with self._databases.lock_entry(entry) as entry:
             if entry.state is not DatabaseState.RECOVERING:
                 return await self._reconciler.ensure_log(entry)
             await self._reconciler.reconcile(entry.name)
@@ -333,12 +343,12 @@ class Registry:
     async def locate(self, actor: str) -> str:
         """Return the host of a primary or replica, or "" if it is not hosted. This needs no quorum."""
         await self._wait_until_open()
-        return self._awake.host_of(actor)
+        return self._awake_databases.host_of(actor)
 
     async def locate_all(self, actors: Sequence[str]) -> list[str]:
         """Return the host of each primary or replica, or "" for one that is not hosted."""
         await self._wait_until_open()
-        return [self._awake.host_of(actor) for actor in actors]
+        return [self._awake_databases.host_of(actor) for actor in actors]
 
     async def overview(self) -> Overview:
         """Return the actors that should run, and how many nodes may be lost."""
@@ -347,7 +357,7 @@ class Registry:
                 await self._wait_until_open()
             except Unreachable:  # the caller wants to know which actors are down
                 has_quorum = False
-        overview = await self._overviews.build(
+        overview = await self._overview_builder.build(
             self._id, self.primary.members, self._hosts.names, has_quorum=has_quorum
         )
         return self._drains.add_to_overview(overview)
@@ -432,13 +442,13 @@ class Registry:
             Unreachable: The database must wait for its turn, or may have been started.
         """
         await self.ready()
-        return await self._waking.wake(name)
+        return await self._waker.wake(name)
 
     async def hibernate_if_idle(self, database_id: str) -> bool:
         """Hibernate a database at its idle primary's request, and return whether it hibernated."""
         await self.ready()
-        entry = self._awake.by_id(database_id)
-        if entry is None or not await self._hibernation.hibernate_if_due(entry):
+        entry = self._awake_databases.by_id(database_id)
+        if entry is None or not await self._hibernation.hibernate_if_idle(entry):
             return False
         await self._route_publisher.flush()
         return True
@@ -456,7 +466,7 @@ class Registry:
         async with self._databases.locked(name):
             entry = await self._databases.get(name, database_id)
             changed = msgspec.structs.replace(entry, replication=replication, replicas=replicas)
-            await self._databases.commit(changed.in_hosts(entry.hosts))
+            await self._databases.commit(changed.with_hosts(entry.hosts))
             with contextlib.suppress(Error):  # it goes on in the background
                 await self._reconciler.reconcile(name)
             entry = await self._databases.get(name)
@@ -493,9 +503,9 @@ class Registry:
         """
         await self.ready()
         try:
-            await self._deletion.delete(name, database_id)
+            await self._deleter.delete(name, database_id)
         finally:
-            self._upkeep.on_deletion()
+            self._periodic_checks.on_deletion()
         await self._route_publisher.flush()
 
     async def undelete(self, name: str, new_name: str = "") -> DatabaseEntry:
@@ -509,8 +519,8 @@ class Registry:
             NotAllowed: Cold storage has no data of it.
         """
         await self.ready()
-        async with self._undeleting:
-            former = await self._catalogue.last_deleted(name)
+        async with self._undelete_lock:
+            former = await self._catalogue.find_last_deleted(name)
             if former is None:
                 entry = await self.lookup(name)
                 if new_name not in ("", entry.name):
@@ -538,12 +548,12 @@ class Registry:
             NotAllowed: A quorum holds the database, or may hold it.
         """
         await self.ready()
-        async with self._recovering:  # one recovery would drop what another has rescued
+        async with self._recovery_lock:  # one recovery would drop what another has rescued
             seen, present = await self._catalogue.get(name), await self._present_followers()
             rebuilt = await self._rebuilding.choose_recovery_point(seen, present, gone)
-            async with self._databases.locked_entry(seen) as entry:
+            async with self._databases.lock_entry(seen) as entry:
                 # A database that was being created may have looked lost, so check again under its lock.
-                await self._rebuilding.remaining_logs(entry, present, gone)
+                await self._rebuilding.inspect_remaining_logs(entry, present, gone)
                 await self._databases.rebuild(entry, rebuilt)
                 with contextlib.suppress(Error):  # it goes on in the background
                     await self._reconciler.reconcile(name)
@@ -603,18 +613,20 @@ class Registry:
     async def report_missing(self, name: str) -> bool:
         """Handle a report that a database's primary is unreachable. Return whether the primary was replaced."""
         await self._wait_until_open()
-        return await self._reports.primary_missing(name)
+        return await self._failure_reports.on_primary_missing(name)
 
     async def report_silent(self, database_ids: Sequence[str]) -> tuple[str, ...]:
         """Handle a follower's report of silent primaries. Return the ids that belong to no database."""
         if not self._is_open:
             raise Unreachable("the registry", "the catalogue of databases is not open yet")
-        return await self._reports.primaries_silent([one for one in database_ids if one != self._id])
+        return await self._failure_reports.on_primaries_silent(
+            [one for one in database_ids if one != self._id]
+        )
 
     async def report_lost(self, replica: str) -> bool:
         """Handle a report that a replica has long been silent. Return whether the replica was replaced."""
         await self._wait_until_open()
-        return await self._reports.replica_lost(replica)
+        return await self._failure_reports.on_replica_lost(replica)
 
     # Followers
 
@@ -654,8 +666,8 @@ class Registry:
             if entry is None:  # it is deleted, unless a rebuilt catalogue has lost it
                 return self._was_never_rebuilt
             if entry.asleep and follower in followers_of(entry.members):  # it missed the last compaction
-                self._audit.uncompacted.add(database_id)
-            return await self._membership.is_former_member(follower, entry)
+                self._audit.uncompacted_ids.add(database_id)
+            return await self._membership_repair.is_former_member(follower, entry)
 
         found = await asyncio.gather(*map(is_former, database_ids), return_exceptions=True)
         return tuple(one for one, former in zip(database_ids, found, strict=True) if former is True)
@@ -669,7 +681,7 @@ class Registry:
         """Return by database name the followers that should move to less used nodes. See `placement.crowded`."""
         known = {REGISTRY_DATABASE: (followers_of(self.primary.members), self.primary.region)}
         known |= {one.name: (followers_of(one.members), one.region) for one in await self.databases()}
-        present, regions = await self._surveyor.present_sites(), self._settings.regions
+        present, regions = await self._surveyor.sites_on_live_nodes(), self._settings.regions
 
         def find() -> dict[str, tuple[str, ...]]:
             found = (
@@ -680,7 +692,7 @@ class Registry:
         return await asyncio.to_thread(find)
 
     async def _find(self, database_id: str) -> DatabaseEntry | None:
-        return self._awake.by_id(database_id) or await self._catalogue.find(database_id)
+        return self._awake_databases.by_id(database_id) or await self._catalogue.find(database_id)
 
     # The calls that tools make on every primary, which go to the catalogue's
 

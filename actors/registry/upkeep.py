@@ -8,8 +8,8 @@ from collections.abc import Callable, Coroutine, Sequence
 
 from raylite.actors.registry.catalogue.databases import Databases
 from raylite.actors.registry.followers.surveyor import NodeSurveyor
-from raylite.actors.registry.lifecycle.removal import FollowerRemoval
-from raylite.actors.registry.placement.reconciler import Reconciler, with_regions
+from raylite.actors.registry.lifecycle.removal import FollowerDataRemover
+from raylite.actors.registry.placement.reconciler import Reconciler, with_replica_regions
 from raylite.actors.registry.placement.route_publisher import RoutePublisher
 from raylite.policies import limits
 from raylite.policies.errors import DatabaseNotFound, Error
@@ -24,27 +24,27 @@ class PeriodicChecks:
         reconciler: Reconciler,
         surveyor: NodeSurveyor,
         route_publisher: RoutePublisher,
-        removal: FollowerRemoval,
+        removal: FollowerDataRemover,
         spawn: Callable[[Coroutine[object, object, None]], asyncio.Task[None]],
     ) -> None:
         self._databases, self._reconciler, self._surveyor = databases, reconciler, surveyor
-        self._route_publisher, self._removal, self._spawn = route_publisher, removal, spawn
-        self._is_open = False
-        self._survey_due, self._removal_due = asyncio.Event(), asyncio.Event()
+        self._route_publisher, self._follower_removal, self._spawn = route_publisher, removal, spawn
+        self._is_catalogue_open = False
+        self._survey_wakeup, self._removal_wakeup = asyncio.Event(), asyncio.Event()
 
     def on_catalogue_open(self) -> None:
         """Begin the checks that need the catalogue."""
-        self._is_open = True
-        self._survey_due.set()
+        self._is_catalogue_open = True
+        self._survey_wakeup.set()
 
-    def survey_soon(self) -> None:
+    def request_survey(self) -> None:
         """Check the nodes and their followers without waiting for the next round."""
-        self._survey_due.set()
+        self._survey_wakeup.set()
 
     def on_deletion(self) -> None:
         """Schedule a round of removal, because a database may have been deleted."""
-        self._removal.due = True
-        self._removal_due.set()
+        self._follower_removal.has_pending_tombstones = True
+        self._removal_wakeup.set()
 
     async def survey(self) -> None:
         """Keep the followers running until cancelled, even without a quorum.
@@ -64,34 +64,34 @@ class PeriodicChecks:
                 served = {*regions}
 
         while True:
-            self._survey_due.clear()
+            self._survey_wakeup.clear()
             await self._surveyor.check_nodes()
-            if self._is_open:
+            if self._is_catalogue_open:
                 if checking is None or checking.done():
-                    checking = self._spawn(self._route_publisher.check_routing())
+                    checking = self._spawn(self._route_publisher.check_routing_actor())
                 if extending is None or extending.done():
                     extending = self._spawn(extend())
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(limits.PERIODIC_CHECK_SECONDS):
-                    await self._survey_due.wait()
+                    await self._survey_wakeup.wait()
 
     async def _extend_replicas(self, regions: Sequence[str]) -> None:
         await self._databases.catalogue.extend_replicas(regions)
         for seen in [*self._databases.awake.by_name.values()]:
-            if with_regions(seen, regions).replicas != seen.replicas:
+            if with_replica_regions(seen, regions).replicas != seen.replicas:
                 with contextlib.suppress(DatabaseNotFound):
-                    async with self._databases.locked_entry(seen) as entry:
-                        await self._databases.commit(with_regions(entry, regions))
+                    async with self._databases.lock_entry(seen) as entry:
+                        await self._databases.commit(with_replica_regions(entry, regions))
                     self._reconciler.schedule(entry.name)
 
-    async def remove_deleted(self, clock_us: Callable[[], int]) -> None:
+    async def run_follower_removal(self, clock_us: Callable[[], int]) -> None:
         """Have the followers drop deleted databases, until cancelled."""
         while True:
-            self._removal_due.clear()
-            if self._removal.due:
+            self._removal_wakeup.clear()
+            if self._follower_removal.has_pending_tombstones:
                 with contextlib.suppress(Error):
-                    present = {site.follower for site in await self._surveyor.present_sites()}
-                    await self._removal.run(present, clock_us())
+                    present = {site.follower for site in await self._surveyor.sites_on_live_nodes()}
+                    await self._follower_removal.run(present, clock_us())
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(limits.PERIODIC_CHECK_SECONDS):
-                    await self._removal_due.wait()
+                    await self._removal_wakeup.wait()

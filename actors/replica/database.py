@@ -22,19 +22,19 @@ from raylite.actors.platform import machine, threads
 from raylite.actors.platform.machine import boottime, wall_us
 from raylite.actors.replica.file import ReplicaFile
 from raylite.actors.scheduler.job import wait_until
-from raylite.actors.scheduler.read_pool import Counters, ReadPool, ReadSink
-from raylite.actors.scheduler.workers import JobQueue, Workers
+from raylite.actors.scheduler.read_pool import ReadOutcomeHandler, ReadPool, WriterCounters
+from raylite.actors.scheduler.workers import DatabaseWorkers, JobQueue
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.snapshot import Snapshot, Snapshots, check_file
 from raylite.actors.storage.directory import DatabaseDirectory
-from raylite.actors.storage.generation import Generation
+from raylite.actors.storage.generation import DatabaseGeneration
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Error, StorageFull, Unreachable
 from raylite.policies.status import FileCheck
 from raylite.policies.system import Settings
 
-INLINE_BYTES: Final = 64 << 10
+MAX_INLINE_APPLY_BYTES: Final = 64 << 10
 """The most page data that a replica in a host applies on the event loop. That costs less than a switch to a thread."""
 
 CheckHistory = Callable[[Bookmark], Awaitable[Bookmark | None]]
@@ -48,30 +48,35 @@ class ReplicaDatabase:
     """A replica's local database, which is written and read concurrently. One thread writes the WAL and WAL-index.
 
     Attributes:
-        disk_full: The error with which the disk last rejected a write, or None once it accepts writes again.
+        disk_full_error: The error with which the disk last rejected a write, or None once it accepts writes again.
         closing: Whether the replica is stopping, so that no further changes are applied.
     """
 
     def __init__(
-        self, database_id: str, database: str, settings: Settings, workers: Workers, sink: ReadSink
+        self,
+        database_id: str,
+        database: str,
+        settings: Settings,
+        workers: DatabaseWorkers,
+        sink: ReadOutcomeHandler,
     ) -> None:
-        self._workers, self._sink = workers, sink
-        self.disk_full: StorageFull | None = None
+        self._workers, self._read_sink = workers, sink
+        self.disk_full_error: StorageFull | None = None
         self.closing = False
         self._database_id, self._database, self._settings = database_id, database, settings
         self._writer = JobQueue(workers)
-        self._checks = JobQueue(workers)
+        self._file_check_queue = JobQueue(workers)
         self._directory: DatabaseDirectory | None = None
         self._file: ReplicaFile | None = None
-        self._applier: ChangeApplier | None = None
+        self._change_applier: ChangeApplier | None = None
         self._snapshots = Snapshots()
-        self._reads: ReadPool | None = None
-        self._checkpoint_at = 0.0
+        self._read_pool: ReadPool | None = None
+        self._next_checkpoint_at = 0.0
 
     @property
     def is_open(self) -> bool:
         """Whether the database can be read and written."""
-        return self._reads is not None and self._file is not None
+        return self._read_pool is not None and self._file is not None
 
     @property
     def can_serve(self) -> bool:
@@ -80,7 +85,7 @@ class ReplicaDatabase:
         After a crash it must first complete any partly applied entries. If it started empty, it must first
         catch up with its primary.
         """
-        return self._reads is not None and self._file is not None and self._file.can_serve
+        return self._read_pool is not None and self._file is not None and self._file.can_serve
 
     def set_catch_up_target(self, committed: Bookmark) -> None:
         """Record the primary's commit index at the start of its stream. See `ReplicaFile.set_catch_up_target`."""
@@ -111,15 +116,15 @@ class ReplicaDatabase:
             root, self._settings.config.lease_seconds
         )
         file = self._file = await self._open(directory, check)
-        self._applier = ChangeApplier(file)
+        self._change_applier = ChangeApplier(file)
         path, config = str(file.database), self._settings.config
-        self._reads = ReadPool(
+        self._read_pool = ReadPool(
             self._database,
             path,
             config,
             self._workers,
             self,
-            self._sink,
+            self._read_sink,
             on_primary=False,
             extensions=READER_EXTENSIONS,
         )
@@ -139,19 +144,19 @@ class ReplicaDatabase:
                 opening = self._writer.run(partial(ReplicaFile, generation, catches_up=is_empty))
                 file = await threads.join(opening, discard=ReplicaFile.close)
             except StorageFull as error:
-                self.disk_full = error
-                await asyncio.sleep(limits.FULL_RETRY_SECONDS)
+                self.disk_full_error = error
+                await asyncio.sleep(limits.DISK_FULL_RETRY_SECONDS)
             else:
-                self.disk_full = None
+                self.disk_full_error = None
                 return file
 
-    def _load_from_cold_storage(self, directory: DatabaseDirectory) -> tuple[Generation, bool]:
+    def _load_from_cold_storage(self, directory: DatabaseDirectory) -> tuple[DatabaseGeneration, bool]:
         """Bring the existing file up to date from cold storage. Also return whether cold storage added anything.
 
         The primary's stream supplies the rest. Cold storage that is unreachable, denied or corrupt is
         therefore ignored here. The stream reports a problem if the followers lack those entries too.
         """
-        generation = Generation.begin(directory, self._database_id)
+        generation = DatabaseGeneration.begin(directory, self._database_id)
         settings, before = self._settings, generation.applied
         if settings.cold:
             try:
@@ -160,13 +165,13 @@ class ReplicaDatabase:
             except StorageFull:
                 raise
             except Error:
-                generation = Generation.begin(directory, self._database_id)
+                generation = DatabaseGeneration.begin(directory, self._database_id)
         return generation, generation.applied != before
 
-    def _rebuild_at(self, directory: DatabaseDirectory, base: Bookmark) -> Generation:
+    def _rebuild_at(self, directory: DatabaseDirectory, base: Bookmark) -> DatabaseGeneration:
         """Rebuild the file at the entry where the followers' logs begin. Leave it empty if cold storage fails."""
         settings, reason = self._settings, "cold storage holds a different history of this database"
-        generation = Generation.create_empty(directory, self._database_id, reason)
+        generation = DatabaseGeneration.create_empty(directory, self._database_id, reason)
         try:
             return catch_up_to(
                 open_archive(settings.cold, settings.system_id, self._database_id), generation, base
@@ -174,7 +179,7 @@ class ReplicaDatabase:
         except StorageFull:
             raise
         except Error:
-            return Generation.create_empty(directory, self._database_id, reason)
+            return DatabaseGeneration.create_empty(directory, self._database_id, reason)
 
     @property
     def spool(self) -> Path:
@@ -200,15 +205,15 @@ class ReplicaDatabase:
                 wal_bytes=lambda: file.blocked_wal_bytes,
                 most_wal_bytes=limits.REPLICA_WAL_BYTES // 2,
             )
-            return self._snapshots.add(snapshot), file.max_visible
+            return self._snapshots.add(snapshot), file.max_visible_position
 
         return await threads.join(self._writer.run(take_snapshot), discard=lambda found: found[0].close())
 
     @property
     def reads(self) -> ReadPool:
         """The pool of read connections. The database must be open."""
-        assert self._reads is not None, "an entry is shown only once the copy is open"
-        return self._reads
+        assert self._read_pool is not None, "an entry is shown only once the copy is open"
+        return self._read_pool
 
     def position(self, _deadline: float) -> Bookmark:
         """Return a log position at or after the newest entry that a finished read can have seen.
@@ -216,9 +221,9 @@ class ReplicaDatabase:
         The position rises before an entry becomes visible. See `read_pool.ReadSource`.
         """
         assert self._file is not None, "the file is opened before the read pool"
-        return self._file.max_visible
+        return self._file.max_visible_position
 
-    def counters(self) -> Counters:
+    def counters(self) -> WriterCounters:
         """Return zeros, because a replica forwards the queries that use row counters. See `read_pool.ReadSource`."""
         return 0, 0, 0
 
@@ -238,7 +243,9 @@ class ReplicaDatabase:
         flight. Raises as `ChangeApplier.apply`.
         """
         workers = self._workers
-        may_run_inline = workers.resources.allows_inline or (workers.may_block_loop and _is_small(changes))
+        may_run_inline = workers.resources.allows_inline or (
+            workers.may_block_loop and _is_small_enough_for_inline(changes)
+        )
         if self._writer or not may_run_inline:
             return self._writer.run(partial(self._open_applier.apply, changes))
         began = boottime()
@@ -253,32 +260,32 @@ class ReplicaDatabase:
     def resume(self) -> None:
         """Accept changes again after a full disk. They must continue from the visible position."""
         self._open_applier.resume()
-        self.disk_full = None
+        self.disk_full_error = None
 
     @property
     def is_checkpoint_due(self) -> bool:
         """Whether the WAL is large enough for a checkpoint, and none is running or has just ended."""
-        return self.wal_bytes >= limits.WAL_CHECKPOINT_BYTES and boottime() >= self._checkpoint_at
+        return self.wal_bytes >= limits.WAL_CHECKPOINT_BYTES and boottime() >= self._next_checkpoint_at
 
     async def checkpoint(self) -> None:
         """Checkpoint the WAL. If the disk is full, the WAL keeps growing and the checkpoint is retried later."""
         assert self._file is not None, "what was written is due"
-        self._checkpoint_at, began = math.inf, boottime()
+        self._next_checkpoint_at, began = math.inf, boottime()
         try:
             await self._writer.run(self._file.checkpoint_if_due)
-            self._checkpoint_at = 2 * boottime() - began  # pause for as long as the checkpoint took
+            self._next_checkpoint_at = 2 * boottime() - began  # pause for as long as the checkpoint took
         except StorageFull:
-            self._checkpoint_at = boottime() + limits.FULL_RETRY_SECONDS
+            self._next_checkpoint_at = boottime() + limits.DISK_FULL_RETRY_SECONDS
 
     def heartbeat(self) -> None:
         """Tell in-process readers that the replica is alive. They stop after `IN_PROCESS_STALE_SECONDS` of silence."""
         if self._file is not None and not self.closing:
             self._file.heartbeat()
 
-    def discard(self) -> None:
+    def invalidate_file(self) -> None:
         """Make the next process that opens this directory start with an empty database."""
         if self._file is not None:  # otherwise the directory may already belong to the next process
-            self._file.discard()
+            self._file.invalidate()
 
     async def check(self, actor: str, region: str) -> FileCheck:
         """Read the whole database file and check it. Raise `Unreachable` if it is not open."""
@@ -290,21 +297,21 @@ class ReplicaDatabase:
             with contextlib.closing(
                 Engine.replica_reader(str(file.database), self._settings.config, READER_EXTENSIONS)
             ) as engine:
-                return check_file(engine, actor, region, file.max_visible)
+                return check_file(engine, actor, region, file.max_visible_position)
 
-        return await self._checks.run(check)
+        return await self._file_check_queue.run(check)
 
     def stop_reads(self) -> None:
         """Reject queued and later reads, and interrupt running reads."""
-        if self._reads is not None:
-            self._reads.stop()
+        if self._read_pool is not None:
+            self._read_pool.stop()
 
     async def close(self) -> None:
         """Close the database once its running jobs have ended, and then unlock the directory."""
         self.closing = True
-        if self._reads is not None:
-            await self._reads.close()
-        await wait_until(lambda: not self._checks)
+        if self._read_pool is not None:
+            await self._read_pool.close()
+        await wait_until(lambda: not self._file_check_queue)
         file, self._file = self._file, None
         if file is not None:
             await self._writer.run(self._snapshots.close)
@@ -315,16 +322,16 @@ class ReplicaDatabase:
 
     @property
     def _open_applier(self) -> ChangeApplier:
-        assert self._applier is not None, "the stream begins once the file is open"
-        return self._applier
+        assert self._change_applier is not None, "the stream begins once the file is open"
+        return self._change_applier
 
 
 Change = core.WriteChunks | core.TruncateChunks | core.Publish
 
 
-def _is_small(changes: Sequence[Change]) -> bool:
+def _is_small_enough_for_inline(changes: Sequence[Change]) -> bool:
     writes = [one for one in changes if isinstance(one, core.WriteChunks)]
-    return sum(one.size for write in writes for one in write.chunks) <= INLINE_BYTES
+    return sum(one.size for write in writes for one in write.chunks) <= MAX_INLINE_APPLY_BYTES
 
 
 class ChangeApplier:
@@ -335,17 +342,17 @@ class ChangeApplier:
 
     def __init__(self, file: ReplicaFile) -> None:
         self._file = file
-        self._disk_full = machine.here.event()
+        self._disk_full_event = machine.here.event()
 
     def apply(self, changes: Sequence[Change]) -> None:
         """Apply changes in order. Raise `StorageFull` at the first that does not fit on the disk, or `Corrupt`."""
-        if self._disk_full.is_set():
+        if self._disk_full_event.is_set():
             raise StorageFull(str(self._file.database), "an earlier log entry did not fit on the disk")
         try:
             for change in changes:
                 self._apply(change)
         except StorageFull:
-            self._disk_full.set()
+            self._disk_full_event.set()
             raise
 
     def discard_unpublished(self) -> Bookmark:
@@ -354,7 +361,7 @@ class ChangeApplier:
 
     def resume(self) -> None:
         """Accept changes again after a full disk. They must continue from the visible position."""
-        self._disk_full.clear()
+        self._disk_full_event.clear()
 
     def _apply(self, change: Change) -> None:
         match change:
@@ -378,27 +385,27 @@ class VisiblePosition:
         self.position = position
         self.lag_ms: float | None = None
         self.on_advance: Callable[[], None] | None = None
-        self._measured_at = 0.0
-        self._progress: asyncio.Future[None] | None = None
+        self._lag_measured_at = 0.0
+        self._advance_future: asyncio.Future[None] | None = None
 
     @property
     def recent_lag_ms(self) -> float | None:
         """The replication lag of the newest entry, or 0 if no entry has arrived within `METRICS_SECONDS`."""
-        is_idle = self.lag_ms is not None and boottime() - self._measured_at > limits.METRICS_SECONDS
+        is_idle = self.lag_ms is not None and boottime() - self._lag_measured_at > limits.METRICS_SECONDS
         return 0.0 if is_idle else self.lag_ms
 
     def advance(self, publish: Publish) -> None:
         """Record that the log is visible up to the published entry, and wake the waiting reads."""
         if publish.position.sequence > self.position.sequence:
             self.position = publish.position
-        if self._progress is not None:
-            self._progress.set_result(None)
-            self._progress = None
+        if self._advance_future is not None:
+            self._advance_future.set_result(None)
+            self._advance_future = None
         if self.on_advance is not None:
             self.on_advance()
         if publish.committed_us:
             self.lag_ms = max(0, wall_us() - publish.committed_us) / 1000
-            self._measured_at = boottime()
+            self._lag_measured_at = boottime()
 
     async def wait_for(self, bookmark: Bookmark, can_serve: Callable[[], bool]) -> bool:
         """Wait briefly until the bookmark's entry is visible and the replica can serve.
@@ -408,8 +415,8 @@ class VisiblePosition:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(limits.BOOKMARK_WAIT_SECONDS):
                 while not (self.covers(bookmark) and can_serve()):
-                    self._progress = self._progress or asyncio.get_running_loop().create_future()
-                    await asyncio.shield(self._progress)
+                    self._advance_future = self._advance_future or asyncio.get_running_loop().create_future()
+                    await asyncio.shield(self._advance_future)
                 return True
         return False
 

@@ -27,26 +27,26 @@ import msgspec
 from raylite.actors.core.chunk import Chunk, ChunkHeader, ChunkPages, decode_pages
 from raylite.actors.platform import machine
 from raylite.actors.platform.machine import boottime
-from raylite.actors.replica.in_process import MarksWriter
+from raylite.actors.replica.in_process import PositionFileWriter
 from raylite.actors.replica.wal_appender import AppendedFrames, WalAppender, WalPosition
 from raylite.actors.replica.wal_index import WalIndex
 from raylite.actors.sqlite.apsw_types import Connection
 from raylite.actors.sqlite.connection import connect
-from raylite.actors.storage.directory import DatabaseDirectory, FileRecord
+from raylite.actors.storage.directory import DatabaseDirectory, DatabaseFileRecord
 from raylite.actors.storage.files import (
-    RealWalMedium,
-    WalMedium,
+    RealWalIo,
+    WalIo,
     as_storage_full,
     is_disk_full,
     translate_disk_full,
 )
-from raylite.actors.storage.generation import Generation
-from raylite.actors.storage.wal_format import FRAME_BYTES, PAGE_SIZE, start_frame
+from raylite.actors.storage.generation import DatabaseGeneration
+from raylite.actors.storage.wal_format import FRAME_BYTES, PAGE_SIZE, write_frame_page
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Corrupt, Error, StorageFull
 
-_RETRY_BYTES: Final = limits.WAL_CHECKPOINT_BYTES // 4
+_CHECKPOINT_RETRY_BYTES: Final = limits.WAL_CHECKPOINT_BYTES // 4
 
 
 class PendingChunk(msgspec.Struct, frozen=True):
@@ -69,15 +69,15 @@ class ReplicaFile:
     `Corrupt`, every call raises `Corrupt`. Readers are not affected.
 
     Attributes:
-        max_visible: The newest entry that a reader may have seen. It rises before `published` does.
+        max_visible_position: The newest entry that a reader may have seen. It rises before `published` does.
         goal: The entry up to which an earlier process may have partly written the file, or None once it is
             reached.
-        _blocked_at_bytes: The WAL's size when readers first blocked a checkpoint, or None if the last one
+        _wal_bytes_when_blocked: The WAL's size when readers first blocked a checkpoint, or None if the last one
             completed.
     """
 
     def __init__(
-        self, generation: Generation, medium: WalMedium | None = None, *, catches_up: bool = False
+        self, generation: DatabaseGeneration, medium: WalIo | None = None, *, catches_up: bool = False
     ) -> None:
         """Open the generation's file. Raise `Corrupt` if SQLite cannot open it, or `StorageFull`.
 
@@ -86,37 +86,37 @@ class ReplicaFile:
         """
         self._generation = generation
         self.database = generation.database
-        self.published = self.max_visible = generation.applied
+        self.published = self.max_visible_position = generation.applied
         self.goal = generation.goal
         self._pending: list[PendingChunk] = []
-        self._hidden_committed = 0
-        self._due_bytes = limits.WAL_CHECKPOINT_BYTES
-        self._blocked_at_bytes: int | None = None
-        self._failure = ""
-        self._catches_up = catches_up
+        self._hidden_committed_count = 0
+        self._next_checkpoint_bytes = limits.WAL_CHECKPOINT_BYTES
+        self._wal_bytes_when_blocked: int | None = None
+        self._failure_reason = ""
+        self._is_catching_up = catches_up
         self._catch_up_target: Bookmark | None = None
-        medium = medium or RealWalMedium()
-        self._marks = MarksWriter(generation.path, medium)
-        self._guard = WriteLockGuard(self.database)
+        medium = medium or RealWalIo()
+        self._position_file = PositionFileWriter(generation.path, medium)
+        self._write_lock_guard = WriteLockGuard(self.database)
         try:
-            self._index = WalIndex(_sibling_path(self.database, "shm"), medium)
-            self._wal = WalAppender(_sibling_path(self.database, "wal"), self._index, medium)
+            self._wal_index = WalIndex(_sibling_path(self.database, "shm"), medium)
+            self._wal = WalAppender(_sibling_path(self.database, "wal"), self._wal_index, medium)
         except (
             BaseException
         ):  # a stored traceback would keep the guard alive, and the next attempt needs its lock
-            self._guard.close()
+            self._write_lock_guard.close()
             raise
-        self._marks.set_max_visible(self.max_visible)
+        self._position_file.set_max_visible(self.max_visible_position)
         if self.can_serve:
-            self._marks.set_visible(self.published)
+            self._position_file.set_visible(self.published)
 
     @classmethod
     def open(cls, directory: DatabaseDirectory, database_id: str) -> ReplicaFile:
         """Open the directory's file in a new generation, at `record.applied`. It is empty without a valid record."""
-        return cls(Generation.begin(directory, database_id))
+        return cls(DatabaseGeneration.begin(directory, database_id))
 
     @property
-    def record(self) -> FileRecord:
+    def record(self) -> DatabaseFileRecord:
         """The record of the entries that the database file holds without its WAL."""
         return self._generation.record
 
@@ -128,7 +128,7 @@ class ReplicaFile:
     @property
     def can_serve(self) -> bool:
         """Whether reads may start: the file is consistent and has caught up."""
-        return self.goal is None and not self._catches_up
+        return self.goal is None and not self._is_catching_up
 
     def set_catch_up_target(self, position: Bookmark) -> None:
         """Record the primary's commit index at the start of its stream, which a new file must reach. Thread-safe."""
@@ -156,36 +156,36 @@ class ReplicaFile:
             try:
                 header, pages = decode_pages(one)
             except Corrupt as error:
-                raise self._fail(error.reason) from error
+                raise self._mark_corrupt(error.reason) from error
             self._append_chunk(chunk.position, header, pages)
 
     def publish(self, position: Bookmark) -> None:
         """Make the log visible up to a complete, committed entry. Every later read snapshot includes it.
 
-        `max_visible` is raised first. Until the file has passed `goal`, this only records the position.
+        `max_visible_position` is raised first. Until the file has passed `goal`, this only records the position.
         Raises `Corrupt` if the entry is not pending, or `goal` is not in this log.
         """
         self._check_usable()
-        count = self._count_to(position)
+        count = self._count_pending_up_to(position)
         if count and not self._pending[count - 1].last:
-            raise self._fail(f"bookmark {position} is not the end of a log entry")
-        self.max_visible = position
-        self._marks.set_max_visible(position)
-        self._hidden_committed = count
-        if self._passes_goal(count):
+            raise self._mark_corrupt(f"bookmark {position} is not the end of a log entry")
+        self.max_visible_position = position
+        self._position_file.set_max_visible(position)
+        self._hidden_committed_count = count
+        if self._reaches_consistency_target(count):
             self._make_visible(count)
             target = self._catch_up_target
-            if self._catches_up and target is not None:
-                self._catches_up = (position.epoch, position.sequence) < (target.epoch, target.sequence)
-            if not self._catches_up:
-                self._marks.set_visible(position)
+            if self._is_catching_up and target is not None:
+                self._is_catching_up = (position.epoch, position.sequence) < (target.epoch, target.sequence)
+            if not self._is_catching_up:
+                self._position_file.set_visible(position)
 
     def truncate(self, position: Bookmark) -> None:
         """Discard the log chunks after `position`. Raise `Corrupt` if any of them has been published."""
         self._check_usable()
-        count = self._count_to(position)
-        if count < self._hidden_committed:
-            raise self._fail(f"cannot roll back to {position}, because later entries are committed")
+        count = self._count_pending_up_to(position)
+        if count < self._hidden_committed_count:
+            raise self._mark_corrupt(f"cannot roll back to {position}, because later entries are committed")
         if count < len(self._pending):
             self._wal.truncate(self._pending[count - 1].end if count else self._wal.published)
             del self._pending[count:]
@@ -193,7 +193,7 @@ class ReplicaFile:
     def discard_unpublished(self) -> Bookmark:
         """Discard every entry that no reader sees, and return the visible position. The primary resends the rest."""
         if not self.is_consistent:
-            self._hidden_committed, self.max_visible = 0, self.published
+            self._hidden_committed_count, self.max_visible_position = 0, self.published
         self.truncate(self.published)
         return self.published
 
@@ -207,43 +207,47 @@ class ReplicaFile:
         if not self.is_consistent:
             return False
         if not self._wal.published.frames:
-            self._generation.set_applied(self.published)
+            self._generation.set_applied_position(self.published)
             return True
-        self._generation.set_goal(self.published)
+        self._generation.set_goal_position(self.published)
         path = self._generation.path
         with translate_disk_full(path), tempfile.TemporaryFile(dir=path) as saved:
             try:
-                with self._guard.unlocked():
-                    if not self._guard.copy_wal():
+                with self._write_lock_guard.unlocked():
+                    if not self._write_lock_guard.checkpoint_wal():
                         return False
-                    self._generation.set_applied(self.published)
+                    self._generation.set_applied_position(self.published)
                     self._save_pending(saved)
-                    self._guard.restart_wal()
+                    self._write_lock_guard.restart_wal()
             finally:
-                self._failure = (
-                    "" if self._guard.holds_lock else "another SQLite connection took the write lock"
+                self._failure_reason = (
+                    ""
+                    if self._write_lock_guard.holds_lock
+                    else "another SQLite connection took the write lock"
                 )
             return self._restore_pending(saved)
 
     def checkpoint_if_due(self) -> None:
         """Checkpoint if the WAL has grown enough since the last checkpoint or blocked attempt."""
-        if self.wal_bytes >= self._due_bytes:
+        if self.wal_bytes >= self._next_checkpoint_bytes:
             done = self.checkpoint()
-            if done or self._blocked_at_bytes is None:
-                self._blocked_at_bytes = None if done or not self.is_consistent else self.wal_bytes
-            self._due_bytes = limits.WAL_CHECKPOINT_BYTES if done else self.wal_bytes + _RETRY_BYTES
+            if done or self._wal_bytes_when_blocked is None:
+                self._wal_bytes_when_blocked = None if done or not self.is_consistent else self.wal_bytes
+            self._next_checkpoint_bytes = (
+                limits.WAL_CHECKPOINT_BYTES if done else self.wal_bytes + _CHECKPOINT_RETRY_BYTES
+            )
 
     @property
     def blocked_wal_bytes(self) -> int:
         """The growth of the WAL since readers began to block checkpoints, or 0 if they do not."""
-        since = self._blocked_at_bytes
+        since = self._wal_bytes_when_blocked
         return 0 if since is None else self.wal_bytes - since
 
     def heartbeat(self) -> None:
         """Tell in-process readers that the replica is alive. Thread-safe."""
-        self._marks.heartbeat()
+        self._position_file.heartbeat()
 
-    def discard(self) -> None:
+    def invalidate(self) -> None:
         """Make the next generation in this directory start with an empty database."""
         self._generation.invalidate()
 
@@ -252,23 +256,23 @@ class ReplicaFile:
 
         Close all readers in this process first, because closing this descriptor of `-shm` drops their locks.
         """
-        self._failure = self._failure or "the file is closed"
-        self._guard.close()
+        self._failure_reason = self._failure_reason or "the file is closed"
+        self._write_lock_guard.close()
         self._wal.close()
-        self._index.close()
-        self._marks.close()
+        self._wal_index.close()
+        self._position_file.close()
 
     # Appending
 
     def _append_chunk(self, position: Bookmark, header: ChunkHeader, pages: ChunkPages) -> None:
         continues_entry = bool(self._pending) and not self._pending[-1].last
         if position.sequence != self.tail.sequence + (not continues_entry):
-            raise self._fail(f"log entry {position} cannot follow {self.tail}")
+            raise self._mark_corrupt(f"log entry {position} cannot follow {self.tail}")
         if pages.numbers:
             frames = self._encode_frames(position, header, pages)
             written = self._wal.append(frames, starts_entry=not continues_entry)
         elif continues_entry:
-            raise self._fail(f"log entry {position} continues with a part that has no pages")
+            raise self._mark_corrupt(f"log entry {position} continues with a part that has no pages")
         else:
             written = None
         self._pending.append(
@@ -278,36 +282,39 @@ class ReplicaFile:
     def _encode_frames(self, position: Bookmark, header: ChunkHeader, pages: ChunkPages) -> bytearray:
         count = len(pages.numbers)
         if header.page_size != PAGE_SIZE:
-            raise self._fail(f"log entry {position} has an unexpected page size ({header.page_size})")
+            raise self._mark_corrupt(f"log entry {position} has an unexpected page size ({header.page_size})")
         frames = bytearray(count * FRAME_BYTES)
         for index, (number, content) in enumerate(zip(pages.numbers, pages.contents, strict=True)):
             commits = header.last and index == count - 1
-            start_frame(frames, index, number, header.database_pages if commits else 0, content)
+            write_frame_page(frames, index, number, header.database_pages if commits else 0, content)
         return frames
 
     # Publishing
 
-    def _count_to(self, position: Bookmark) -> int:
+    def _count_pending_up_to(self, position: Bookmark) -> int:
         """Return the number of pending log chunks up to `position`. Raise `Corrupt` if it is not among them."""
         if position.digest == self.published.digest:
             return 0
         for count, pending in enumerate(self._pending, 1):
             if pending.position.digest == position.digest:
                 return count
-        raise self._fail(
+        raise self._mark_corrupt(
             f"log entry {position} is not among the entries that the replica received after {self.published}"
         )
 
-    def _passes_goal(self, count: int) -> bool:
+    def _reaches_consistency_target(self, count: int) -> bool:
         """Return whether the file is consistent once the first `count` pending log chunks are visible."""
         goal = self.goal
         if goal is None or any(
             pending.last and pending.position.digest == goal.digest for pending in self._pending[:count]
         ):
             return True
-        if self.max_visible.sequence >= goal.sequence or self.max_visible.epoch > goal.epoch:
-            raise self._fail(
-                f"file may contain parts of entry {goal}, which is not in the log up to {self.max_visible}"
+        if (
+            self.max_visible_position.sequence >= goal.sequence
+            or self.max_visible_position.epoch > goal.epoch
+        ):
+            raise self._mark_corrupt(
+                f"file may contain parts of entry {goal}, which is not in the log up to {self.max_visible_position}"
             )
         return False
 
@@ -320,7 +327,7 @@ class ReplicaFile:
         commits = [pending for pending in visible if pending.written and pending.last]
         if commits:
             self._wal.publish(commits[-1].end, commits[-1].database_pages)
-        self.published, self.goal, self._hidden_committed = self.max_visible, None, 0
+        self.published, self.goal, self._hidden_committed_count = self.max_visible_position, None, 0
         del self._pending[:count]
 
     # Checkpoints
@@ -335,20 +342,20 @@ class ReplicaFile:
         """Append the saved pending chunks to the restarted WAL. Return False if SQLite did not restart the WAL."""
         chunks = self._pending
         try:
-            if not self._wal.check_restart():
+            if not self._wal.detect_restart():
                 return False
             self._pending = []
             for pending in chunks:
-                self._pending.append(self._append_saved(pending, saved))
+                self._pending.append(self._append_saved_chunk(pending, saved))
         except BaseException as error:
-            self._fail(
+            self._mark_corrupt(
                 "uncommitted log entries were lost during a checkpoint: "
                 f"{error.summary if isinstance(error, Error) else error}"
             )
             raise
         return True
 
-    def _append_saved(self, pending: PendingChunk, saved: IO[bytes]) -> PendingChunk:
+    def _append_saved_chunk(self, pending: PendingChunk, saved: IO[bytes]) -> PendingChunk:
         written = pending.written
         if written:
             size = (written.end.frames - written.start.frames) * FRAME_BYTES
@@ -360,11 +367,11 @@ class ReplicaFile:
     # Errors
 
     def _check_usable(self) -> None:
-        if self._failure:
-            raise Corrupt("a replica's database file", str(self.database), self._failure)
+        if self._failure_reason:
+            raise Corrupt("a replica's database file", str(self.database), self._failure_reason)
 
-    def _fail(self, reason: str) -> Corrupt:
-        self._failure = reason
+    def _mark_corrupt(self, reason: str) -> Corrupt:
+        self._failure_reason = reason
         return Corrupt("a replica's database file", str(self.database), reason)
 
 
@@ -382,9 +389,9 @@ class WriteLockGuard:
     def __init__(self, database: Path) -> None:
         """Take the lock. This reads only page 1, so the file may be inconsistent. Raises `Corrupt` or `StorageFull`."""
         self._database = database
-        with sqlite_errors(database):
+        with translate_sqlite_errors(database):
             self._connection = connect(str(database), apsw.SQLITE_OPEN_READWRITE)
-        with sqlite_errors(database, self._connection):
+        with translate_sqlite_errors(database, self._connection):
             self._connection.set_busy_timeout(int(limits.CHECKPOINT_WAIT_SECONDS * 1000))
             self._connection.execute("PRAGMA wal_autocheckpoint=0")
             self._connection.execute("BEGIN IMMEDIATE")
@@ -392,7 +399,7 @@ class WriteLockGuard:
     @contextlib.contextmanager
     def unlocked(self) -> Generator[None]:
         """Release the write lock and its snapshot for a block. Raise `Corrupt` if another connection takes the lock."""
-        with sqlite_errors(self._database, self._connection):
+        with translate_sqlite_errors(self._database, self._connection):
             self._connection.execute("COMMIT")
             try:
                 yield
@@ -404,7 +411,7 @@ class WriteLockGuard:
         """Whether the guard holds SQLite's write lock."""
         return self._connection.in_transaction
 
-    def copy_wal(self) -> bool:
+    def checkpoint_wal(self) -> bool:
         """Copy the WAL into the database file as far as readers allow. Return whether all of it was copied.
 
         This retries briefly. Nothing is published meanwhile, so even overlapping readers soon all have the
@@ -434,7 +441,7 @@ class WriteLockGuard:
 
 
 @contextlib.contextmanager
-def sqlite_errors(database: Path, connection: Connection | None = None) -> Generator[None]:
+def translate_sqlite_errors(database: Path, connection: Connection | None = None) -> Generator[None]:
     """Convert errors of SQLite and of the file system into `StorageFull`, `Corrupt` or OSError."""
     try:
         yield

@@ -22,8 +22,8 @@ from raylite.actors.platform.machine import boottime
 from raylite.actors.replica.read_counter import ReadCounter
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import Execution
-from raylite.actors.storage.directory import DATABASE, MARKS, generations_at
-from raylite.actors.storage.files import WalMedium, as_storage_full
+from raylite.actors.storage.directory import DATABASE, READER_POSITION_FILE, list_generation_folders
+from raylite.actors.storage.files import WalIo, as_storage_full
 from raylite.policies import limits
 from raylite.policies.bookmark import PACKED_BYTES, Bookmark
 from raylite.policies.config import DEFAULT_CONFIG, Config
@@ -33,13 +33,13 @@ from raylite.policies.query import Query
 _MAX_VISIBLE_OFFSET: Final = 0
 _VISIBLE_OFFSET: Final = 2 * PACKED_BYTES
 _HEARTBEAT_OFFSET: Final = 4 * PACKED_BYTES
-_TIME = struct.Struct("=d")
-_BOOT_ID_OFFSET: Final = _HEARTBEAT_OFFSET + _TIME.size
-_MARKS_BYTES: Final = _BOOT_ID_OFFSET + 36
-_READ_ATTEMPTS: Final = 100
-_Reader = tuple[int, Engine | None]
+_HEARTBEAT_STRUCT = struct.Struct("=d")
+_BOOT_ID_OFFSET: Final = _HEARTBEAT_OFFSET + _HEARTBEAT_STRUCT.size
+_POSITION_FILE_BYTES: Final = _BOOT_ID_OFFSET + 36
+_POSITION_READ_ATTEMPTS: Final = 100
+_ReaderHandles = tuple[int, Engine | None]
 """A descriptor of the `marks` file, which owns the shared lock, and a SQLite connection that is opened on demand."""
-_OPEN_LOCK: Final = threading.Lock()
+_OPEN_REPLICAS_LOCK: Final = threading.Lock()
 _OPEN_REPLICAS: Final[dict[Path, InProcessReplica]] = {}
 
 
@@ -47,27 +47,27 @@ def current_boot_id() -> bytes:
     """Return the kernel's boot id, padded to the size of its field in the `marks` file."""
     return (
         machine.here.boot_id()
-        .encode()[: _MARKS_BYTES - _BOOT_ID_OFFSET]
-        .ljust(_MARKS_BYTES - _BOOT_ID_OFFSET)
+        .encode()[: _POSITION_FILE_BYTES - _BOOT_ID_OFFSET]
+        .ljust(_POSITION_FILE_BYTES - _BOOT_ID_OFFSET)
     )
 
 
-class MarksWriter:
+class PositionFileWriter:
     """The replica's side of the `marks` file. Each position is stored twice, so that a reader can detect a torn write.
 
     The file is valid only until a reboot, because database files are not fsynced and the heartbeat's clock
     restarts.
     """
 
-    def __init__(self, folder: Path, medium: WalMedium) -> None:
+    def __init__(self, folder: Path, medium: WalIo) -> None:
         """Create and map the file. Raises `StorageFull`."""
-        path = folder / MARKS
+        path = folder / READER_POSITION_FILE
         try:
             path.write_bytes(bytes(_BOOT_ID_OFFSET) + current_boot_id())
         except OSError as error:
             raise as_storage_full(error, str(path)) from error
         with path.open("r+b") as file:
-            self._map = mmap.mmap(file.fileno(), _MARKS_BYTES)
+            self._map = mmap.mmap(file.fileno(), _POSITION_FILE_BYTES)
         self._memory, self._medium = memoryview(self._map), medium
 
     def set_max_visible(self, position: Bookmark) -> None:
@@ -80,7 +80,7 @@ class MarksWriter:
 
     def heartbeat(self) -> None:
         """Record that the replica is alive. This must recur within `limits.IN_PROCESS_STALE_SECONDS`."""
-        _TIME.pack_into(self._memory, _HEARTBEAT_OFFSET, boottime())
+        _HEARTBEAT_STRUCT.pack_into(self._memory, _HEARTBEAT_OFFSET, boottime())
 
     def close(self) -> None:
         """Unmap the file."""
@@ -106,20 +106,20 @@ class InProcessReplica:
     def __init__(self, folder: Path, config: Config = DEFAULT_CONFIG) -> None:
         """Map a generation's `marks` file; use `find`. Raise OSError or ValueError if it is missing or unusable."""
         self._folder, self._pid, self._config = folder, os.getpid(), config
-        with (folder / MARKS).open("rb") as file:
-            self._map = mmap.mmap(file.fileno(), _MARKS_BYTES, access=mmap.ACCESS_READ)
+        with (folder / READER_POSITION_FILE).open("rb") as file:
+            self._map = mmap.mmap(file.fileno(), _POSITION_FILE_BYTES, access=mmap.ACCESS_READ)
         if self._map[_BOOT_ID_OFFSET:] != current_boot_id():
             raise ValueError("the replica's copy was written before the last reboot")
-        self._idle: deque[_Reader] = deque()
+        self._idle_readers: deque[_ReaderHandles] = deque()
         self._engines: list[Engine] = []
-        self._closed = False
+        self._is_closed = False
         self.counter = ReadCounter()
-        self._unpack_position = lru_cache(_READ_ATTEMPTS)(Bookmark.unpack)
+        self._unpack_position = lru_cache(_POSITION_READ_ATTEMPTS)(Bookmark.unpack)
 
     @classmethod
     def find(cls, directory: Path, config: Config = DEFAULT_CONFIG) -> InProcessReplica | None:
         """Return the live replica in `directory` or in a fallback directory beside it, or None if there is none."""
-        if not _OPEN_LOCK.acquire(
+        if not _OPEN_REPLICAS_LOCK.acquire(
             blocking=False
         ):  # held by another thread, or by one that was lost in a fork
             return None
@@ -133,19 +133,19 @@ class InProcessReplica:
                     last.has_connections
                 ):  # a read is finishing, or this is a forked child, where they never close
                     return None
-            for folder in generations_at(directory):
+            for folder in list_generation_folders(directory):
                 with contextlib.suppress(OSError, ValueError):
                     _OPEN_REPLICAS[directory] = replica = cls(folder, config)
                     if replica.is_alive:
                         return replica
             return None
         finally:
-            _OPEN_LOCK.release()
+            _OPEN_REPLICAS_LOCK.release()
 
     @staticmethod
-    def close_dead() -> None:
+    def close_stopped_replicas() -> None:
         """Close the files of replicas that have stopped, which frees their disk space."""
-        if not _OPEN_LOCK.acquire(blocking=False):
+        if not _OPEN_REPLICAS_LOCK.acquire(blocking=False):
             return
         try:
             for one, replica in [*_OPEN_REPLICAS.items()]:
@@ -154,7 +154,7 @@ class InProcessReplica:
                     if not replica.has_connections:
                         del _OPEN_REPLICAS[one]
         finally:
-            _OPEN_LOCK.release()
+            _OPEN_REPLICAS_LOCK.release()
 
     @property
     def has_connections(self) -> bool:
@@ -164,9 +164,9 @@ class InProcessReplica:
     @property
     def is_alive(self) -> bool:
         """Whether this process has the file open, and the replica's heartbeat is recent."""
-        (alive,) = _TIME.unpack_from(self._map, _HEARTBEAT_OFFSET)
+        (alive,) = _HEARTBEAT_STRUCT.unpack_from(self._map, _HEARTBEAT_OFFSET)
         return (
-            not self._closed
+            not self._is_closed
             and boottime() - alive < limits.IN_PROCESS_STALE_SECONDS
             and os.getpid() == self._pid
         )
@@ -213,9 +213,9 @@ class InProcessReplica:
             raise
         finally:
             machine.here.unlock_file(marks)
-            self._idle.append((marks, engine))
-            if self._closed or len(self._idle) > limits.IN_PROCESS_CONNECTIONS:
-                self.release(0 if self._closed else limits.IN_PROCESS_CONNECTIONS)
+            self._idle_readers.append((marks, engine))
+            if self._is_closed or len(self._idle_readers) > limits.IN_PROCESS_CONNECTIONS:
+                self.release(0 if self._is_closed else limits.IN_PROCESS_CONNECTIONS)
         if max_visible is None or execution.wrote or execution.forward or execution.error is not None:
             return None
         self.counter.add(query.statements, execution.results)
@@ -223,14 +223,14 @@ class InProcessReplica:
 
     def close(self) -> None:
         """Stop serving reads and close the idle connections. A forked child leaves SQLite's connections alone."""
-        self._closed = True
+        self._is_closed = True
         self.release()
 
     def release(self, kept: int = 0) -> None:
         """Close all but `kept` of the idle connections."""
-        while len(self._idle) > kept and os.getpid() == self._pid:
+        while len(self._idle_readers) > kept and os.getpid() == self._pid:
             try:
-                marks, engine = self._idle.pop()
+                marks, engine = self._idle_readers.pop()
             except IndexError:
                 return
             os.close(marks)
@@ -238,20 +238,20 @@ class InProcessReplica:
                 engine.close()
                 self._engines.remove(engine)
 
-    def _acquire_reader(self) -> _Reader | None:
+    def _acquire_reader(self) -> _ReaderHandles | None:
         """Return an idle reader or a new one, or None if the replica's files are gone."""
         try:
-            return self._idle.pop()
+            return self._idle_readers.pop()
         except IndexError:
             pass
         try:
-            return os.open(self._folder / MARKS, os.O_RDONLY | os.O_CLOEXEC), None
+            return os.open(self._folder / READER_POSITION_FILE, os.O_RDONLY | os.O_CLOEXEC), None
         except OSError:
             return None
 
     def _read_position(self, at: int) -> Bookmark | None:
         """Read a position from the `marks` file. Return None if it is unset, or was torn in every attempt."""
-        for _ in range(_READ_ATTEMPTS):
+        for _ in range(_POSITION_READ_ATTEMPTS):
             first = self._map[at : at + PACKED_BYTES]
             # The writer stores the first copy last. This load must precede those of the second copy and the WAL-index.
             machine.here.memory_barrier()

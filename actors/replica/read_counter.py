@@ -8,10 +8,15 @@ from math import frexp
 from typing import Final
 
 from raylite.policies.query import Rows, Statement
-from raylite.policies.read_counts import FASTEST_EXPONENT, OTHER_STATEMENTS, REPORTED_STATEMENTS, ReadCounts
+from raylite.policies.read_counts import (
+    FIRST_BUCKET_EXPONENT,
+    MAX_STATEMENTS_PER_REPORT,
+    OVERFLOW_STATEMENTS_KEY,
+    ReadCounts,
+)
 from raylite.policies.status import StatementTotals
 
-_FAST_MS: Final = 1000 * 2.0**FASTEST_EXPONENT
+_FASTEST_BUCKET_MS: Final = 1000 * 2.0**FIRST_BUCKET_EXPONENT
 
 
 class ReadCounter:
@@ -28,7 +33,7 @@ class ReadCounter:
             for result in results:
                 sql = statements[index].sql
                 index += index + 1 < len(statements)  # a script is one statement with many results
-                meta, tally = result.meta, counts.statements.get(sql) or _new_tally(counts, sql)
+                meta, tally = result.meta, counts.statements.get(sql) or _create_statement_totals(counts, sql)
                 ms = meta.duration_ms
                 query_ms += ms
                 tally.runs += 1
@@ -38,7 +43,7 @@ class ReadCounter:
                 if ms > tally.slowest_ms:  # noqa: PLR1730 - faster than a call of `max`
                     tally.slowest_ms = ms
             counts.queries += 1
-            if query_ms >= _FAST_MS:
+            if query_ms >= _FASTEST_BUCKET_MS:
                 exponent = frexp(query_ms / 1000)[1]
                 counts.slow[exponent] = counts.slow.get(exponent, 0) + 1
 
@@ -49,6 +54,6 @@ class ReadCounter:
         return counts
 
 
-def _new_tally(counts: ReadCounts, sql: str) -> StatementTotals:
-    key = sql if len(counts.statements) < REPORTED_STATEMENTS else OTHER_STATEMENTS
+def _create_statement_totals(counts: ReadCounts, sql: str) -> StatementTotals:
+    key = sql if len(counts.statements) < MAX_STATEMENTS_PER_REPORT else OVERFLOW_STATEMENTS_KEY
     return counts.statements.setdefault(key, StatementTotals())

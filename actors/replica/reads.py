@@ -13,7 +13,7 @@ from raylite.policies.errors import Error
 
 
 class PendingReads:
-    """Lets a replica await reads in its read pool. Implements `read_pool.ReadSink`.
+    """Lets a replica await reads in its read pool. Implements `read_pool.ReadOutcomeHandler`.
 
     The `restart` callback ends the replica if a read is stuck.
     """
@@ -27,14 +27,14 @@ class PendingReads:
         pool.admission.check(pool.name, len(self._results))
         result: asyncio.Future[ReadResult] = asyncio.get_running_loop().create_future()
         self._results[request] = result
-        pool.admission.in_flight += 1
+        pool.admission.queries_in_flight += 1
         try:
             pool.submit(request)
             return await result
         finally:
-            pool.admission.in_flight -= 1
+            pool.admission.queries_in_flight -= 1
 
-    def read_finished(self, request: Request, execution: Execution, position: Bookmark) -> None:
+    def on_read_finished(self, request: Request, execution: Execution, position: Bookmark) -> None:
         """Deliver the result at once, because only committed entries are visible at a replica."""
         request.apply(Transition.FINISH)
         request.apply(Transition.RESPOND)

@@ -15,27 +15,27 @@ from raylite.actors.cold.catch_up import open_archive
 from raylite.actors.cold.past import PastStateCache
 from raylite.actors.core import messages as m
 from raylite.actors.core import replica as core
-from raylite.actors.core.history import History
+from raylite.actors.core.history import LogHistory
 from raylite.actors.features.extensions import READER_EXTENSIONS
 from raylite.actors.features.files.transfers import BookmarkedSnapshot, Exports
-from raylite.actors.features.live.watchers import Watchers
-from raylite.actors.hosting import Hosting
+from raylite.actors.features.live.watchers import LongPolls
+from raylite.actors.hosting import ProcessContext
 from raylite.actors.platform import threads
-from raylite.actors.platform.machine import boottime, wall
-from raylite.actors.platform.shutdown import Shutdown
-from raylite.actors.ports.cluster import Surroundings
+from raylite.actors.platform.machine import boottime, wall_seconds
+from raylite.actors.platform.shutdown import SharedShutdown
+from raylite.actors.ports.cluster import ActorEnvironment
 from raylite.actors.replica.database import ReplicaDatabase, VisiblePosition
 from raylite.actors.replica.reads import PendingReads
 from raylite.actors.replica.subscription import LogSubscription
 from raylite.actors.scheduler.cursors import Cursor, Cursors
-from raylite.actors.scheduler.past_read import read_past
+from raylite.actors.scheduler.past_read import read_past_state
 from raylite.actors.scheduler.read_pool import ReadResult
 from raylite.actors.scheduler.request import Request
-from raylite.actors.scheduler.workers import Workers
+from raylite.actors.scheduler.workers import DatabaseWorkers
 from raylite.actors.service.idle_timer import IdleTimer
 from raylite.actors.service.service import Service
 from raylite.actors.sqlite.execution import Execution
-from raylite.actors.storage.files import RealFiles
+from raylite.actors.storage.files import RealFileSystem
 from raylite.actors.storage.spool import Spool
 from raylite.actors.stream.codec import Payload
 from raylite.actors.stream.connection import Connection
@@ -65,11 +65,13 @@ class Replica(Service):
         self,
         config: ReplicaConfig,
         settings: Settings,
-        surroundings: Surroundings,
-        hosting: Hosting | None = None,
+        surroundings: ActorEnvironment,
+        hosting: ProcessContext | None = None,
     ) -> None:
         self.config = config
-        self.hosting = hosting or Hosting.dedicated(config.database, settings.config, surroundings.crash)
+        self.hosting = hosting or ProcessContext.dedicated(
+            config.database, settings.config, surroundings.crash
+        )
         super().__init__(
             replica_name(config.database, config.region),
             config.region,
@@ -77,17 +79,19 @@ class Replica(Service):
             surroundings,
             host=self.hosting.host,
         )
-        self._reads = PendingReads(self.crash_soon)
-        workers = Workers(config.database, surroundings.crash, self.hosting.resources)
-        self._local = ReplicaDatabase(config.database_id, config.database, settings, workers, self._reads)
+        self._pending_reads = PendingReads(self.crash_soon)
+        workers = DatabaseWorkers(config.database, surroundings.crash, self.hosting.resources)
+        self._local = ReplicaDatabase(
+            config.database_id, config.database, settings, workers, self._pending_reads
+        )
         self._visible = VisiblePosition(origin(config.database_id))
         self._subscription: LogSubscription | None = None
         self._exports: Exports | None = None
         self._cursors: Cursors | None = None
         self._time_travel: ReplicaTimeTravel | None = None
-        self.watchers: Watchers | None = None
+        self.watchers: LongPolls | None = None
         self.idleness = IdleTimer()
-        self._open_finished, self._shutdown = asyncio.Event(), Shutdown()
+        self._open_finished_event, self._shutdown = asyncio.Event(), SharedShutdown()
         self.spawn(self._start())
 
     async def up(self) -> None:
@@ -98,7 +102,7 @@ class Replica(Service):
         if self.is_guest:
             with suppress(TimeoutError):
                 async with asyncio.timeout(limits.START_SECONDS):
-                    await self._open_finished.wait()
+                    await self._open_finished_event.wait()
 
     async def _start(self) -> None:
         config = self.config
@@ -114,7 +118,7 @@ class Replica(Service):
         self.idleness.holds += self._exports.any_open, self._cursors.any_open
         if not self.is_fenced:
             self._subscription = LogSubscription(self, config.database, log, self._local, self._visible)
-        self._open_finished.set()
+        self._open_finished_event.set()
 
     async def _check_history(self, position: Bookmark) -> Bookmark | None:
         """Ask the primary whether its log has `position`. Return None if so, or else the base of that log.
@@ -154,13 +158,13 @@ class Replica(Service):
 
     def _watch(self, query: Query, watch: Watch) -> Awaitable[Answer | Failure]:
         if self.watchers is None:
-            self.watchers = Watchers(
-                self, self.hosting.watch_budget, self._progress, self.idleness, primary=False
+            self.watchers = LongPolls(
+                self, self.hosting.watch_budget, self._get_log_progress, self.idleness, primary=False
             )
             self._visible.on_advance = self.watchers.committed
         return self.watchers.submit(query, watch)
 
-    def _progress(self) -> tuple[Bookmark, History]:
+    def _get_log_progress(self) -> tuple[Bookmark, LogHistory]:
         """Return the visible position and the log's history for live queries. Raises if not yet caught up."""
         if self._subscription is None or not self._local.can_serve:
             raise Unreachable(self.name, "the replica has not caught up with the primary yet")
@@ -189,7 +193,7 @@ class Replica(Service):
             return None
         if query.bookmark:
             bookmark, history = Bookmark.parse(query.bookmark), subscription.log.history
-            history.check_database(bookmark)
+            history.check_same_database(bookmark)
             if not self._visible.covers(bookmark):
                 return None
             history.check(bookmark)
@@ -202,10 +206,10 @@ class Replica(Service):
 
     async def _respond(self, request: Request, found: ReadResult | None) -> Payload | None:
         """Run a read in the pool unless it has run inline. Forward a query that the replica cannot serve."""
-        query, request.cursor = request.query, self._cursor(request.query)
+        query, request.cursor = request.query, self._prepare_cursor(request.query)
         try:
             with self.idleness.ended(query):
-                execution, position = found or await self._reads.run(self._local.reads, request)
+                execution, position = found or await self._pending_reads.run(self._local.reads, request)
             self._check_running()
             if isinstance(execution.error, Corrupt):
                 return await self._forward_and_rebuild(query, request.deadline, execution.error)
@@ -221,7 +225,7 @@ class Replica(Service):
             began = boottime()
             deadline = began + min(query.seconds, self.settings.config.max_query_seconds)
             if query.at and self._time_travel is not None and not query.primary:
-                found = await self._time_travel.read(query, deadline, self._cursor(query))
+                found = await self._time_travel.read(query, deadline, self._prepare_cursor(query))
                 if found is not None:
                     return self.responder.answer(query, *found, deadline - query.seconds)
             if not (query.at or query.primary) and await self._has_reached(query.bookmark):
@@ -237,17 +241,17 @@ class Replica(Service):
         """Forward a query that found corruption. Unless the primary finds it too, restart with an empty database."""
         answer = await self._forward(query, deadline)
         if not self.is_fenced and not (isinstance(answer, Failure) and answer.error == Corrupt.__name__):
-            self._local.discard()
+            self._local.invalidate_file()
             self.surroundings.crash(error)
         return answer
 
-    def _cursor(self, query: Query) -> Cursor | None:
+    def _prepare_cursor(self, query: Query) -> Cursor | None:
         return self._cursors.prepare(query) if self._cursors else None
 
     def _on_corrupt_cursor(self, error: Corrupt) -> None:
         """Restart with an empty database. The cursor that found corruption has sent rows, so it cannot be forwarded."""
         if not self.is_fenced:
-            self._local.discard()
+            self._local.invalidate_file()
             self.crash_soon(error)
 
     async def _snapshot(self, request: OpenExport) -> BookmarkedSnapshot:
@@ -266,7 +270,7 @@ class Replica(Service):
         if not bookmark_text:
             return self._local.can_serve
         bookmark, history = Bookmark.parse(bookmark_text), self._subscription.log.history
-        history.check_database(bookmark)
+        history.check_same_database(bookmark)
         if not await self._visible.wait_for(bookmark, lambda: self._local.can_serve):
             return False
         history.check(bookmark)
@@ -310,7 +314,7 @@ class Replica(Service):
             self._cursors.stop()
         if self.watchers is not None:
             self.watchers.stop()
-        self._open_finished.set()
+        self._open_finished_event.set()
         if self._subscription is not None:
             self._subscription.close()
         super().fence()
@@ -347,13 +351,14 @@ class Replica(Service):
         subscription, local = self._subscription, self._local
         connected = subscription is not None and subscription.connection is not None
         problems = self.port_problems() + (() if connected else ("no connection to the primary",))
-        if local.disk_full is not None:
+        if local.disk_full_error is not None:
             problems = (
                 *problems,
-                f"the replica cannot apply writes because its disk is full: {local.disk_full.summary}. Free space "
+                "the replica cannot apply writes because its disk is full: "
+                f"{local.disk_full_error.summary}. Free space "
                 "on that disk. The replica then resumes automatically",
             )
-        lag_ms = self._visible.recent_lag_ms if connected and local.disk_full is None else None
+        lag_ms = self._visible.recent_lag_ms if connected and local.disk_full_error is None else None
         return ActorStatus(
             self.name, "replica", self.region, os.getpid(), "serving" if local.can_serve else "catching up",
             subscription.log.epoch if subscription else 0, str(self._visible.position), lag_ms, local.wal_bytes,
@@ -376,19 +381,21 @@ class ReplicaTimeTravel:
 
     def __init__(self, settings: Settings, database_id: str, directory: Path) -> None:
         self._settings, self._database_id = settings, database_id
-        self._cache = PastStateCache(directory, RealFiles(), wall)
-        self._restore_lock, self._restores = asyncio.Lock(), dict[str, asyncio.Task[Path]]()
+        self._cache = PastStateCache(directory, RealFileSystem(), wall_seconds)
+        self._restore_lock, self._restore_tasks = asyncio.Lock(), dict[str, asyncio.Task[Path]]()
 
     async def read(
         self, query: Query, deadline: float, cursor: Cursor | None = None
     ) -> tuple[Execution, Bookmark] | None:
         """Run a query as of `query.at`. Return None if this node cannot restore that state, or the query writes."""
-        goal, restore = Bookmark.parse(query.at), self._restores.get(query.at)
+        goal, restore = Bookmark.parse(query.at), self._restore_tasks.get(query.at)
         if restore is None:
-            if len(self._restores) >= limits.READ_CONNECTIONS:
+            if len(self._restore_tasks) >= limits.READ_CONNECTIONS:
                 return None
-            restore = self._restores[query.at] = asyncio.get_running_loop().create_task(self._restore(goal))
-            restore.add_done_callback(partial(self._restore_finished, query.at))
+            restore = self._restore_tasks[query.at] = asyncio.get_running_loop().create_task(
+                self._restore(goal)
+            )
+            restore.add_done_callback(partial(self._on_restore_finished, query.at))
         try:
             async with asyncio.timeout(deadline - boottime()):
                 path = await asyncio.shield(restore)  # a retry of the query can still use the file
@@ -396,7 +403,7 @@ class ReplicaTimeTravel:
             return None
         try:
             execution = await asyncio.to_thread(
-                lambda: read_past(
+                lambda: read_past_state(
                     path, query, deadline - boottime(), self._settings.config, READER_EXTENSIONS, cursor
                 )
             )
@@ -408,8 +415,8 @@ class ReplicaTimeTravel:
         async with self._restore_lock:
             return await asyncio.to_thread(self._file, goal)
 
-    def _restore_finished(self, at: str, restore: asyncio.Task[Path]) -> None:
-        del self._restores[at]
+    def _on_restore_finished(self, at: str, restore: asyncio.Task[Path]) -> None:
+        del self._restore_tasks[at]
         if not restore.cancelled():
             restore.exception()  # retrieve the error, because all waiters may have left
 

@@ -9,7 +9,7 @@ from raylite.actors.core import messages as m
 from raylite.actors.core import replica as core
 from raylite.actors.platform.machine import boottime
 from raylite.actors.replica.database import Change, ReplicaDatabase, VisiblePosition
-from raylite.actors.service.links import Link
+from raylite.actors.service.links import ActorLink
 from raylite.actors.service.service import Service
 from raylite.actors.stream.codec import Payload
 from raylite.actors.stream.connection import Connection, HandlerResult
@@ -18,7 +18,7 @@ from raylite.policies.backoff import Backoff
 from raylite.policies.errors import Corrupt, Error, StorageFull, Unreachable
 from raylite.policies.system import primary_name
 
-GUEST_REDIAL = Backoff(0.1, 5.0)
+HOSTED_RECONNECT_BACKOFF = Backoff(0.1, 5.0)
 """The backoff between a hosted replica's attempts to connect to its primary.
 
 Each attempt may query the registry, and hundreds of hosted replicas can lose their primaries at once.
@@ -39,14 +39,14 @@ class LogSubscription:
         self.log = log
         self._service, self._database, self._local, self._visible = service, database, local, visible
         self._heard_at: float | None = None
-        self._on_demand = False
-        self._link = Link(
+        self._is_primary_on_demand = False
+        self._link = ActorLink(
             service,
             primary_name(database),
             on_up=self._subscribe,
             on_down=lambda: None,
             handler=self._handle_message,
-            backoff=GUEST_REDIAL if service.is_guest else None,
+            backoff=HOSTED_RECONNECT_BACKOFF if service.is_guest else None,
         )
         if not service.is_guest:  # no client reads a hosted replica's file; the registry supervises hosts
             service.spawn(self._send_heartbeats())
@@ -81,14 +81,14 @@ class LogSubscription:
         self._heard_at = boottime()
         match payload:
             case m.Append():
-                self._on_demand = payload.on_demand
+                self._is_primary_on_demand = payload.on_demand
                 if payload.newest is not None:
                     self._local.set_catch_up_target(payload.newest)
-                if self._local.disk_full is not None:
+                if self._local.disk_full_error is not None:
                     return None
                 effects = self.log.receive(payload)
             case m.Diverged():
-                effects = self.log.diverged(payload)
+                effects = self.log.on_diverged(payload)
             case _:
                 raise Unreachable(
                     self._service.name, f"unexpected {type(payload).__name__} message from the primary"
@@ -140,7 +140,7 @@ class LogSubscription:
         if self._service.is_fenced:
             return None
         if isinstance(error, StorageFull):
-            self._service.spawn(self._wait_for_space(error))
+            self._service.spawn(self._wait_for_disk_space(error))
             return None
         if error is not None:
             if not self._local.closing:
@@ -155,22 +155,24 @@ class LogSubscription:
             self._service.spawn(self._local.checkpoint())
         return reply
 
-    async def _wait_for_space(self, error: StorageFull) -> None:
+    async def _wait_for_disk_space(self, error: StorageFull) -> None:
         """Handle a full disk: discard the entries that are not yet visible, pause, then accept changes again.
 
         The primary then asks where to resume its stream.
         """
-        if self._local.disk_full is not None:
+        if self._local.disk_full_error is not None:
             return
-        self._local.disk_full = error
+        self._local.disk_full_error = error
         try:
             self.log.roll_back(await self._local.discard_unpublished())
         except Corrupt as corruption:
             self._crash(corruption)
             return
-        await asyncio.sleep(limits.FULL_RETRY_SECONDS)
+        await asyncio.sleep(limits.DISK_FULL_RETRY_SECONDS)
         self._local.resume()
-        if self._on_demand and self.connection is not None:  # such a primary stops probing a silent replica
+        if (
+            self._is_primary_on_demand and self.connection is not None
+        ):  # such a primary stops probing a silent replica
             self.connection.close("the replica asks for the log again after its disk was full")
 
     def _crash(self, error: BaseException) -> None:
@@ -179,7 +181,7 @@ class LogSubscription:
 
     def _rebuild(self, reason: str) -> None:
         """Discard an unusable database file and crash the replica, whose next process starts with an empty file."""
-        self._local.discard()
+        self._local.invalidate_file()
         self._service.surroundings.crash(
             Unreachable(
                 self._service.name, reason, "The replica restarts and rebuilds its copy automatically."
@@ -191,7 +193,7 @@ class LogSubscription:
         while True:
             self._local.heartbeat()
             await asyncio.sleep(limits.LEASE_SECONDS / 4)
-            if self._on_demand or self._heard_at is None:
+            if self._is_primary_on_demand or self._heard_at is None:
                 continue
             if boottime() - self._heard_at > 2 * limits.LEASE_SECONDS:
                 self._heard_at = boottime()

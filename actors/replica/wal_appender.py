@@ -14,16 +14,16 @@ import msgspec
 
 from raylite.actors.platform import machine
 from raylite.actors.replica.wal_index import IndexHeader, WalIndex
-from raylite.actors.storage.files import WalMedium
+from raylite.actors.storage.files import WalIo
 from raylite.actors.storage.wal_format import (
     FRAME_BYTES,
     FRAME_HEADER_BYTES,
     ByteOrder,
     Checksum,
     WalHeader,
+    fill_frame_checksums,
     frame_offset,
-    native_order,
-    seal_frames,
+    native_byte_order,
 )
 from raylite.policies.errors import Corrupt
 
@@ -50,12 +50,12 @@ class WalAppender:
     between them are in the file and in the index. A failed `append` changes neither position.
     """
 
-    def __init__(self, wal: Path, index: WalIndex, medium: WalMedium) -> None:
+    def __init__(self, wal: Path, index: WalIndex, medium: WalIo) -> None:
         """Open an empty WAL that SQLite has created."""
-        self._medium, self._index = medium, index
+        self._medium, self._wal_index = medium, index
         self._fd = os.open(wal, os.O_RDWR | os.O_CLOEXEC)
-        self._order: ByteOrder = native_order()
-        self._checkpoints = 0
+        self._byte_order: ByteOrder = native_byte_order()
+        self._checkpoint_sequence = 0
         self._start_empty_wal(index.header())
 
     @property
@@ -63,9 +63,9 @@ class WalAppender:
         """The size of the WAL in bytes, up to the last appended frame."""
         return frame_offset(self.end.frames + 1)
 
-    def check_restart(self) -> bool:
+    def detect_restart(self) -> bool:
         """Return whether SQLite has restarted the WAL. If so, continue from its empty state, with its new salts."""
-        header = self._index.header()
+        header = self._wal_index.header()
         if header == self._published_header:
             return False
         self._start_empty_wal(header)
@@ -79,9 +79,9 @@ class WalAppender:
                 "another SQLite connection wrote to the replica's WAL",
             )
         self._salts = header.salts if any(header.salts) else machine.here.token(8)
-        encoded, start = WalHeader(self._order, self._checkpoints, self._salts).encode()
+        encoded, start = WalHeader(self._byte_order, self._checkpoint_sequence, self._salts).encode()
         self._medium.write(self._fd, encoded, 0)
-        self._checkpoints += 1
+        self._checkpoint_sequence += 1
         self._published_header = header
         self.published = self.end = WalPosition(0, start)
 
@@ -89,13 +89,13 @@ class WalAppender:
         """Append frames whose page number and commit fields are set. `starts_entry` withholds the first header."""
         start, count = self.end, len(frames) // FRAME_BYTES
         pages = [int.from_bytes(frames[at : at + 4]) for at in range(0, len(frames), FRAME_BYTES)]
-        total = seal_frames(frames, self._salts, start.checksum, self._order)
+        total = fill_frame_checksums(frames, self._salts, start.checksum, self._byte_order)
         withheld_header = bytes(frames[:FRAME_HEADER_BYTES]) if starts_entry else b""
         frames[: len(withheld_header)] = bytes(len(withheld_header))
         self._medium.write(self._fd, frames, frame_offset(start.frames + 1))
-        self._index.reserve(start.frames + count)
+        self._wal_index.reserve(start.frames + count)
         for frame, page in enumerate(pages, start.frames + 1):
-            self._index.add(frame, page)
+            self._wal_index.add(frame, page)
         self.end = WalPosition(start.frames + count, total)
         return AppendedFrames(start, self.end, withheld_header)
 
@@ -109,14 +109,14 @@ class WalAppender:
         header = IndexHeader(
             self._published_header.change + 1, end.frames, database_pages, end.checksum, self._salts
         )
-        self._index.publish(header)
+        self._wal_index.publish(header)
         self._published_header = header
         self.published = end
 
     def truncate(self, end: WalPosition) -> None:
         """Discard the frames after `end`. None of them may be published."""
         assert end.frames >= self.published.frames, "readers may use what is published"
-        self._index.truncate(end.frames)
+        self._wal_index.truncate(end.frames)
         self.end = end
 
     def read(self, written: AppendedFrames) -> bytearray:

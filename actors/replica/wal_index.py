@@ -23,25 +23,25 @@ import msgspec
 import numpy as np
 
 from raylite.actors.platform import machine
-from raylite.actors.storage.files import WalMedium, as_storage_full
-from raylite.actors.storage.wal_format import PAGE_SIZE, Checksum, checksum, native_order
+from raylite.actors.storage.files import WalIo, as_storage_full
+from raylite.actors.storage.wal_format import PAGE_SIZE, Checksum, checksum, native_byte_order
 from raylite.policies.errors import Corrupt
 
 BLOCK_BYTES: Final = 32 << 10
 HEADER_BYTES: Final = 136
-SLOTS: Final = 8192
+HASH_SLOTS_PER_BLOCK: Final = 8192
 FIRST_BLOCK_FRAMES: Final = 4062
 """The number of frames that the first block indexes."""
 BLOCK_FRAMES: Final = 4096
 """The number of frames that each later block indexes."""
 
 _HEADER_COPY_BYTES: Final = 48
-_SLOTS_OFFSET: Final = BLOCK_BYTES - 2 * SLOTS
-_MAP_BLOCKS: Final = 2
+_SLOTS_OFFSET: Final = BLOCK_BYTES - 2 * HASH_SLOTS_PER_BLOCK
+_BLOCKS_PER_MMAP: Final = 2
 """The number of blocks per memory map. Every machine allows a map to start at a multiple of 64 KiB."""
 _VERSION: Final = 3_007_000
-_HEADER = struct.Struct("=III?BHIIII8s")
-_CHECKSUM = struct.Struct("=II")
+_HEADER_STRUCT = struct.Struct("=III?BHIIII8s")
+_CHECKSUM_STRUCT = struct.Struct("=II")
 
 
 class IndexHeader(msgspec.Struct, frozen=True):
@@ -63,11 +63,11 @@ class IndexHeader(msgspec.Struct, frozen=True):
 
     def encode(self) -> bytes:
         """Return the 48 bytes of one copy of the header."""
-        head = _HEADER.pack(
+        head = _HEADER_STRUCT.pack(
             _VERSION, 0, self.change & 0xFFFFFFFF, True, sys.byteorder == "big", PAGE_SIZE,
             self.frames, self.database_pages, *self.checksum, self.salts,
         )  # fmt: skip
-        return head + _CHECKSUM.pack(*checksum(head, (0, 0), native_order()))
+        return head + _CHECKSUM_STRUCT.pack(*checksum(head, (0, 0), native_byte_order()))
 
     @classmethod
     def decode(cls, encoded: bytes) -> IndexHeader:
@@ -78,10 +78,14 @@ class IndexHeader(msgspec.Struct, frozen=True):
                 "header",
                 f"header has {len(encoded)} bytes, expected {_HEADER_COPY_BYTES}",
             )
-        head = encoded[: _HEADER.size]
-        version, _, change, is_init, _, _, frames, pages, s1, s2, salts = _HEADER.unpack(head)
-        stored_checksum = _CHECKSUM.unpack(encoded[_HEADER.size : _HEADER_COPY_BYTES])
-        if not is_init or version != _VERSION or checksum(head, (0, 0), native_order()) != stored_checksum:
+        head = encoded[: _HEADER_STRUCT.size]
+        version, _, change, is_init, _, _, frames, pages, s1, s2, salts = _HEADER_STRUCT.unpack(head)
+        stored_checksum = _CHECKSUM_STRUCT.unpack(encoded[_HEADER_STRUCT.size : _HEADER_COPY_BYTES])
+        if (
+            not is_init
+            or version != _VERSION
+            or checksum(head, (0, 0), native_byte_order()) != stored_checksum
+        ):
             raise Corrupt(
                 "a replica's SQLite WAL-index",
                 "header",
@@ -120,7 +124,7 @@ class WalIndex:
     database.
     """
 
-    def __init__(self, path: Path, medium: WalMedium) -> None:
+    def __init__(self, path: Path, medium: WalIo) -> None:
         """Map a `-shm` file that SQLite has created."""
         self._medium = medium
         self._fd = os.open(path, os.O_RDWR | os.O_CLOEXEC)
@@ -150,20 +154,20 @@ class WalIndex:
 
     def reserve(self, frames: int) -> None:
         """Grow the file to index `frames` frames, so that `add` cannot run out of space. Raises `StorageFull`."""
-        while _block_of(frames) >= len(self._blocks):
+        while _block_number_of_frame(frames) >= len(self._blocks):
             self._grow()
 
     def add(self, frame: int, page: int) -> None:
         """Index the next frame as holding `page`. Readers do not see it before `publish`."""
-        block = self._blocks[_block_of(frame)]
+        block = self._blocks[_block_number_of_frame(frame)]
         index_in_block = frame - block.frames_before
         if index_in_block == 1:
             self._medium.copy(block.memory, 0, bytes(len(block.memory)))
-        slots, slot = block.slots, (page * 383) & (SLOTS - 1)
+        slots, slot = block.slots, (page * 383) & (HASH_SLOTS_PER_BLOCK - 1)
         for _ in range(index_in_block):
             if not slots[slot]:
                 break
-            slot = (slot + 1) & (SLOTS - 1)
+            slot = (slot + 1) & (HASH_SLOTS_PER_BLOCK - 1)
         else:
             raise Corrupt(
                 "a replica's SQLite WAL-index", f"frame {frame}", "hash table has more entries than frames"
@@ -179,7 +183,7 @@ class WalIndex:
         """
         if not frames:
             return
-        block = self._blocks[_block_of(frames)]
+        block = self._blocks[_block_number_of_frame(frames)]
         kept = frames - block.frames_before
         slots = np.frombuffer(block.slots, np.uint16)
         for slot in np.flatnonzero(slots > kept).tolist():
@@ -200,7 +204,7 @@ class WalIndex:
             os.close(fd)
 
     def _grow(self) -> None:
-        offset, size = len(self._blocks) * BLOCK_BYTES, _MAP_BLOCKS * BLOCK_BYTES
+        offset, size = len(self._blocks) * BLOCK_BYTES, _BLOCKS_PER_MMAP * BLOCK_BYTES
         try:
             # storing to a mapped page without a disk block raises SIGBUS
             machine.here.allocate(self._fd, offset, size)
@@ -210,11 +214,11 @@ class WalIndex:
         memory = memoryview(mapped)
         self._maps.append(mapped)
         self._views.append(memory)
-        for number in range(_MAP_BLOCKS):
+        for number in range(_BLOCKS_PER_MMAP):
             part = memory[number * BLOCK_BYTES : (number + 1) * BLOCK_BYTES]
             self._blocks.append(WalIndexBlock.at(len(self._blocks), part))
 
 
-def _block_of(frame: int) -> int:
+def _block_number_of_frame(frame: int) -> int:
     """Return the number of the block that indexes a frame."""
     return (frame - 1 - FIRST_BLOCK_FRAMES) // BLOCK_FRAMES + 1

@@ -19,20 +19,20 @@ from raylite.policies.catalogue import Placement, RouteEntry
 from raylite.policies.errors import Error
 from raylite.policies.freshness import CommitHistory, Health
 from raylite.policies.hosting import GuestBookmarks
-from raylite.policies.routes import assumed_health, copies_of
+from raylite.policies.routes import assumed_health, replicas_and_primary
 
-NEW_REPLICA_SECONDS: Final = 0.1
+NEW_REPLICA_POLL_SECONDS: Final = 0.1
 """Pause before a host is asked about a new replica, which gets no reads until then. Later pauses double."""
 
 
 @dataclass(slots=True)
-class _Database:
+class _WatchedDatabase:
     route: RouteEntry
     trail: CommitHistory
 
 
 @dataclass(slots=True)
-class _Host:
+class _WatchedHost:
     """What is known about one host.
 
     Attributes:
@@ -42,7 +42,7 @@ class _Host:
         has_new_replica: Ends the pause between two rounds early.
     """
 
-    guests: dict[str, _Database] = field(default_factory=dict)
+    guests: dict[str, _WatchedDatabase] = field(default_factory=dict)
     bookmarks: dict[str, str] = field(default_factory=dict)
     to_check: dict[str, None] = field(default_factory=dict)
     has_new_replica: asyncio.Event = field(default_factory=asyncio.Event)
@@ -50,7 +50,7 @@ class _Host:
     version: int = 0
 
 
-class HealthWatch:
+class HealthMonitor:
     """Polls hosts and dedicated actors for health. A host's poll costs time only for its changed or lagging guests.
 
     Args:
@@ -59,20 +59,20 @@ class HealthWatch:
         notify_hosts: Called when `silent_hosts` has changed.
 
     Attributes:
-        health: The health of primaries and replicas by actor name. A missing one has its `assumed_health`.
+        health_by_actor: The health of primaries and replicas by actor name. A missing one has its `assumed_health`.
         silent_hosts: The hosts that did not respond in their last round.
     """
 
     def __init__(
         self, peers: Peers, notify: Callable[[Collection[str]], None], notify_hosts: Callable[[], None]
     ) -> None:
-        self._peers, self._notify, self._notify_hosts = peers, notify, notify_hosts
-        self._databases: dict[str, _Database] = {}
-        self._dedicated: dict[str, _Database] = {}
-        self._hosts: dict[str, _Host] = {}
-        self._unwatched: asyncio.Queue[str] = asyncio.Queue()  # at most one item for each host
-        self._silences: dict[str, int] = {}
-        self.health: dict[str, Health] = {}
+        self._peers, self._on_health_changed, self._on_silent_hosts_changed = peers, notify, notify_hosts
+        self._databases: dict[str, _WatchedDatabase] = {}
+        self._dedicated_databases: dict[str, _WatchedDatabase] = {}
+        self._hosts: dict[str, _WatchedHost] = {}
+        self._new_hosts: asyncio.Queue[str] = asyncio.Queue()  # at most one item for each host
+        self._missed_polls: dict[str, int] = {}
+        self.health_by_actor: dict[str, Health] = {}
         self.silent_hosts: frozenset[str] = frozenset()
 
     def follow(self, route: RouteEntry) -> None:
@@ -80,16 +80,18 @@ class HealthWatch:
         before = self._databases.get(route.name)
         if before is not None and before.route.database_id != route.database_id:
             before = None
-        kept = copies_of(before.route) if before else ()
-        self.forget(route.name, keep=[copy for copy in copies_of(route) if copy in kept])
-        database = self._databases[route.name] = _Database(route, before.trail if before else CommitHistory())
-        for copy in copies_of(route):
+        kept = replicas_and_primary(before.route) if before else ()
+        self.forget(route.name, keep=[copy for copy in replicas_and_primary(route) if copy in kept])
+        database = self._databases[route.name] = _WatchedDatabase(
+            route, before.trail if before else CommitHistory()
+        )
+        for copy in replicas_and_primary(route):
             if not copy.host:
-                self._dedicated[route.name] = database
+                self._dedicated_databases[route.name] = database
                 continue
             if copy.host not in self._hosts:
-                self._hosts[copy.host] = _Host()
-                self._unwatched.put_nowait(copy.host)
+                self._hosts[copy.host] = _WatchedHost()
+                self._new_hosts.put_nowait(copy.host)
             host = self._hosts[copy.host]
             host.guests[copy.actor], host.to_check[copy.actor] = database, None
             if copy != route.primary and copy not in kept:
@@ -98,51 +100,51 @@ class HealthWatch:
     def forget(self, name: str, keep: Collection[Placement] = ()) -> None:
         """Stop watching a database. Discard the health of its actors, except for those in `keep`."""
         database = self._databases.pop(name, None)
-        self._dedicated.pop(name, None)
-        for copy in copies_of(database.route) if database else ():
+        self._dedicated_databases.pop(name, None)
+        for copy in replicas_and_primary(database.route) if database else ():
             if copy.host:
                 self._hosts[copy.host].guests.pop(copy.actor, None)
                 self._hosts[copy.host].to_check.pop(copy.actor, None)
             if copy not in keep:
-                self.health.pop(copy.actor, None)
-                self._silences.pop(copy.actor, None)
+                self.health_by_actor.pop(copy.actor, None)
+                self._missed_polls.pop(copy.actor, None)
 
     async def run(self) -> None:
         """Poll until cancelled. Each host has its own task, so that a silent one delays no other."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._watch_dedicated())
             while True:
-                group.create_task(self._watch_host(await self._unwatched.get()))
+                group.create_task(self._watch_host(await self._new_hosts.get()))
 
     # Hosts
 
     async def _watch_host(self, name: str) -> None:
-        host, pause = self._hosts[name], limits.HEALTH_SECONDS
+        host, pause = self._hosts[name], limits.HEALTH_POLL_SECONDS
         proxy = remote(HostMethods, self._peers.call, name, limits.STATUS_SECONDS)
         while host.guests:
             if host.has_new_replica.is_set():
-                await asyncio.sleep(pause := NEW_REPLICA_SECONDS)
+                await asyncio.sleep(pause := NEW_REPLICA_POLL_SECONDS)
                 host.has_new_replica.clear()
             try:
                 report = await proxy.bookmarks(host.source, host.version)
             except Error:
-                self._set_silent(name, silent=True)
+                self._set_host_silent(name, silent=True)
             else:
                 self._apply(host, report)
-                self._set_silent(name, silent=False)
-            pause = min(2 * pause, limits.HEALTH_SECONDS)
+                self._set_host_silent(name, silent=False)
+            pause = min(2 * pause, limits.HEALTH_POLL_SECONDS)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(pause):
                     await host.has_new_replica.wait()
         del self._hosts[name]
-        self._set_silent(name, silent=False)
+        self._set_host_silent(name, silent=False)
 
-    def _set_silent(self, host: str, *, silent: bool) -> None:
+    def _set_host_silent(self, host: str, *, silent: bool) -> None:
         if silent != (host in self.silent_hosts):
             self.silent_hosts ^= {host}
-            self._notify_hosts()
+            self._on_silent_hosts_changed()
 
-    def _apply(self, host: _Host, report: GuestBookmarks) -> None:
+    def _apply(self, host: _WatchedHost, report: GuestBookmarks) -> None:
         if (report.source, report.version) != (host.source, host.version + 1):  # it lists every guest
             host.bookmarks.clear()
             host.to_check = dict.fromkeys(host.guests)
@@ -160,16 +162,16 @@ class HealthWatch:
                 continue
             bookmark = host.bookmarks.get(actor, "")
             if actor == database.route.primary.actor:
-                self._saw_primary(database, bookmark, now)
-                self._record(database, actor, Health(bool(bookmark), 0.0))
+                self._record_primary_bookmark(database, bookmark, now)
+                self._record_health(database, actor, Health(bool(bookmark), 0.0))
             elif not bookmark:
-                self._record(database, actor, Health(alive=False))
+                self._record_health(database, actor, Health(alive=False))
             else:
-                self._record(database, actor, Health(True, database.trail.lag_ms(bookmark, now)))
-                if database.trail.is_beyond(bookmark):
+                self._record_health(database, actor, Health(True, database.trail.lag_ms(bookmark, now)))
+                if database.trail.has_commit_after(bookmark):
                     host.to_check[actor] = None
 
-    def _saw_primary(self, database: _Database, bookmark: str, now: float) -> None:
+    def _record_primary_bookmark(self, database: _WatchedDatabase, bookmark: str, now: float) -> None:
         """Record the primary's bookmark, and schedule a check of its hosted replicas, which are silent if stalled."""
         if bookmark:
             database.trail.record(bookmark, now)
@@ -177,60 +179,64 @@ class HealthWatch:
                 if replica.host:
                     self._hosts[replica.host].to_check[replica.actor] = None
 
-    def _record(self, database: _Database, actor: str, health: Health) -> None:
+    def _record_health(self, database: _WatchedDatabase, actor: str, health: Health) -> None:
         route = database.route
-        copy = next(one for one in copies_of(route) if one.actor == actor)
-        if health != self.health.get(actor, assumed_health(route, copy)):
-            self.health[actor] = health
-            self._notify((route.name,))
+        copy = next(one for one in replicas_and_primary(route) if one.actor == actor)
+        if health != self.health_by_actor.get(actor, assumed_health(route, copy)):
+            self.health_by_actor[actor] = health
+            self._on_health_changed((route.name,))
 
     # Dedicated actors
 
     async def _watch_dedicated(self) -> None:
         while True:
-            await asyncio.gather(self._poll_all_dedicated(), asyncio.sleep(limits.HEALTH_SECONDS))
+            await asyncio.gather(self._poll_all_dedicated(), asyncio.sleep(limits.HEALTH_POLL_SECONDS))
 
     async def _poll_all_dedicated(self) -> None:
-        slots = asyncio.Semaphore(limits.HEALTH_POLLED_AT_ONCE)
+        slots = asyncio.Semaphore(limits.CONCURRENT_HEALTH_POLLS)
         async with asyncio.TaskGroup() as group:
-            for name in [*self._dedicated]:
+            for name in [*self._dedicated_databases]:
                 await slots.acquire()
                 group.create_task(self._poll_dedicated(name)).add_done_callback(lambda _: slots.release())
-                database = self._dedicated.get(name)
-                copies = len(copies_of(database.route)) if database else 0
+                database = self._dedicated_databases.get(name)
+                copies = len(replicas_and_primary(database.route)) if database else 0
                 await asyncio.sleep(limits.HEALTH_PAUSE_SECONDS * copies)
 
     async def _poll_dedicated(self, name: str) -> None:
         """Poll a database's dedicated actors. The primary goes first, so that a current replica shows no lag."""
-        if name not in self._dedicated:
+        if name not in self._dedicated_databases:
             return
-        route, loop = self._dedicated[name].route, asyncio.get_running_loop()
+        route, loop = self._dedicated_databases[name].route, asyncio.get_running_loop()
         if not route.primary.host:
             bookmark = await self._bookmark(route.primary.actor)
             if (database := self._current(route, route.primary)) is not None:
-                self._saw_primary(database, bookmark or "", loop.time())
-                self._record(database, route.primary.actor, Health(bookmark is not None, 0.0))
+                self._record_primary_bookmark(database, bookmark or "", loop.time())
+                self._record_health(database, route.primary.actor, Health(bookmark is not None, 0.0))
         await asyncio.gather(*(self._poll_replica(route, one) for one in route.replicas if not one.host))
 
     async def _poll_replica(self, route: RouteEntry, replica: Placement) -> None:
         actor, bookmark = replica.actor, await self._bookmark(replica.actor)
         if (database := self._current(route, replica)) is None:
             return
-        silences = self._silences.pop(actor, 0) + 1
+        silences = self._missed_polls.pop(actor, 0) + 1
         if bookmark is not None:
             lag_ms = database.trail.lag_ms(bookmark, asyncio.get_running_loop().time())
-            self._record(database, actor, Health(True, lag_ms))
+            self._record_health(database, actor, Health(True, lag_ms))
             return
-        self._record(database, actor, Health(alive=False))
-        if silences < limits.HEALTH_SILENCES:
-            self._silences[actor] = silences
+        self._record_health(database, actor, Health(alive=False))
+        if silences < limits.MISSED_HEALTH_POLLS:
+            self._missed_polls[actor] = silences
         else:  # followers and clients report a silent primary, but only this watch notices a silent replica
             await self._peers.report_lost(actor)
 
-    def _current(self, route: RouteEntry, copy: Placement) -> _Database | None:
+    def _current(self, route: RouteEntry, copy: Placement) -> _WatchedDatabase | None:
         """Return the route's database, or None if the primary or replica moved or was removed during the poll."""
         found = self._databases.get(route.name)
-        is_same = found and found.route.database_id == route.database_id and copy in copies_of(found.route)
+        is_same = (
+            found
+            and found.route.database_id == route.database_id
+            and copy in replicas_and_primary(found.route)
+        )
         return found if is_same else None
 
     async def _bookmark(self, actor: str) -> str | None:

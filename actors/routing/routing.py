@@ -9,31 +9,31 @@ import asyncio
 import os
 from collections.abc import Sequence
 
-from raylite.actors.ports.cluster import RoutingSurroundings
-from raylite.actors.routing.health import HealthWatch
+from raylite.actors.ports.cluster import RoutingEnvironment
+from raylite.actors.routing.health import HealthMonitor
 from raylite.actors.routing.subscriptions import Subscriptions
 from raylite.actors.stream.handshake import Endpoint
 from raylite.policies.catalogue import RouteEntry, RoutingTable
-from raylite.policies.routes import RouteChanges, copies_of
+from raylite.policies.routes import RouteChanges, replicas_and_primary
 
 
 class Routing:
     """Holds the routes of all awake databases. The registry publishes them again after a restart of this actor."""
 
-    def __init__(self, surroundings: RoutingSurroundings) -> None:
+    def __init__(self, surroundings: RoutingEnvironment) -> None:
         self._surroundings = surroundings
         self._routes: dict[str, RouteEntry] = {}
-        self._version, self._policy = 0, b""
+        self._table_version, self._pickled_policy = 0, b""
         self._subscriptions = Subscriptions()
-        self._health = HealthWatch(
+        self._health_monitor = HealthMonitor(
             surroundings.peers, self._subscriptions.notify, self._subscriptions.notify_all
         )
         loop = asyncio.get_running_loop()
-        self._loading, self._watch = (
+        self._policy_load_task, self._watch = (
             loop.create_task(self._load_policy()),
-            loop.create_task(self._health.run()),
+            loop.create_task(self._health_monitor.run()),
         )
-        for task in (self._loading, self._watch):
+        for task in (self._policy_load_task, self._watch):
             task.add_done_callback(self._crash_on_error)
 
     def __repr__(self) -> str:
@@ -41,30 +41,30 @@ class Routing:
 
     async def publish(self, table: RoutingTable) -> None:
         """Apply a routing table from the registry. Ignore an older table, and a delta based on another version."""
-        if table.version <= self._version or table.since not in (0, self._version):
+        if table.version <= self._table_version or table.since not in (0, self._table_version):
             return
-        if not self._version:
+        if not self._table_version:
             self._subscriptions.notify_all(routes=True)
-        self._version = table.version
+        self._table_version = table.version
         gone = table.gone if table.since else [name for name in self._routes if name not in table.routes]
         changed = [name for name, route in table.routes.items() if self._routes.get(name) != route]
         for name in changed:
             self._routes[name] = table.routes[name]
-            self._health.follow(table.routes[name])
+            self._health_monitor.follow(table.routes[name])
         removed = [name for name in gone if self._routes.pop(name, None) is not None]
         for name in removed:
-            self._health.forget(name)
+            self._health_monitor.forget(name)
         self._subscriptions.notify((*changed, *removed))
 
     async def published(self) -> int:
         """Return the version of the registry's last table, or 0 before the first."""
-        return self._version
+        return self._table_version
 
     async def set_policy(self, policy: bytes) -> None:
         """Store a pickled routing policy and send it to every client. b"" selects the default."""
-        await asyncio.shield(self._loading)
+        await asyncio.shield(self._policy_load_task)
         await self._surroundings.store_policy(policy)
-        self._policy = policy
+        self._pickled_policy = policy
         self._subscriptions.notify_all(policy=True)
 
     async def replace_registry(self, node: str) -> None:
@@ -77,7 +77,7 @@ class Routing:
 
     async def endpoint_of(self, actor: str) -> Endpoint:
         """Return where an actor listens, for a process that cannot look the actor up because Ray's head is down."""
-        return await self._surroundings.peers.ask_endpoint(actor)
+        return await self._surroundings.peers.request_endpoint(actor)
 
     async def subscribe(
         self, subscription: str, sequence: int, add: Sequence[str], remove: Sequence[str]
@@ -90,27 +90,31 @@ class Routing:
 
         An unknown subscription is replaced by an empty one, and the response is immediate.
         """
-        await asyncio.shield(self._loading)
-        subscriber = self._subscriptions.polled(subscription)
+        await asyncio.shield(self._policy_load_task)
+        subscriber = self._subscriptions.record_poll(subscription)
         await subscriber.wait(version)
         names = subscriber.take(version)
         # Before the first table, a missing route says nothing about the database.
-        routes = {name: self._routes.get(name) for name in names} if self._version else {}
-        actors = (copy.actor for route in routes.values() if route for copy in copies_of(route))
-        health = {actor: self._health.health[actor] for actor in actors if actor in self._health.health}
-        policy, subscriber.needs_policy = self._policy if subscriber.needs_policy else None, False
+        routes = {name: self._routes.get(name) for name in names} if self._table_version else {}
+        actors = (copy.actor for route in routes.values() if route for copy in replicas_and_primary(route))
+        health = {
+            actor: self._health_monitor.health_by_actor[actor]
+            for actor in actors
+            if actor in self._health_monitor.health_by_actor
+        }
+        policy, subscriber.needs_policy = self._pickled_policy if subscriber.needs_policy else None, False
         return RouteChanges(
-            subscriber.id, subscriber.version, policy, routes, health, self._health.silent_hosts
+            subscriber.id, subscriber.version, policy, routes, health, self._health_monitor.silent_hosts
         )
 
     async def stop(self) -> None:
         """Stop the background tasks."""
         self._watch.cancel()
-        self._loading.cancel()
-        await asyncio.gather(self._watch, self._loading, return_exceptions=True)
+        self._policy_load_task.cancel()
+        await asyncio.gather(self._watch, self._policy_load_task, return_exceptions=True)
 
     async def _load_policy(self) -> None:
-        self._policy = await self._surroundings.load_policy()
+        self._pickled_policy = await self._surroundings.load_policy()
 
     def _crash_on_error(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled() and (error := task.exception()) is not None:

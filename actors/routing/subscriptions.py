@@ -12,7 +12,7 @@ from raylite.actors.platform.machine import token_hex
 from raylite.policies import limits
 from raylite.policies.routes import CLIENT_ROUTES
 
-SUBSCRIPTIONS: Final = 10_000
+MAX_SUBSCRIPTIONS: Final = 10_000
 """The number of clients that the routing actor tracks at most. A client that was dropped subscribes again."""
 EXPIRY_SECONDS: Final = 3 * limits.ROUTE_POLL_SECONDS
 """Time without a poll after which a client counts as gone."""
@@ -27,7 +27,7 @@ class Subscription:
         version: The number of the last response.
         sequence: The number of the last change to `names`.
         needs_policy: Whether the next response must carry the routing policy.
-        due: Set while there is something to send.
+        wakeup: Set while there is something to send.
     """
 
     def __init__(self) -> None:
@@ -35,10 +35,10 @@ class Subscription:
         self.names: dict[str, None] = {}
         self.pending: dict[str, None] = {}
         self.version = self.sequence = 0
-        self.polled_at = 0.0
+        self.last_polled_at = 0.0
         self.needs_policy = True
-        self.due = asyncio.Event()
-        self.due.set()
+        self.wakeup = asyncio.Event()
+        self.wakeup.set()
         self._sent: dict[str, None] = {}
 
     async def wait(self, acknowledged: int) -> None:
@@ -47,7 +47,7 @@ class Subscription:
             return
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(limits.ROUTE_POLL_SECONDS):
-                await self.due.wait()
+                await self.wakeup.wait()
 
     def take(self, acknowledged: int) -> list[str]:
         """Advance the version, and return the databases to report: the changed ones, and those of a lost response."""
@@ -56,7 +56,7 @@ class Subscription:
             self.needs_policy = True
         self._sent, self.pending = self.pending, {}
         self.version += 1
-        self.due.clear()
+        self.wakeup.clear()
         return [*self._sent]
 
 
@@ -65,18 +65,18 @@ class Subscriptions:
 
     def __init__(self) -> None:
         self._by_id: OrderedDict[str, Subscription] = OrderedDict()
-        self._by_name: dict[str, dict[str, Subscription]] = {}
+        self._by_database: dict[str, dict[str, Subscription]] = {}
 
-    def polled(self, subscription_id: str) -> Subscription:
+    def record_poll(self, subscription_id: str) -> Subscription:
         """Return the subscription with this id, or a new one. Drop those that have expired."""
         now = asyncio.get_running_loop().time()
         subscriber = self._by_id.pop(subscription_id, None) or Subscription()
-        subscriber.polled_at, self._by_id[subscriber.id] = now, subscriber
+        subscriber.last_polled_at, self._by_id[subscriber.id] = now, subscriber
         while True:
             oldest = next(iter(self._by_id.values()))
-            if len(self._by_id) <= SUBSCRIPTIONS and now - oldest.polled_at < EXPIRY_SECONDS:
+            if len(self._by_id) <= MAX_SUBSCRIPTIONS and now - oldest.last_polled_at < EXPIRY_SECONDS:
                 return subscriber
-            self._remove(self._by_id.pop(oldest.id), [*oldest.names])
+            self._remove_databases(self._by_id.pop(oldest.id), [*oldest.names])
 
     def change(self, subscription_id: str, sequence: int, add: Iterable[str], remove: Iterable[str]) -> None:
         """Add and remove names. Ignore an unknown subscription, and a request that a later one has overtaken."""
@@ -84,19 +84,19 @@ class Subscriptions:
         if subscriber is None or sequence <= subscriber.sequence:
             return
         subscriber.sequence = sequence
-        self._remove(subscriber, remove)
+        self._remove_databases(subscriber, remove)
         for name in add:
             if name in subscriber.names or len(subscriber.names) < CLIENT_ROUTES:
                 subscriber.names[name] = subscriber.pending[name] = None
-                self._by_name.setdefault(name, {})[subscriber.id] = subscriber
-                subscriber.due.set()
+                self._by_database.setdefault(name, {})[subscriber.id] = subscriber
+                subscriber.wakeup.set()
 
     def notify(self, names: Iterable[str]) -> None:
         """Wake the clients that use these databases."""
         for name in names:
-            for one in self._by_name.get(name, {}).values():
+            for one in self._by_database.get(name, {}).values():
                 one.pending[name] = None
-                one.due.set()
+                one.wakeup.set()
 
     def notify_all(self, *, policy: bool = False, routes: bool = False) -> None:
         """Wake every client's poll. `policy` resends the routing policy, and `routes` resends all of its routes."""
@@ -104,12 +104,12 @@ class Subscriptions:
             one.needs_policy |= policy
             if routes:
                 one.pending |= one.names
-            one.due.set()
+            one.wakeup.set()
 
-    def _remove(self, subscription: Subscription, names: Iterable[str]) -> None:
+    def _remove_databases(self, subscription: Subscription, names: Iterable[str]) -> None:
         for name in names:
             if name in subscription.names:
-                del subscription.names[name], self._by_name[name][subscription.id]
+                del subscription.names[name], self._by_database[name][subscription.id]
                 subscription.pending.pop(name, None)
-                if not self._by_name[name]:
-                    del self._by_name[name]
+                if not self._by_database[name]:
+                    del self._by_database[name]

@@ -29,7 +29,7 @@ from raylite.policies.errors import Corrupt, CursorLost, Error, LimitExceeded, S
 from raylite.policies.query import Mode, Query, Rows, StatementMeta, to_failure
 
 _ID_BYTES: Final = 16
-_GONE: Final = "the cursor expired, or the database restarted or moved"
+_CURSOR_LOST_REASON: Final = "the cursor expired, or the database restarted or moved"
 
 
 class CursorStatistics(Protocol):
@@ -87,7 +87,7 @@ class Cursors:
                 cursor.close()
             return None
         if cursor is None or cursor.is_closed:
-            raise CursorLost(self.database, _GONE)
+            raise CursorLost(self.database, _CURSOR_LOST_REASON)
         cursor.renew()
         return cursor.fetch(request.batch) if isinstance(request, FetchCursor) else None
 
@@ -107,7 +107,7 @@ class Cursors:
         # This comes before the checks, so that neither `stop` nor another thread misses the cursor.
         self._by_id[cursor.id] = cursor
         if self._is_stopped:
-            raise CursorLost(self.database, _GONE)
+            raise CursorLost(self.database, _CURSOR_LOST_REASON)
         count = sum(not one.is_closed for one in [*self._by_id.values()])
         if count > limits.CURSORS:
             what = f"the number of open cursors of database {self.database!r}"
@@ -155,11 +155,11 @@ class Cursor:
     is_closed = False
     _has_ended = False
     _error: Error | None = None
-    _reported: StatementMeta | None = None
-    _timer: asyncio.TimerHandle | None = None
-    _removal: asyncio.Task[None] | None = None
-    _rows = _stored = _stored_bytes = _last_bytes = 0  # only the statement's thread changes these
-    _released = _released_bytes = _fetches = 0
+    _first_response_meta: StatementMeta | None = None
+    _expiry_timer: asyncio.TimerHandle | None = None
+    _removal_task: asyncio.Task[None] | None = None
+    _rows = _stored = _stored_bytes = _last_batch_bytes = 0  # only the statement's thread changes these
+    _released_batches = _released_bytes = _active_fetches = 0
 
     def __init__(self, cursors: Cursors, query: Query) -> None:
         self._cursors, self.query = cursors, query
@@ -177,7 +177,7 @@ class Cursor:
     @property
     def has_responded(self) -> bool:
         """Whether the first batch was sent to the client before the statement ended."""
-        return self._reported is not None
+        return self._first_response_meta is not None
 
     @property
     def runs_after_response(self) -> bool:
@@ -210,14 +210,14 @@ class Cursor:
 
         The client's timeout then applies to each of its fetches instead.
         """
-        self._sizes: list[int] = []
+        self._batch_sizes: list[int] = []
         self._changed = asyncio.Event()
         self.id, self.opened_at = token_hex(_ID_BYTES), boottime()
         self._cursors.add(self)
         if self.respond is None:
             return None
         self.respond(Execution([first], False, cursor=self.id))
-        self._reported = first.meta
+        self._first_response_meta = first.meta
         self._post(self.renew)
         return self._cursors.config.max_query_seconds
 
@@ -234,14 +234,14 @@ class Cursor:
         self._rows += len(rows)
         self._stored_bytes += len(data)
         if is_last:  # it is published only when the statement has ended without an error
-            self._last_bytes = len(data)
+            self._last_batch_bytes = len(data)
         else:
             self._post(self._publish, len(data))
 
     def check(self) -> None:
         """Raise `CursorLost` if the cursor is closed."""
         if self.is_closed:
-            raise CursorLost(self._cursors.database, _GONE)
+            raise CursorLost(self._cursors.database, _CURSOR_LOST_REASON)
 
     def _post(self, callback: Callable[..., None], *arguments: object) -> None:
         with contextlib.suppress(RuntimeError):  # the loop is closed
@@ -251,10 +251,10 @@ class Cursor:
 
     def renew(self) -> None:
         """Restart the cursor's expiry timer."""
-        if self._timer is not None:
-            self._timer.cancel()
+        if self._expiry_timer is not None:
+            self._expiry_timer.cancel()
         if not self.is_closed:
-            self._timer = self._cursors.loop.call_later(limits.CURSOR_LEASE_SECONDS, self.close)
+            self._expiry_timer = self._cursors.loop.call_later(limits.CURSOR_LEASE_SECONDS, self.close)
 
     async def fetch(self, batch: int) -> CursorBatch | None:
         """Return the batch with this number and delete the earlier ones. Return None if it is not ready in time."""
@@ -262,30 +262,30 @@ class Cursor:
             self.on_fetch()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(limits.TRANSFER_HOLD_SECONDS):
-                while batch >= len(self._sizes) and not (self._has_ended or self.is_closed):
+                while batch >= len(self._batch_sizes) and not (self._has_ended or self.is_closed):
                     self._changed.clear()
                     await self._changed.wait()
         self.check()
         if self._error is not None:
             return CursorBatch(b"", False, to_failure(self._error))
-        if batch >= len(self._sizes) and not self._has_ended:
+        if batch >= len(self._batch_sizes) and not self._has_ended:
             return None
-        if not self._released <= batch < len(self._sizes):
+        if not self._released_batches <= batch < len(self._batch_sizes):
             raise CursorLost(self._cursors.database, "the client fetched a batch out of order")
-        released = range(self._released, batch)
-        self._released, self._released_bytes = (
+        released = range(self._released_batches, batch)
+        self._released_batches, self._released_bytes = (
             batch,
-            self._released_bytes + sum(self._sizes[released.start : batch]),
+            self._released_bytes + sum(self._batch_sizes[released.start : batch]),
         )
-        is_last = self._has_ended and batch == len(self._sizes) - 1
-        self._fetches += 1
+        is_last = self._has_ended and batch == len(self._batch_sizes) - 1
+        self._active_fetches += 1
         try:
             return CursorBatch(await threads.run(self._read, batch, released), is_last)
         except OSError as error:
             failed = self._error or self._disk_error(error, self._path(batch))
             return CursorBatch(b"", False, to_failure(failed))
         finally:
-            self._fetches -= 1
+            self._active_fetches -= 1
 
     def close(self) -> None:
         """Stop the statement and delete the batches. Safe to repeat."""
@@ -295,31 +295,35 @@ class Cursor:
         self.renew()
         self._changed.set()
         if self._has_ended:
-            self._removal = self._cursors.loop.create_task(self._remove(self._removal, forget=True))
+            self._removal_task = self._cursors.loop.create_task(
+                self._remove_batches(self._removal_task, forget=True)
+            )
 
     def _publish(self, size_bytes: int) -> None:
-        self._sizes.append(size_bytes)
+        self._batch_sizes.append(size_bytes)
         self._changed.set()
 
     def _ended(self, execution: Execution | None) -> None:
         cursors = self._cursors
         if execution is not None and execution.results and execution.error is None:
-            self._publish(self._last_bytes)
+            self._publish(self._last_batch_bytes)
             self._count(execution.results[0])
         else:
-            self._error = (execution and execution.error) or CursorLost(cursors.database, _GONE)
-            self.is_closed = self.is_closed or self._reported is None  # no client knows the cursor's id
+            self._error = (execution and execution.error) or CursorLost(cursors.database, _CURSOR_LOST_REASON)
+            self.is_closed = (
+                self.is_closed or self._first_response_meta is None
+            )  # no client knows the cursor's id
         self._has_ended = True
         self._changed.set()
-        if self._reported is None:
+        if self._first_response_meta is None:
             self.renew()
         if self.is_closed or self._error is not None:
-            self._removal = cursors.loop.create_task(self._remove(None, forget=self.is_closed))
-        if isinstance(self._error, Corrupt) and self._reported is not None:
+            self._removal_task = cursors.loop.create_task(self._remove_batches(None, forget=self.is_closed))
+        if isinstance(self._error, Corrupt) and self._first_response_meta is not None:
             cursors.on_corrupt(self._error)
 
     def _count(self, first: Rows) -> None:
-        final, reported = first.meta, self._reported or first.meta
+        final, reported = first.meta, self._first_response_meta or first.meta
         rows_read = max(final.rows_read, len(first.rows) + self._rows) if final.rows_read else 0
         self._cursors.statistics.count_later_batches(
             self.query.statements[0].sql,
@@ -328,13 +332,13 @@ class Cursor:
             final.duration_ms - reported.duration_ms,
         )
 
-    async def _remove(self, earlier: asyncio.Task[None] | None, *, forget: bool) -> None:
+    async def _remove_batches(self, earlier: asyncio.Task[None] | None, *, forget: bool) -> None:
         """Delete the batches. A cursor whose statement failed stays open without them, to report the error."""
         if earlier is not None:
             await earlier
-        await wait_until(lambda: not self._fetches)
-        batches, self._released = range(self._released, self._stored), self._stored
-        await threads.run(self._delete, batches)
+        await wait_until(lambda: not self._active_fetches)
+        batches, self._released_batches = range(self._released_batches, self._stored), self._stored
+        await threads.run(self._delete_batch_files, batches)
         self._released_bytes = self._stored_bytes
         if forget:
             self._cursors.remove(self)
@@ -345,10 +349,10 @@ class Cursor:
         return self._cursors.folder / f"cursor-{self.id}-{batch}"
 
     def _read(self, batch: int, released: Iterable[int]) -> bytes:
-        self._delete(released)
+        self._delete_batch_files(released)
         return self._path(batch).read_bytes()
 
-    def _delete(self, batches: Iterable[int]) -> None:
+    def _delete_batch_files(self, batches: Iterable[int]) -> None:
         for batch in batches:
             with contextlib.suppress(OSError):  # the actor's next run deletes what a failing disk keeps
                 self._path(batch).unlink()

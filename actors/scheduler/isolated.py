@@ -13,8 +13,13 @@ import time
 from typing import Final
 
 from raylite.actors.platform.cancellation import cancelled_queries
-from raylite.actors.platform.child import Channel, ChildProcess
-from raylite.actors.scheduler.isolated_protocol import FROM_CHILD, ChildSetup, DatabaseFile, IsolatedRequest
+from raylite.actors.platform.child import ChildProcess, MessageChannel
+from raylite.actors.scheduler.isolated_protocol import (
+    FROM_CHILD_CODEC,
+    ChildSetup,
+    DatabaseFile,
+    IsolatedRequest,
+)
 from raylite.actors.sqlite.deadline import timeout_error
 from raylite.actors.sqlite.execution import Execution
 from raylite.policies.config import Config
@@ -26,7 +31,7 @@ IDLE_SECONDS: Final = 60.0
 """Time without a query after which the child exits, to free its memory."""
 _GRACE_SECONDS: Final = 0.2
 """Time after a query's deadline for the child to report the timeout itself. Clients wait 0.5 s past the deadline."""
-_CHILD: Final = "the process that runs read-only queries"
+_CHILD_DESCRIPTION: Final = "the process that runs read-only queries"
 _CHILD_MODULE: Final = "raylite.actors.scheduler.isolated_child"
 
 
@@ -44,7 +49,7 @@ class IsolatedReader:
         self._open_file: DatabaseFile | None = None
         self._lock = threading.Lock()
         self._child: ChildProcess | None = None
-        self._interrupted = self._closed = False
+        self._is_interrupted = self._is_closed = False
 
     @property
     def pid(self) -> int | None:
@@ -65,7 +70,7 @@ class IsolatedReader:
         seconds = min(max(0.0, seconds), self._config.max_query_seconds)
         request = IsolatedRequest(query, time.monotonic() + seconds, counters, file)
         with self._lock:
-            self._interrupted = False
+            self._is_interrupted = False
             if self._keeps_file_open:
                 self._open_file = file
             try:
@@ -76,7 +81,7 @@ class IsolatedReader:
 
     def interrupt(self) -> None:
         """End the running query, if there is one, with `Interrupted`. Any thread may call this."""
-        self._interrupted = True
+        self._is_interrupted = True
 
     def close_file(self, file: DatabaseFile) -> None:
         """End the child if it may have this file open. The reader must not be running a query."""
@@ -86,7 +91,7 @@ class IsolatedReader:
 
     def close(self) -> None:
         """Interrupt the running query, then kill and reap the child. Any thread may call this, more than once."""
-        self._closed = True
+        self._is_closed = True
         with self._lock:
             self._kill()
 
@@ -98,7 +103,7 @@ class IsolatedReader:
             reused = self._child is not None
             child = self._child = self._child or self._start()
             try:
-                return self._exchange(child, request, seconds)
+                return self._send_and_receive(child, request, seconds)
             except (OSError, EOFError):
                 self._kill()
             except BaseException:
@@ -108,16 +113,16 @@ class IsolatedReader:
             status = child.kill()
             if not reused or status != 0:
                 how = f"signal {-status}" if status and status < 0 else f"status {status}"
-                raise Unreachable(_CHILD, f"the process ended unexpectedly with {how}")
+                raise Unreachable(_CHILD_DESCRIPTION, f"the process ended unexpectedly with {how}")
 
     def _start(self) -> ChildProcess:
         setup = ChildSetup(self._config, self._keeps_file_open, IDLE_SECONDS)
         try:
             return ChildProcess(_CHILD_MODULE, setup, runs_user_code=False)
         except OSError as error:
-            raise Unreachable(_CHILD, f"the process could not be started: {error}") from error
+            raise Unreachable(_CHILD_DESCRIPTION, f"the process could not be started: {error}") from error
 
-    def _exchange(self, child: ChildProcess, request: IsolatedRequest, seconds: float) -> Execution:
+    def _send_and_receive(self, child: ChildProcess, request: IsolatedRequest, seconds: float) -> Execution:
         """Send a request and receive its response. Raise `OSError` or `EOFError` if the child has exited."""
         kill_at = request.deadline + _GRACE_SECONDS
 
@@ -127,12 +132,12 @@ class IsolatedReader:
             if now > kill_at:
                 raise timeout_error(now - request.deadline + seconds, seconds)
 
-        channel = Channel(child, FROM_CHILD)
+        channel = MessageChannel(child, FROM_CHILD_CODEC)
         channel.send(request, check=check_wait)
         return channel.receive(check_wait)
 
     def _check_stopped(self, query: Query) -> None:
-        if self._interrupted or self._closed:
+        if self._is_interrupted or self._is_closed:
             raise Interrupted("the query")
         if query.number in cancelled_queries:
             raise Cancelled("the query")

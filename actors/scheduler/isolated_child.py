@@ -14,8 +14,13 @@ from typing import NoReturn
 
 import msgspec
 
-from raylite.actors.platform.child import Channel, Parent, clear_alarm, exit_child, set_alarm
-from raylite.actors.scheduler.isolated_protocol import TO_CHILD, ChildSetup, DatabaseFile, IsolatedRequest
+from raylite.actors.platform.child import MessageChannel, Parent, clear_kill_alarm, exit_child, set_kill_alarm
+from raylite.actors.scheduler.isolated_protocol import (
+    TO_CHILD_CODEC,
+    ChildSetup,
+    DatabaseFile,
+    IsolatedRequest,
+)
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import Execution
 from raylite.policies.errors import Error
@@ -25,7 +30,7 @@ def main(setup_json: str, parent: Parent) -> NoReturn:
     """Serve queries until the child is idle or the parent is gone, then exit with status 0."""
     setup = msgspec.json.decode(setup_json, type=ChildSetup)
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C reaches the whole process group
-    channel, server = Channel(parent, TO_CHILD), _Server(setup)
+    channel, server = MessageChannel(parent, TO_CHILD_CODEC), _Server(setup)
     with suppress(ConnectionError, EOFError):
         while parent.wait_for_data(setup.idle_seconds):
             channel.send(server.execute(channel.receive()))
@@ -44,9 +49,9 @@ class _Server:
             return Execution([], False, error)
         engine.set_counters(request.counters)
         seconds = max(0.0, request.deadline - time.monotonic())
-        set_alarm(seconds)
+        set_kill_alarm(seconds)
         execution = engine.execute(request.query, seconds)
-        clear_alarm()
+        clear_kill_alarm()
         if not self._setup.keeps_file_open:
             self._engine = None
             engine.close()

@@ -6,8 +6,8 @@ from typing import Any, Final
 
 import msgspec
 
-from raylite.actors.platform.child import Codec
-from raylite.actors.sqlite.engine import Extensions
+from raylite.actors.platform.child import MessageCodec
+from raylite.actors.sqlite.engine import ExtensionFactories
 from raylite.actors.sqlite.execution import Execution
 from raylite.policies import errors
 from raylite.policies.config import Config
@@ -30,7 +30,7 @@ class DatabaseFile(msgspec.Struct, frozen=True, array_like=True):
     extensions: tuple[str, ...] = ()
 
 
-def extension_names(extensions: Extensions) -> tuple[str, ...]:
+def extension_names(extensions: ExtensionFactories) -> tuple[str, ...]:
     """Return the names by which a child imports the extensions' classes, in the form `module:class`."""
     return tuple(f"{one.__module__}:{one.__qualname__}" for one in extensions)
 
@@ -53,5 +53,5 @@ def _decode_error(_kind: type, value: Any) -> errors.Error:
 
 
 _ENCODER: Final = msgspec.msgpack.Encoder(enc_hook=errors.encode)
-TO_CHILD: Final = Codec(_ENCODER, msgspec.msgpack.Decoder(IsolatedRequest))
-FROM_CHILD: Final = Codec(_ENCODER, msgspec.msgpack.Decoder(Execution, dec_hook=_decode_error))
+TO_CHILD_CODEC: Final = MessageCodec(_ENCODER, msgspec.msgpack.Decoder(IsolatedRequest))
+FROM_CHILD_CODEC: Final = MessageCodec(_ENCODER, msgspec.msgpack.Decoder(Execution, dec_hook=_decode_error))

@@ -10,9 +10,9 @@ from raylite.actors.platform import machine
 
 T = TypeVar("T")
 
-WATCH_SECONDS: Final = 0.01
+JOB_CHECK_INTERVAL_SECONDS: Final = 0.01
 """Interval at which the event loop checks the running jobs."""
-STUCK_WATCH_SECONDS: Final = 0.25
+STUCK_JOB_CHECK_INTERVAL_SECONDS: Final = 0.25
 """Interval at which the event loop checks a job that cannot be stopped."""
 _FIRST_POLL_SECONDS: Final = 0.001
 
@@ -22,7 +22,7 @@ class Job(Generic[T]):
 
     Attributes:
         done: Called on the loop with the finished job.
-        watch: Called on the loop every `WATCH_SECONDS` while the job runs.
+        watch: Called on the loop every `JOB_CHECK_INTERVAL_SECONDS` while the job runs.
         ended: A lock that the thread releases when the function has returned.
         is_detached: Whether the thread must wake the loop, because the loop does not block on `ended`.
     """
@@ -56,4 +56,4 @@ async def wait_until(condition: Callable[[], object]) -> None:
     pause = _FIRST_POLL_SECONDS
     while not condition():
         await asyncio.sleep(pause)
-        pause = min(1.5 * pause, STUCK_WATCH_SECONDS)
+        pause = min(1.5 * pause, STUCK_JOB_CHECK_INTERVAL_SECONDS)

@@ -35,39 +35,39 @@ from raylite.policies.query import Query
 
 T = TypeVar("T")
 
-ATTEMPTS: Final = 3
+OUT_OF_MEMORY_ATTEMPTS: Final = 3
 """The most attempts at a query that runs out of memory, if other queries may be the cause."""
 RESULT_RESERVE_BYTES: Final = 64 << 20
 """Memory for results in addition to one result of the largest permitted size."""
 _ROW_OVERHEAD_BYTES: Final = 64
 """The memory that Python needs for a row beyond its encoded size."""
-_SUSPECT_SHARE: Final = 32
+_MIN_CHARGE_HEAP_DIVISOR: Final = 32
 """The divisor of the heap limit that gives the least memory use for which a query can be stopped."""
-_ATTRIBUTION_CHECKS: Final = 3
+_MIN_CHECKS_BEFORE_STOP: Final = 3
 """Checks under memory pressure before one of several queries is stopped. The first check cannot tell them apart."""
-_FREEING_SECONDS: Final = 1.0
+_MEMORY_RELEASE_WAIT_SECONDS: Final = 1.0
 """Longest wait for another query to free its memory."""
 _PAUSE_SECONDS: Final = 0.002
-_NEIGHBOUR_TOOK_MEMORY: Final = "other queries in the database's host had used up SQLite's memory"
+_HEAP_EXHAUSTED_REASON: Final = "other queries in the database's host had used up SQLite's memory"
 
 
-class Meter:
+class QueryMemoryMeter:
     """The memory accounting of one running query.
 
     Attributes:
         charge_bytes: The growth of the heap that is attributed to the query.
         checks: How many checks under pressure have seen the query.
         is_paused: Whether the query's thread is waiting for its turn.
-        is_exempt: Whether the query stays paused until the next check.
+        is_exempt_from_charge: Whether the query stays paused until the next check.
         ran_concurrently: Whether another query ran at the same time.
-        stopped_bytes: The heap's size when the query was stopped for its charge, or 0.
+        heap_bytes_when_stopped: The heap's size when the query was stopped for its charge, or 0.
     """
 
     def __init__(self, deadline: Deadline, results: ResultLimits) -> None:
         self.deadline, self.results = deadline, results
-        self.start_bytes = apsw.memory_used()
-        self.charge_bytes = self.checks = self.stopped_bytes = 0
-        self.is_paused = self.is_exempt = self.ran_concurrently = False
+        self.heap_bytes_at_start = apsw.memory_used()
+        self.charge_bytes = self.checks = self.heap_bytes_when_stopped = 0
+        self.is_paused = self.is_exempt_from_charge = self.ran_concurrently = False
 
     @property
     def result_bytes(self) -> int:
@@ -90,7 +90,7 @@ class MemoryBudget:
         """Run a query within the budget. See `Engine.execute` for the arguments."""
         return engine.execute(query, seconds, refusal, budget_seconds, sink)
 
-    def metered(self, engine: Engine) -> contextlib.AbstractContextManager[object]:
+    def track_usage(self, engine: Engine) -> contextlib.AbstractContextManager[object]:
         """Return a context in which the engine's work counts toward the budget."""
         return contextlib.nullcontext()
 
@@ -110,18 +110,18 @@ class SharedMemoryBudget(MemoryBudget):
 
     def __init__(self, config: Config) -> None:
         heap = config.sqlite_heap_bytes
-        self._pressure_bytes, self._stop_bytes = heap // 2, heap * 3 // 4
-        self._suspect_bytes = heap // _SUSPECT_SHARE
+        self._pressure_threshold_bytes, self._stop_threshold_bytes = heap // 2, heap * 3 // 4
+        self._min_charge_to_stop_bytes = heap // _MIN_CHARGE_HEAP_DIVISOR
         # Whatever the settings are, raylite's own queries must be able to return a row of the largest size.
-        self._result_bytes = (
+        self._max_result_bytes = (
             max(config.result_bytes, limits.ROW_BYTES)
             + _ROW_OVERHEAD_BYTES * config.result_rows
             + RESULT_RESERVE_BYTES
         )
-        self._meters: dict[Meter, None] = {}  # threads change it, so read it through a copy
-        self._turn: Meter | None = None
-        self._victim: Meter | None = None
-        self._freed_by = 0.0
+        self._meters: dict[QueryMemoryMeter, None] = {}  # threads change it, so read it through a copy
+        self._meter_with_turn: QueryMemoryMeter | None = None
+        self._stopped_meter: QueryMemoryMeter | None = None
+        self._release_deadline = 0.0
         self._used_bytes = self._turns = self._started = 0
         apsw.hard_heap_limit(heap)
         apsw.soft_heap_limit(heap // 4)
@@ -143,28 +143,28 @@ class SharedMemoryBudget(MemoryBudget):
         ends_at, attempts = boottime() + seconds, 0
         while True:
             commits, attempts = engine.commits.begun, attempts + 1
-            with self.metered(engine) as meter:
+            with self.track_usage(engine) as meter:
                 execution = engine.execute(query, ends_at - boottime(), refusal, budget_seconds, sink)
             if not is_out_of_memory(execution.error) or engine.commits.begun != commits:
                 return execution
             if query.step > 0 and not engine.in_transaction:  # SQLite has rolled back the transaction
-                if self._is_held_by_others(meter):
-                    return Execution([], False, TransactionLost(query.database, _NEIGHBOUR_TOOK_MEMORY))
+                if self._is_heap_held_by_others(meter):
+                    return Execution([], False, TransactionLost(query.database, _HEAP_EXHAUSTED_REASON))
                 return execution
             if sink is not None and sink.has_started:
                 return execution
-            if attempts == ATTEMPTS or not self._should_retry(meter, ends_at - boottime()):
+            if attempts == OUT_OF_MEMORY_ATTEMPTS or not self._should_retry(meter, ends_at - boottime()):
                 return execution
             if query.transaction and not query.step:
                 engine.roll_back()  # the first query begins the transaction again
 
     @contextlib.contextmanager
-    def metered(self, engine: Engine) -> Generator[Meter]:
+    def track_usage(self, engine: Engine) -> Generator[QueryMemoryMeter]:
         """Account for the work on one connection until the block exits."""
         deadline = engine.deadline
-        while self._victim is not None and boottime() < self._freed_by:
+        while self._stopped_meter is not None and boottime() < self._release_deadline:
             machine.here.sleep(_PAUSE_SECONDS)
-        meter = Meter(deadline, engine.result_limits)
+        meter = QueryMemoryMeter(deadline, engine.result_limits)
         meter.ran_concurrently = bool(self._meters)
         self._started += 1
         started, self._meters[meter] = self._started, None
@@ -175,33 +175,35 @@ class SharedMemoryBudget(MemoryBudget):
             deadline.pause = None
             del self._meters[meter]
             meter.ran_concurrently = meter.ran_concurrently or self._started != started
-            if self._victim is meter:
-                self._victim = None
+            if self._stopped_meter is meter:
+                self._stopped_meter = None
 
-    def _should_retry(self, meter: Meter, seconds: float) -> bool:
+    def _should_retry(self, meter: QueryMemoryMeter, seconds: float) -> bool:
         """Return whether a query that lacked memory should run again. If so, wait up to `seconds` for memory."""
         if not meter.ran_concurrently:
             return False
-        if meter.stopped_bytes - apsw.memory_used() >= self._suspect_bytes:
+        if meter.heap_bytes_when_stopped - apsw.memory_used() >= self._min_charge_to_stop_bytes:
             return False  # stopping it freed the memory
         self._wait_for_relief(seconds)
         return True
 
-    def _is_held_by_others(self, meter: Meter) -> bool:
+    def _is_heap_held_by_others(self, meter: QueryMemoryMeter) -> bool:
         """Return whether the heap is still under pressure after a failed query has freed its own memory."""
         return (
-            meter.ran_concurrently and not meter.stopped_bytes and apsw.memory_used() >= self._pressure_bytes
+            meter.ran_concurrently
+            and not meter.heap_bytes_when_stopped
+            and apsw.memory_used() >= self._pressure_threshold_bytes
         )
 
     def open(self, connect: Callable[[], T]) -> T:
         """Open a connection, and try again if a query has taken the memory for that."""
-        for _ in range(ATTEMPTS - 1):
+        for _ in range(OUT_OF_MEMORY_ATTEMPTS - 1):
             try:
                 return connect()
             except LimitExceeded as error:
                 if not is_out_of_memory(error):
                     raise
-            self._wait_for_relief(_FREEING_SECONDS)
+            self._wait_for_relief(_MEMORY_RELEASE_WAIT_SECONDS)
         return connect()
 
     def check(self) -> None:
@@ -210,53 +212,53 @@ class SharedMemoryBudget(MemoryBudget):
         self._check_results(meters)
         before, used = self._used_bytes, apsw.memory_used()
         self._used_bytes = used
-        if used < self._pressure_bytes or not meters:
-            self._turn = None
+        if used < self._pressure_threshold_bytes or not meters:
+            self._meter_with_turn = None
             for meter in meters:
-                meter.charge_bytes, meter.checks, meter.is_exempt = 0, 0, False
-                meter.start_bytes = used
+                meter.charge_bytes, meter.checks, meter.is_exempt_from_charge = 0, 0, False
+                meter.heap_bytes_at_start = used
             return
         self._turns += 1
-        self._turn = meters[self._turns % len(meters)]
+        self._meter_with_turn = meters[self._turns % len(meters)]
         for meter in meters:
-            if not meter.is_exempt:
-                growth = used - (before if meter.checks else meter.start_bytes)
+            if not meter.is_exempt_from_charge:
+                growth = used - (before if meter.checks else meter.heap_bytes_at_start)
                 meter.charge_bytes = max(0, meter.charge_bytes + growth)
             meter.checks += 1
-            meter.is_exempt = meter.is_paused and meter is not self._turn
-        if used >= self._stop_bytes:
-            self._stop_largest(meters, used)
+            meter.is_exempt_from_charge = meter.is_paused and meter is not self._meter_with_turn
+        if used >= self._stop_threshold_bytes:
+            self._stop_largest_query(meters, used)
 
-    def _stop_largest(self, meters: list[Meter], used: int) -> None:
-        if self._victim in meters and boottime() < self._freed_by:
+    def _stop_largest_query(self, meters: list[QueryMemoryMeter], used: int) -> None:
+        if self._stopped_meter in meters and boottime() < self._release_deadline:
             return
         # Of equal charges the newest query's counts, because it loses least if it has to run again.
-        running = [one for one in reversed(meters) if not one.stopped_bytes]
+        running = [one for one in reversed(meters) if not one.heap_bytes_when_stopped]
         largest = max(running, key=lambda one: one.charge_bytes, default=None)
-        if largest is None or largest.charge_bytes < self._suspect_bytes:
+        if largest is None or largest.charge_bytes < self._min_charge_to_stop_bytes:
             return
-        if len(meters) > 1 and largest.checks < _ATTRIBUTION_CHECKS:
+        if len(meters) > 1 and largest.checks < _MIN_CHECKS_BEFORE_STOP:
             return
-        largest.stopped_bytes = used
-        self._victim, self._freed_by = largest, boottime() + _FREEING_SECONDS
-        largest.deadline.interrupt(out_of_memory(self._stop_bytes))
+        largest.heap_bytes_when_stopped = used
+        self._stopped_meter, self._release_deadline = largest, boottime() + _MEMORY_RELEASE_WAIT_SECONDS
+        largest.deadline.interrupt(out_of_memory(self._stop_threshold_bytes))
         if largest not in self._meters:
-            self._victim = None
+            self._stopped_meter = None
 
-    def _check_results(self, meters: list[Meter]) -> None:
+    def _check_results(self, meters: list[QueryMemoryMeter]) -> None:
         running = [one for one in meters if one.deadline.error is None and one.deadline.is_running]
-        if sum(one.result_bytes for one in running) > self._result_bytes:
+        if sum(one.result_bytes for one in running) > self._max_result_bytes:
             what = (
-                f"the results of the queries in this database's host exceed {self._result_bytes:,} bytes, "
+                f"the results of the queries in this database's host exceed {self._max_result_bytes:,} bytes, "
                 "and this query has the largest"
             )
-            error = Overloaded(what, self._result_bytes, "Try again later, or return fewer rows.")
+            error = Overloaded(what, self._max_result_bytes, "Try again later, or return fewer rows.")
             max(running, key=lambda one: one.result_bytes).deadline.interrupt(error)
 
-    def _wait_for_turn(self, meter: Meter) -> None:
+    def _wait_for_turn(self, meter: QueryMemoryMeter) -> None:
         """Block the query's thread while another query has the turn. SQLite's progress handler calls this."""
         deadline = meter.deadline
-        while meter.checks and (turn := self._turn) is not meter and turn in self._meters:
+        while meter.checks and (turn := self._meter_with_turn) is not meter and turn in self._meters:
             if deadline.error is not None or boottime() > deadline.ends_at:
                 break
             meter.is_paused = True
@@ -264,7 +266,7 @@ class SharedMemoryBudget(MemoryBudget):
         meter.is_paused = False
 
     def _wait_for_relief(self, seconds: float) -> None:
-        until = boottime() + min(seconds, _FREEING_SECONDS)
+        until = boottime() + min(seconds, _MEMORY_RELEASE_WAIT_SECONDS)
         machine.here.sleep(_PAUSE_SECONDS)
-        while apsw.memory_used() >= self._pressure_bytes and self._meters and boottime() < until:
+        while apsw.memory_used() >= self._pressure_threshold_bytes and self._meters and boottime() < until:
             machine.here.sleep(_PAUSE_SECONDS)

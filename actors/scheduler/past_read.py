@@ -6,17 +6,22 @@ from contextlib import closing
 from pathlib import Path
 
 from raylite.actors.scheduler.cursors import Cursor
-from raylite.actors.sqlite.engine import Engine, Extensions
+from raylite.actors.sqlite.engine import Engine, ExtensionFactories
 from raylite.actors.sqlite.execution import Execution
 from raylite.policies.config import Config
 from raylite.policies.query import Query
 
 
-def read_past(
-    path: Path, query: Query, seconds: float, config: Config, extensions: Extensions, cursor: Cursor | None
+def read_past_state(
+    path: Path,
+    query: Query,
+    seconds: float,
+    config: Config,
+    extensions: ExtensionFactories,
+    cursor: Cursor | None,
 ) -> Execution:
     """Open the file, run the query on this thread, and close the file."""
-    with closing(Engine.past_reader(path, config, extensions)) as engine:
+    with closing(Engine.past_state_reader(path, config, extensions)) as engine:
         if cursor is None:
             return engine.execute(query, seconds)
         return cursor.fill(lambda sink: engine.execute(query, seconds, sink=sink))

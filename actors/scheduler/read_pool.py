@@ -16,11 +16,11 @@ from raylite.actors.scheduler.isolated import IsolatedReader
 from raylite.actors.scheduler.isolated_protocol import DatabaseFile, extension_names
 from raylite.actors.scheduler.job import Job, wait_until
 from raylite.actors.scheduler.memory import MemoryBudget
-from raylite.actors.scheduler.request import SEE_QUERIES, Request, RequestQueue, Transition
+from raylite.actors.scheduler.request import SEE_QUERIES_ADVICE, Request, RequestQueue, Transition
 from raylite.actors.scheduler.watchdog import check_overrun
-from raylite.actors.scheduler.workers import Workers
+from raylite.actors.scheduler.workers import DatabaseWorkers
 from raylite.actors.sqlite.batching import BatchSink
-from raylite.actors.sqlite.engine import Engine, Extensions
+from raylite.actors.sqlite.engine import Engine, ExtensionFactories
 from raylite.actors.sqlite.execution import Execution
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
@@ -31,7 +31,7 @@ from raylite.policies.sql.hints import SpeedHints
 
 ReadResult = tuple[Execution, Bookmark]
 """The result of a read, and a log position that covers everything that the read saw."""
-Counters = tuple[int, int, int]
+WriterCounters = tuple[int, int, int]
 
 
 class ReadSource(Protocol):
@@ -41,7 +41,7 @@ class ReadSource(Protocol):
         """Return a log position that covers every read that has ended. A worker thread may block here."""
         ...
 
-    def counters(self) -> Counters:
+    def counters(self) -> WriterCounters:
         """Return the values of `last_insert_rowid()`, `changes()` and `total_changes()`."""
         ...
 
@@ -54,10 +54,10 @@ class ReadSource(Protocol):
         ...
 
 
-class ReadSink(Protocol):
+class ReadOutcomeHandler(Protocol):
     """Receives the outcome of each request."""
 
-    def read_finished(self, request: Request, execution: Execution, position: Bookmark) -> None:
+    def on_read_finished(self, request: Request, execution: Execution, position: Bookmark) -> None:
         """Respond to a read that has run."""
 
     def fail(self, request: Request, error: Error) -> None:
@@ -78,7 +78,7 @@ class _Connection:
         self,
         query: Query,
         seconds: float,
-        counters: Counters,
+        counters: WriterCounters,
         budget: float = math.inf,
         sink: BatchSink | None = None,
     ) -> Execution:
@@ -123,33 +123,35 @@ class ReadPool:
         name: str,
         path: str,
         config: Config,
-        workers: Workers,
+        workers: DatabaseWorkers,
         source: ReadSource,
-        sink: ReadSink,
+        sink: ReadOutcomeHandler,
         *,
         on_primary: bool,
-        extensions: Extensions,
+        extensions: ExtensionFactories,
     ) -> None:
-        self._name, self._workers, self._source, self._sink = name, workers, source, sink
+        self._name, self._workers, self._source, self._outcome_handler = name, workers, source, sink
         open_engine = partial(
             Engine.primary_reader if on_primary else Engine.replica_reader, path, config, extensions
         )
         resources = self._resources = workers.resources
         self.admission, self._allows_inline = resources.admission, resources.allows_inline
-        self._general = [_Connection(open_engine, resources.memory) for _ in range(limits.READ_CONNECTIONS)]
-        self._express = [_Connection(open_engine, resources.memory)]
-        self._file, self._running_isolated = (
+        self._free_general_connections = [
+            _Connection(open_engine, resources.memory) for _ in range(limits.READ_CONNECTIONS)
+        ]
+        self._free_express_connections = [_Connection(open_engine, resources.memory)]
+        self._file, self._isolated_read_count = (
             DatabaseFile(os.fsencode(path), on_primary, extension_names(extensions)),
             0,
         )
-        self._new = RequestQueue[Request](self._expired)
-        self._slow = RequestQueue[Request](self._expired)
-        self._untrusted = RequestQueue[Request](self._expired)
+        self._new_reads = RequestQueue[Request](self._on_queue_timeout)
+        self._slow = RequestQueue[Request](self._on_queue_timeout)
+        self._untrusted_reads = RequestQueue[Request](self._on_queue_timeout)
         self._running: dict[_Reader, Request] = {}
-        self._hints = SpeedHints(exclude_counts=True)
+        self._speed_hints = SpeedHints(exclude_counts=True)
         self._pause: asyncio.TimerHandle | None = None
         self._is_scheduling = self._is_closed = False
-        workers.on_idle(self._close_connections)
+        workers.add_idle_callback(self._close_connections)
 
     @property
     def name(self) -> str:
@@ -159,42 +161,46 @@ class ReadPool:
     @property
     def pins_wal(self) -> bool:
         """Whether a read is running that may keep the WAL from restarting for a long time."""
-        return len(self._general) < limits.READ_CONNECTIONS or self._running_isolated > 0
+        return len(self._free_general_connections) < limits.READ_CONNECTIONS or self._isolated_read_count > 0
 
     def read_inline(self, query: Query, seconds: float) -> ReadResult | None:
         """Run a read on the event loop if its SQL was fast before. Return None if the read needs `submit`."""
         if not self._allows_inline:
             return None
-        if query.only_reads or not self._general or not self._hints.is_fast(query.statements):
+        if (
+            query.only_reads
+            or not self._free_general_connections
+            or not self._speed_hints.is_fast(query.statements)
+        ):
             return None
-        engine, source = self._general[-1].engine, self._source
+        engine, source = self._free_general_connections[-1].engine, self._source
         if engine is None or self._is_closed or not self._workers.may_block_loop or source.is_committing():
             return None
-        began, engine.on_loop = boottime(), True
+        began, engine.is_on_event_loop = boottime(), True
         try:
             engine.set_counters(source.counters())
             execution = engine.execute(query, seconds, None, limits.SLOW_SECONDS)
         finally:
-            engine.on_loop = False
+            engine.is_on_event_loop = False
         took = boottime() - began
         self._workers.add_blocked_time(took)
         if execution.slow_sql or took > limits.SLOW_SECONDS:
-            self._hints.forget(query.statements)
+            self._speed_hints.forget(query.statements)
         return None if execution.slow_sql else (execution, source.position(began + seconds))
 
     def submit(self, request: Request) -> None:
         """Queue a read. The sink gets its outcome, possibly before this method returns."""
         # Read-only tokens have their own limit, so that they cannot fill the queue of other clients.
         is_untrusted = request.query.only_reads
-        waiting = len(self._untrusted) if is_untrusted else len(self._new) + len(self._slow)
+        waiting = len(self._untrusted_reads) if is_untrusted else len(self._new_reads) + len(self._slow)
         limit = limits.WAITING_QUERIES // 2
         if self._is_closed:
-            self._sink.fail(request, self._closed())
+            self._outcome_handler.fail(request, self._closed_error())
         elif waiting >= limit:
             what = f"the read queue of database {self._name!r} is full ({limit:,} reads)"
-            self._sink.fail(request, Overloaded(what, limit, SEE_QUERIES))
+            self._outcome_handler.fail(request, Overloaded(what, limit, SEE_QUERIES_ADVICE))
         else:
-            (self._untrusted if is_untrusted else self._new).push(request)
+            (self._untrusted_reads if is_untrusted else self._new_reads).push(request)
             self._schedule()
 
     def stop(self) -> None:
@@ -202,10 +208,10 @@ class ReadPool:
         self._is_closed = True
         if self._pause is not None:
             self._pause.cancel()
-        self._resources.long_read_slots.withdraw(self._schedule)
-        self._resources.isolated_slots.withdraw(self._schedule)
-        for request in (*self._new.drain(), *self._slow.drain(), *self._untrusted.drain()):
-            self._sink.fail(request, self._closed())
+        self._resources.long_read_slots.cancel_wait(self._schedule)
+        self._resources.isolated_slots.cancel_wait(self._schedule)
+        for request in (*self._new_reads.drain(), *self._slow.drain(), *self._untrusted_reads.drain()):
+            self._outcome_handler.fail(request, self._closed_error())
 
     async def close(self) -> None:
         """Stop, wait for the running reads and close the connections. Safe to repeat."""
@@ -214,7 +220,7 @@ class ReadPool:
         self._close_connections()
 
     def _close_connections(self) -> None:
-        for connection in (*self._general, *self._express):
+        for connection in (*self._free_general_connections, *self._free_express_connections):
             connection.close()
         for reader in self._resources.free_isolated_readers:
             reader.close_file(self._file)
@@ -232,31 +238,31 @@ class ReadPool:
     def _start_next(self) -> bool:
         if (
             (request := self._slow.first())
-            and self._general
+            and self._free_general_connections
             and self._may_run_long(request)
             and self._resources.long_read_slots.take(self._schedule)
         ):
             self._slow.remove(request)
-            self._start_general(request)
+            self._start_in_general_lane(request)
         elif (
-            (request := self._new.first())
-            and self._general
+            (request := self._new_reads.first())
+            and self._free_general_connections
             and not self._source.needs_wal_restart()
             and self._resources.long_read_slots.take(self._schedule)
         ):
-            self._new.remove(request)
-            self._start_general(request)
-        elif request and self._express:
-            self._new.remove(request)
-            self._start_express(request)
+            self._new_reads.remove(request)
+            self._start_in_general_lane(request)
+        elif request and self._free_express_connections:
+            self._new_reads.remove(request)
+            self._start_in_express_lane(request)
         elif (
-            (request := self._untrusted.first())
-            and self._running_isolated < limits.ISOLATED_READERS
+            (request := self._untrusted_reads.first())
+            and self._isolated_read_count < limits.ISOLATED_READERS
             and self._may_run_long(request)
             and self._resources.isolated_slots.take(self._schedule)
         ):
-            self._untrusted.remove(request)
-            self._start_isolated(request)
+            self._untrusted_reads.remove(request)
+            self._start_in_isolated_lane(request)
         else:
             return False
         return True
@@ -273,18 +279,18 @@ class ReadPool:
         self._pause = None
         self._schedule()
 
-    def _start_general(self, request: Request) -> None:
-        connection = self._general.pop()
+    def _start_in_general_lane(self, request: Request) -> None:
+        connection = self._free_general_connections.pop()
         execute = (
             connection.execute
             if request.cursor is None
-            else self._filling(request, request.cursor, connection)
+            else self._make_cursor_executor(request, request.cursor, connection)
         )
         self._run(request, connection, execute, partial(self._release_general, connection))
 
-    def _filling(
+    def _make_cursor_executor(
         self, request: Request, cursor: Cursor, connection: _Connection
-    ) -> Callable[[Query, float, Counters], Execution]:
+    ) -> Callable[[Query, float, WriterCounters], Execution]:
         """Return a function that runs a read, and responds with its first batch while the rest goes to the cursor."""
         loop = asyncio.get_running_loop()
 
@@ -293,7 +299,7 @@ class ReadPool:
             with contextlib.suppress(RuntimeError):  # the loop is closed
                 loop.call_soon_threadsafe(self._respond_early, request, first, position)
 
-        def execute(query: Query, seconds: float, counters: Counters) -> Execution:
+        def execute(query: Query, seconds: float, counters: WriterCounters) -> Execution:
             cursor.respond = respond
             try:
                 return cursor.fill(partial(connection.execute, query, seconds, counters, math.inf))
@@ -304,27 +310,27 @@ class ReadPool:
 
     def _respond_early(self, request: Request, first: Execution, position: Bookmark) -> None:
         if self._is_closed:
-            self._sink.fail(request, self._closed())
+            self._outcome_handler.fail(request, self._closed_error())
         elif not request.is_final:
-            self._sink.read_finished(request, first, position)
+            self._outcome_handler.on_read_finished(request, first, position)
 
     def _release_general(self, connection: _Connection) -> None:
-        self._general.append(connection)
+        self._free_general_connections.append(connection)
         self._resources.long_read_slots.release(self._schedule)
 
-    def _start_express(self, request: Request) -> None:
-        connection = self._express.pop()
+    def _start_in_express_lane(self, request: Request) -> None:
+        connection = self._free_express_connections.pop()
         execute = partial(connection.execute, budget=limits.SLOW_SECONDS)
-        self._run(request, connection, execute, partial(self._express.append, connection))
+        self._run(request, connection, execute, partial(self._free_express_connections.append, connection))
 
-    def _start_isolated(self, request: Request) -> None:
+    def _start_in_isolated_lane(self, request: Request) -> None:
         free = self._resources.free_isolated_readers
         reader = free.pop()
-        self._running_isolated += 1
+        self._isolated_read_count += 1
 
         def release() -> None:
             free.append(reader)
-            self._running_isolated -= 1
+            self._isolated_read_count -= 1
             self._resources.isolated_slots.release(self._schedule)
 
         self._run(request, reader, partial(reader.execute, file=self._file), release)
@@ -333,7 +339,7 @@ class ReadPool:
         self,
         request: Request,
         reader: _Reader,
-        execute: Callable[[Query, float, Counters], Execution],
+        execute: Callable[[Query, float, WriterCounters], Execution],
         release: Callable[[], None],
     ) -> None:
         source = self._source
@@ -362,13 +368,13 @@ class ReadPool:
         try:
             execution, position = job.result()
         except Error as error:
-            self._sink.fail(request, error)
+            self._outcome_handler.fail(request, error)
             return
         except Exception:  # a bug ends only this primary or replica, so its caller still needs a response
-            self._sink.fail(request, self._closed())
+            self._outcome_handler.fail(request, self._closed_error())
             raise
         if self._is_closed:
-            self._sink.fail(request, self._closed())
+            self._outcome_handler.fail(request, self._closed_error())
         elif execution.slow_sql:
             request.apply(Transition.REQUEUE)
             self._slow.push(request)
@@ -378,22 +384,22 @@ class ReadPool:
                 and execution.error is None
                 and not (execution.forward or request.query.only_reads)
             ):
-                self._hints.record(request.query.statements, execution.results)
-            self._sink.read_finished(request, execution, position)
+                self._speed_hints.record(request.query.statements, execution.results)
+            self._outcome_handler.on_read_finished(request, execution, position)
 
     def _watch(self, reader: _Reader, request: Request) -> None:
         if self._is_closed:
             reader.interrupt()
         if isinstance(reader, _Connection) and reader.engine and (error := check_overrun(reader.engine)):
-            self._sink.fail(request, error)
+            self._outcome_handler.fail(request, error)
             self._workers.mark_stuck()
-            self._sink.stuck(error)
+            self._outcome_handler.stuck(error)
 
-    def _expired(self, request: Request) -> None:
+    def _on_queue_timeout(self, request: Request) -> None:
         what = f"the query timed out waiting for a read connection of database {self._name!r}"
-        self._sink.fail(request, Overloaded(what, len(self._running), SEE_QUERIES))
+        self._outcome_handler.fail(request, Overloaded(what, len(self._running), SEE_QUERIES_ADVICE))
 
-    def _closed(self) -> Unreachable:
+    def _closed_error(self) -> Unreachable:
         return Unreachable(
             f"database {self._name!r}", "the read cannot run, because the database file is being closed"
         )

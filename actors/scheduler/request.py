@@ -14,7 +14,7 @@ from raylite.actors.scheduler.cursors import Cursor
 from raylite.policies import limits
 from raylite.policies.query import Query
 
-SEE_QUERIES: Final = "Run `raylite queries` to see what is blocking the database, then try again."
+SEE_QUERIES_ADVICE: Final = "Run `raylite queries` to see what is blocking the database, then try again."
 
 
 class RequestState(enum.IntEnum):
@@ -47,7 +47,7 @@ TRANSITIONS: Final = {
     (RequestState.AWAITING_QUORUM, Transition.RESPOND): RequestState.DONE,
     (RequestState.AWAITING_QUORUM, Transition.FAIL): RequestState.FAILED,
 }
-_FINAL: Final = frozenset(RequestState) - {state for state, _ in TRANSITIONS}
+_FINAL_STATES: Final = frozenset(RequestState) - {state for state, _ in TRANSITIONS}
 
 
 class Request:
@@ -73,10 +73,10 @@ class Request:
     @property
     def is_final(self) -> bool:
         """Whether the request has its response or its error."""
-        return self.state in _FINAL
+        return self.state in _FINAL_STATES
 
     @property
-    def start_by(self) -> float:
+    def start_deadline(self) -> float:
         """The time at which a queued request is rejected: early enough for the error to reach the client."""
         return self.deadline - min(limits.RESPONSE_GRACE_SECONDS, (self.deadline - self.arrived) / 10)
 
@@ -85,10 +85,10 @@ R = TypeVar("R", bound=Request)
 
 
 class RequestQueue(Generic[R]):
-    """A FIFO queue with one timer, which removes each request at its `start_by` time and passes it to `expired`."""
+    """A FIFO queue whose one timer removes each request at its `start_deadline` and passes it to `expired`."""
 
     def __init__(self, expired: Callable[[R], None]) -> None:
-        self._expired = expired
+        self._on_expired = expired
         self._requests: OrderedDict[R, None] = OrderedDict()
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = math.inf
@@ -104,8 +104,8 @@ class RequestQueue(Generic[R]):
         self._requests[request] = None
         if front:
             self._requests.move_to_end(request, last=False)
-        if request.start_by < self._timer_at:
-            self._set_timer(request.start_by)
+        if request.start_deadline < self._timer_at:
+            self._set_timer(request.start_deadline)
 
     def first(self) -> R | None:
         """Return the request at the front without removing it."""
@@ -131,7 +131,7 @@ class RequestQueue(Generic[R]):
 
     def _expire(self) -> None:
         now = boottime()
-        for request in [one for one in self._requests if one.start_by <= now]:
+        for request in [one for one in self._requests if one.start_deadline <= now]:
             if self.remove(request):
-                self._expired(request)
-        self._set_timer(min((one.start_by for one in self._requests), default=math.inf))
+                self._on_expired(request)
+        self._set_timer(min((one.start_deadline for one in self._requests), default=math.inf))

@@ -10,11 +10,11 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Final
 
-from raylite.actors.scheduler.fairness import HOST_QUERIES, Admission, FairSlots
+from raylite.actors.scheduler.fairness import HOST_QUERIES, AdmissionControl, FairSemaphore
 from raylite.actors.scheduler.isolated import IsolatedReader
 from raylite.actors.scheduler.memory import MemoryBudget, SharedMemoryBudget
 from raylite.actors.scheduler.thread_pool import ThreadPool
-from raylite.actors.sqlite.connection import CACHED_STATEMENTS
+from raylite.actors.sqlite.connection import STATEMENT_CACHE_SIZE
 from raylite.policies import limits
 from raylite.policies.config import Config
 
@@ -24,13 +24,13 @@ FURTHER_LONG_READS: Final = 16
 """The number of long reads in a host from which a database that already runs one may not start another."""
 HOST_ISOLATED_READERS: Final = 4
 """The number of a host's child processes for the queries of read-only tokens. Each takes about 25 MB."""
-HOST_BLOCKED_SECONDS: Final = 0.01
+MAX_HOST_LOOP_BLOCK_SECONDS: Final = 0.01
 """Total time for which all hosted databases may block the host's event loop before it handles other events."""
 HOST_CACHED_STATEMENTS: Final = 48
 """The size of a writer's statement cache in a host. A statement takes a few kilobytes, even in an idle database."""
 IDLE_SECONDS: Final = 2.0
 """Idle time after which a hosted database releases its caches and read connections. It can take twice as long."""
-_CALLBACKS_AT_ONCE: Final = 32
+_IDLE_CALLBACKS_PER_TURN: Final = 32
 """The number of idle databases that one turn of the event loop handles. Each takes about 0.2 ms."""
 
 
@@ -43,40 +43,42 @@ class IdleDetector:
 
     def __init__(self, seconds: float | None) -> None:
         self._seconds, self._loop = seconds, asyncio.get_running_loop()
-        self._active: dict[Callable[[], None], None] = {}
-        self._cooling: dict[Callable[[], None], None] = {}
+        self._active_callbacks: dict[Callable[[], None], None] = {}
+        self._inactive_callbacks: dict[Callable[[], None], None] = {}
         self._timer: asyncio.TimerHandle | None = None
 
     def record_activity(self, on_idle: Callable[[], None]) -> None:
         """Call `on_idle` once this method has not been called with it for a while. `on_idle` must not raise."""
         if self._seconds is None:
             return
-        self._active[on_idle] = None
-        self._cooling.pop(on_idle, None)
+        self._active_callbacks[on_idle] = None
+        self._inactive_callbacks.pop(on_idle, None)
         if self._timer is None:
             self._timer = self._loop.call_later(self._seconds, self._notify_idle, self._seconds)
 
     def forget(self, on_idle: Callable[[], None]) -> None:
         """Stop tracking a database, so that its `on_idle` callback is not called."""
-        self._active.pop(on_idle, None)
-        self._cooling.pop(on_idle, None)
+        self._active_callbacks.pop(on_idle, None)
+        self._inactive_callbacks.pop(on_idle, None)
 
     def stop(self) -> None:
         """Forget all databases and cancel the timer."""
-        self._active.clear()
-        self._cooling.clear()
+        self._active_callbacks.clear()
+        self._inactive_callbacks.clear()
         if self._timer is not None:
             self._timer.cancel()
 
     def _notify_idle(self, seconds: float) -> None:
-        for on_idle in [*islice(self._cooling, _CALLBACKS_AT_ONCE)]:
-            self._cooling.pop(on_idle, None)
+        for on_idle in [*islice(self._inactive_callbacks, _IDLE_CALLBACKS_PER_TURN)]:
+            self._inactive_callbacks.pop(on_idle, None)
             on_idle()
-        if self._cooling:
+        if self._inactive_callbacks:
             self._timer = self._loop.call_later(0, self._notify_idle, seconds)
             return
-        self._cooling, self._active = self._active, {}
-        self._timer = self._loop.call_later(seconds, self._notify_idle, seconds) if self._cooling else None
+        self._inactive_callbacks, self._active_callbacks = self._active_callbacks, {}
+        self._timer = (
+            self._loop.call_later(seconds, self._notify_idle, seconds) if self._inactive_callbacks else None
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,9 +103,9 @@ class Resources:
 
     threads: ThreadPool
     memory: MemoryBudget
-    admission: Admission
-    long_read_slots: FairSlots
-    isolated_slots: FairSlots
+    admission: AdmissionControl
+    long_read_slots: FairSemaphore
+    isolated_slots: FairSemaphore
     isolated_readers: tuple[IsolatedReader, ...]
     free_isolated_readers: list[IsolatedReader]
     idle_detector: IdleDetector
@@ -127,18 +129,18 @@ class Resources:
                 name,
                 memory.check,
                 crash,
-                slow_jobs=0,  # one database has fewer connections than `NEW_JOBS`
+                slow_jobs=0,  # one database has fewer connections than `MAX_FAST_JOBS`
                 blocked_seconds=limits.SLOW_SECONDS,
                 skip_wait_after_seconds=math.inf,
             ),
             memory=memory,
-            admission=Admission(sys.maxsize),
-            long_read_slots=FairSlots(limits.READ_CONNECTIONS, limits.READ_CONNECTIONS),
-            isolated_slots=FairSlots(len(readers), len(readers)),
+            admission=AdmissionControl(sys.maxsize),
+            long_read_slots=FairSemaphore(limits.READ_CONNECTIONS, limits.READ_CONNECTIONS),
+            isolated_slots=FairSemaphore(len(readers), len(readers)),
             isolated_readers=readers,
             free_isolated_readers=[*readers],
             idle_detector=IdleDetector(None),
-            cached_statements=CACHED_STATEMENTS,
+            cached_statements=STATEMENT_CACHE_SIZE,
             allows_inline=True,
             stop_seconds=limits.CLOSE_DATABASE_SECONDS,
         )
@@ -155,13 +157,13 @@ class Resources:
                 memory.check,
                 crash,
                 slow_jobs=config.host_capacity + LONG_READS,
-                blocked_seconds=HOST_BLOCKED_SECONDS,
+                blocked_seconds=MAX_HOST_LOOP_BLOCK_SECONDS,
                 skip_wait_after_seconds=limits.HANDOFF_SECONDS,
             ),
             memory=memory,
-            admission=Admission(HOST_QUERIES),
-            long_read_slots=FairSlots(LONG_READS, FURTHER_LONG_READS),
-            isolated_slots=FairSlots(len(readers), limits.ISOLATED_READERS),
+            admission=AdmissionControl(HOST_QUERIES),
+            long_read_slots=FairSemaphore(LONG_READS, FURTHER_LONG_READS),
+            isolated_slots=FairSemaphore(len(readers), limits.ISOLATED_READERS),
             isolated_readers=readers,
             free_isolated_readers=[*readers],
             idle_detector=IdleDetector(IDLE_SECONDS),

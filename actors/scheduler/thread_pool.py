@@ -12,46 +12,51 @@ from typing import Any, Final
 
 from raylite.actors.platform import machine
 from raylite.actors.platform.machine import boottime
-from raylite.actors.scheduler.job import STUCK_WATCH_SECONDS, WATCH_SECONDS, Job, wait_until
+from raylite.actors.scheduler.job import (
+    JOB_CHECK_INTERVAL_SECONDS,
+    STUCK_JOB_CHECK_INTERVAL_SECONDS,
+    Job,
+    wait_until,
+)
 from raylite.policies import limits
 
-NEW_JOBS: Final = 16
+MAX_FAST_JOBS: Final = 16
 """The most jobs that run at a time, not counting those that have already run for `SLOW_SECONDS`."""
 THREAD_IDLE_SECONDS: Final = 5.0
 """Idle time after which a worker thread exits. It can take up to twice as long."""
 
-_Inbox = queue.SimpleQueue[Job[Any] | None]
+_ThreadInbox = queue.SimpleQueue[Job[Any] | None]
 """The queue on which one thread waits for its next job. None ends the thread."""
 
 
-class Tenant:
+class ThreadPoolTenant:
     """One database's use of a `ThreadPool`.
 
     Attributes:
         crash: Called with an exception that one of the database's callbacks raised.
         jobs: The number of its jobs that are queued or running.
         is_stuck: Whether one of its jobs cannot be stopped.
-        was_slow: Whether its last job was so slow that blocking the loop for the next is probably in vain.
+        was_last_job_slow: Whether its last job was so slow that blocking the loop for the next is probably in vain.
     """
 
-    __slots__ = ("crash", "is_stuck", "jobs", "was_slow")
+    __slots__ = ("crash", "is_stuck", "jobs", "was_last_job_slow")
 
     def __init__(self, crash: Callable[[BaseException], None]) -> None:
         self.crash, self.jobs = crash, 0
-        self.is_stuck = self.was_slow = False
+        self.is_stuck = self.was_last_job_slow = False
 
 
 class ThreadPool:
     """Runs the jobs of one or many databases on threads that start on demand. All methods belong to the event loop.
 
-    A slow job stops counting toward `NEW_JOBS`, so slow jobs cannot keep fast ones from starting. Databases whose jobs
-    must wait take turns. Each database queues at most one job for each of its connections.
+    A slow job stops counting toward `MAX_FAST_JOBS`, so slow jobs cannot keep fast ones from starting. Databases whose
+    jobs must wait take turns. Each database queues at most one job for each of its connections.
 
     Args:
         name: The name of the threads.
         check: Called whenever the timer watches the running jobs.
         crash: Called with an exception that `check` raised.
-        slow_jobs: The number of threads beyond `NEW_JOBS`.
+        slow_jobs: The number of threads beyond `MAX_FAST_JOBS`.
         blocked_seconds: The time for which SQL may block the loop before the loop handles other events.
         skip_wait_after_seconds: After a job that took longer, the loop does not block for the tenant's next job.
 
@@ -69,19 +74,24 @@ class ThreadPool:
         blocked_seconds: float,
         skip_wait_after_seconds: float,
     ) -> None:
-        self._name, self._max_threads, self._check, self._crash = name, slow_jobs + NEW_JOBS, check, crash
+        self._name, self._max_threads, self._check, self._on_crash = (
+            name,
+            slow_jobs + MAX_FAST_JOBS,
+            check,
+            crash,
+        )
         self._max_blocked_seconds, self._skip_wait_after_seconds = blocked_seconds, skip_wait_after_seconds
         self._loop = asyncio.get_running_loop()
-        self._threads: dict[_Inbox, threading.Thread] = {}
+        self._threads: dict[_ThreadInbox, threading.Thread] = {}
         self._stopping_threads: list[threading.Thread] = []
-        self._idle: list[tuple[_Inbox, float]] = []
-        self._running: dict[Job[Any], tuple[Tenant, _Inbox, float]] = {}
-        self._new: set[Job[Any]] = set()
-        self._queued: dict[Tenant, deque[Job[Any]]] = {}
+        self._idle_threads: list[tuple[_ThreadInbox, float]] = []
+        self._running: dict[Job[Any], tuple[ThreadPoolTenant, _ThreadInbox, float]] = {}
+        self._fast_jobs: set[Job[Any]] = set()
+        self._queued_jobs: dict[ThreadPoolTenant, deque[Job[Any]]] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._idle_timer: asyncio.TimerHandle | None = None
         self._blocked_seconds = 0.0
-        self._is_stopped = self._watches_rarely = False
+        self._is_stopped = self._is_check_interval_long = False
         self.may_block_loop = True
 
     def add_blocked_time(self, seconds: float) -> None:
@@ -91,13 +101,13 @@ class ThreadPool:
             self.may_block_loop = False
             self._loop.call_soon(self._reset_blocked_time)
 
-    def start(self, tenant: Tenant, job: Job[Any], wait: bool) -> None:
-        """Run a job now, or queue it if no thread is free. See `Workers.start` for `wait`."""
+    def start(self, tenant: ThreadPoolTenant, job: Job[Any], wait: bool) -> None:
+        """Run a job now, or queue it if no thread is free. See `DatabaseWorkers.start` for `wait`."""
         tenant.jobs += 1
-        inbox = None if self._queued else self._free_thread()
-        job.is_detached = inbox is None or not (wait and self.may_block_loop) or tenant.was_slow
+        inbox = None if self._queued_jobs else self._take_free_thread()
+        job.is_detached = inbox is None or not (wait and self.may_block_loop) or tenant.was_last_job_slow
         if inbox is None:
-            self._queued.setdefault(tenant, deque()).append(job)
+            self._queued_jobs.setdefault(tenant, deque()).append(job)
         else:
             started_at = self._run(tenant, job, inbox)
             if not job.is_detached:
@@ -109,7 +119,7 @@ class ThreadPool:
                 job.is_detached = True
                 if job.ended.acquire(blocking=False):  # the thread may have read `is_detached` too early
                     self._loop.call_soon(self._finish, job)
-        if self._timer is None or self._watches_rarely:
+        if self._timer is None or self._is_check_interval_long:
             self._set_timer(rarely=False)
 
     async def stop(self) -> None:
@@ -117,12 +127,12 @@ class ThreadPool:
         self._is_stopped = True
         if self._idle_timer is not None:
             self._idle_timer.cancel()
-        self._stopping_threads += [self._end_thread(inbox) for inbox, _ in self._idle]
-        self._idle.clear()
+        self._stopping_threads += [self._end_thread(inbox) for inbox, _ in self._idle_threads]
+        self._idle_threads.clear()
         threads, deadline = self._stopping_threads, boottime() + limits.STUCK_SECONDS
         await wait_until(lambda: boottime() > deadline or not any(one.is_alive() for one in threads))
 
-    def _work(self, inbox: _Inbox) -> None:
+    def _work(self, inbox: _ThreadInbox) -> None:
         """Run the jobs that arrive in the inbox. This is the body of a worker thread."""
         while (job := inbox.get()) is not None:
             job.run()
@@ -132,36 +142,36 @@ class ThreadPool:
                     self._loop.call_soon_threadsafe(self._finish, job)
             del job  # its result may be large, and the next job far off
 
-    def _free_thread(self) -> _Inbox | None:
-        if len(self._new) >= NEW_JOBS:
+    def _take_free_thread(self) -> _ThreadInbox | None:
+        if len(self._fast_jobs) >= MAX_FAST_JOBS:
             return None
-        if self._idle:
-            return self._idle.pop()[0]
+        if self._idle_threads:
+            return self._idle_threads.pop()[0]
         return self._start_thread() if len(self._threads) < self._max_threads else None
 
-    def _start_thread(self) -> _Inbox | None:
-        inbox: _Inbox = machine.here.queue()
+    def _start_thread(self) -> _ThreadInbox | None:
+        inbox: _ThreadInbox = machine.here.queue()
         try:
             self._threads[inbox] = machine.here.thread(lambda: self._work(inbox), self._name)
         except RuntimeError:  # the system has no thread to spare; the timer tries again
             return None
         return inbox
 
-    def _run(self, tenant: Tenant, job: Job[Any], inbox: _Inbox) -> float:
+    def _run(self, tenant: ThreadPoolTenant, job: Job[Any], inbox: _ThreadInbox) -> float:
         """Hand a job to a thread, and return its start time."""
         now = boottime()
         self._running[job] = tenant, inbox, now
-        self._new.add(job)
+        self._fast_jobs.add(job)
         inbox.put(job)
         return now
 
-    def _start_queued(self) -> None:
-        while self._queued and (inbox := self._free_thread()) is not None:
-            tenant = next(iter(self._queued))
-            jobs = self._queued.pop(tenant)
+    def _start_queued_jobs(self) -> None:
+        while self._queued_jobs and (inbox := self._take_free_thread()) is not None:
+            tenant = next(iter(self._queued_jobs))
+            jobs = self._queued_jobs.pop(tenant)
             self._run(tenant, jobs.popleft(), inbox)
             if jobs:
-                self._queued[tenant] = jobs
+                self._queued_jobs[tenant] = jobs
 
     def _finish(self, job: Job[Any]) -> None:
         """Free the job's thread and call `done`. A second call for the same job does nothing."""
@@ -169,17 +179,17 @@ class ThreadPool:
         if running is None:
             return
         (tenant, inbox, started_at), now = running, boottime()
-        self._new.discard(job)
+        self._fast_jobs.discard(job)
         tenant.jobs -= 1
-        tenant.was_slow = job.is_detached and now - started_at > self._skip_wait_after_seconds
+        tenant.was_last_job_slow = job.is_detached and now - started_at > self._skip_wait_after_seconds
         if self._is_stopped:
             self._stopping_threads.append(self._end_thread(inbox))
         else:
-            self._idle.append((inbox, now))
+            self._idle_threads.append((inbox, now))
             if self._idle_timer is None:
                 self._idle_timer = self._loop.call_later(THREAD_IDLE_SECONDS, self._end_idle_threads)
-        if self._queued:
-            self._start_queued()
+        if self._queued_jobs:
+            self._start_queued_jobs()
         try:
             job.done(job)
         except Exception as error:  # noqa: BLE001 - the loop would only log it, and requests would wait for ever
@@ -189,7 +199,7 @@ class ThreadPool:
         self._timer, slow_since = None, boottime() - limits.SLOW_SECONDS
         for job, (tenant, _, started_at) in [*self._running.items()]:
             if started_at <= slow_since:
-                self._new.discard(job)
+                self._fast_jobs.discard(job)
             if job.watch is not None and job in self._running:
                 try:
                     job.watch()
@@ -198,27 +208,29 @@ class ThreadPool:
         try:
             self._check()
         except Exception as error:  # noqa: BLE001 - as in `_finish`
-            self._crash(error)
-        self._start_queued()
-        if self._running or self._queued:
+            self._on_crash(error)
+        self._start_queued_jobs()
+        if self._running or self._queued_jobs:
             are_stuck = all(tenant.is_stuck for tenant, _, _ in self._running.values())
-            self._set_timer(rarely=are_stuck and not self._queued)
+            self._set_timer(rarely=are_stuck and not self._queued_jobs)
 
     def _set_timer(self, *, rarely: bool) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._watches_rarely = rarely
-        self._timer = self._loop.call_later(STUCK_WATCH_SECONDS if rarely else WATCH_SECONDS, self._watch)
+        self._is_check_interval_long = rarely
+        self._timer = self._loop.call_later(
+            STUCK_JOB_CHECK_INTERVAL_SECONDS if rarely else JOB_CHECK_INTERVAL_SECONDS, self._watch
+        )
 
     def _end_idle_threads(self) -> None:
         idle_since = boottime() - THREAD_IDLE_SECONDS
-        while self._idle and self._idle[0][1] <= idle_since:
-            self._end_thread(self._idle.pop(0)[0])
+        while self._idle_threads and self._idle_threads[0][1] <= idle_since:
+            self._end_thread(self._idle_threads.pop(0)[0])
         self._idle_timer = None
-        if self._idle:
+        if self._idle_threads:
             self._idle_timer = self._loop.call_later(THREAD_IDLE_SECONDS, self._end_idle_threads)
 
-    def _end_thread(self, inbox: _Inbox) -> threading.Thread:
+    def _end_thread(self, inbox: _ThreadInbox) -> threading.Thread:
         inbox.put(None)
         return self._threads.pop(inbox)
 

@@ -14,13 +14,13 @@ from typing import Any, TypeVar
 from raylite.actors.platform.machine import boottime
 from raylite.actors.scheduler.job import Job, wait_until
 from raylite.actors.scheduler.resources import Resources
-from raylite.actors.scheduler.thread_pool import Tenant
+from raylite.actors.scheduler.thread_pool import ThreadPoolTenant
 from raylite.policies.errors import Unreachable
 
 T = TypeVar("T")
 
 
-class Workers:
+class DatabaseWorkers:
     """Runs one database's jobs on the threads of its `Resources`. All methods belong to the event loop.
 
     Args:
@@ -31,7 +31,7 @@ class Workers:
 
     def __init__(self, name: str, crash: Callable[[BaseException], None], resources: Resources) -> None:
         self._name, self.resources = name, resources
-        self._threads, self._tenant = resources.threads, Tenant(crash)
+        self._threads, self._tenant = resources.threads, ThreadPoolTenant(crash)
         self._loop = asyncio.get_running_loop()
         self._is_stopped = False
         self._idle_callbacks: list[Callable[[], None]] = []
@@ -64,7 +64,7 @@ class Workers:
         """
         if self._is_stopped:
             raise Unreachable("the database is closing", f"the SQLite threads of {self._name!r} have stopped")
-        self.resources.idle_detector.record_activity(self._became_idle)
+        self.resources.idle_detector.record_activity(self._on_idle)
         self._threads.start(self._tenant, Job(function, done, watch), wait)
 
     def run_inline(self, function: Callable[[], T], done: Callable[[Job[T]], None]) -> None:
@@ -80,14 +80,14 @@ class Workers:
         self.start(function, lambda job: resolve(future, job))
         return future
 
-    def on_idle(self, callback: Callable[[], None]) -> None:
+    def add_idle_callback(self, callback: Callable[[], None]) -> None:
         """Register a callback that releases caches when the database is idle. It runs on the loop, between jobs."""
         self._idle_callbacks.append(callback)
 
     def record_activity(self) -> None:
         """Restart the database's idle period, at whose end the idle callbacks run."""
         if not self._is_stopped:
-            self.resources.idle_detector.record_activity(self._became_idle)
+            self.resources.idle_detector.record_activity(self._on_idle)
 
     def mark_stuck(self) -> None:
         """Watch the running jobs less often, because one of them cannot be stopped."""
@@ -101,13 +101,13 @@ class Workers:
         """
         seconds = self.resources.stop_seconds
         self._is_stopped, deadline = True, boottime() + seconds
-        self.resources.idle_detector.forget(self._became_idle)
+        self.resources.idle_detector.forget(self._on_idle)
         await wait_until(lambda: not self._tenant.jobs or boottime() > deadline)
         if self._tenant.jobs:
             reason = f"a SQLite thread of {self._name!r} did not stop within {seconds:g} s"
             raise Unreachable("cannot close the database", reason)
 
-    def _became_idle(self) -> None:
+    def _on_idle(self) -> None:
         if self._tenant.jobs:
             self.record_activity()
             return
@@ -131,7 +131,7 @@ def resolve(future: asyncio.Future[T], job: Job[T]) -> None:
 class JobQueue:
     """Runs functions on worker threads one at a time, in order. The caller bounds the length of the queue."""
 
-    def __init__(self, workers: Workers) -> None:
+    def __init__(self, workers: DatabaseWorkers) -> None:
         self._workers = workers
         self._jobs: deque[tuple[Callable[[], Any], asyncio.Future[Any]]] = deque()
 

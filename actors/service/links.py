@@ -13,16 +13,16 @@ from raylite.actors.stream.connection import Connection, Handler, OnReply
 from raylite.policies.backoff import Backoff
 from raylite.policies.errors import Error
 
-REDIAL = Backoff(0.05, 1.0)
+RECONNECT_BACKOFF = Backoff(0.05, 1.0)
 """Delays between a link's attempts to connect."""
 
 
-class Link:
+class ActorLink:
     """A connection to one actor, which is dialled again whenever it closes.
 
     `on_up` is called with each new connection, and `on_down` when that has closed. `handler` serves the other side's
-    requests. With `on_demand`, each attempt after the first waits for a call of `want`. With a `backoff`, a connection
-    that closes at once counts as a failed attempt.
+    requests. With `on_demand`, each attempt after the first waits for a call of `request_connection`. With a `backoff`,
+    a connection that closes at once counts as a failed attempt.
     """
 
     def __init__(
@@ -37,16 +37,18 @@ class Link:
         backoff: Backoff | None = None,
     ) -> None:
         self._backoff = backoff
-        self._wanted = asyncio.Event() if on_demand else None
+        self._connect_requested_event = asyncio.Event() if on_demand else None
         self.actor = actor
         self.connection: Connection | None = None
         self._service, self._on_up, self._on_down, self._handler = service, on_up, on_down, handler
         self._task = service.spawn(self._run())
 
-    def want(self) -> None:
+    def request_connection(self) -> None:
         """Allow an on-demand link one more attempt, if it has no connection."""
-        if self._wanted is not None and (self.connection is None or not self.connection.is_open):
-            self._wanted.set()
+        if self._connect_requested_event is not None and (
+            self.connection is None or not self.connection.is_open
+        ):
+            self._connect_requested_event.set()
 
     def post(self, message: Payload, on_reply: OnReply) -> None:
         """Send a request. Without a connection, drop it as the network might."""
@@ -69,8 +71,8 @@ class Link:
                 failures += 1
                 continue
             since = boottime()
-            if self._wanted is not None:
-                self._wanted.clear()
+            if self._connect_requested_event is not None:
+                self._connect_requested_event.clear()
             self._on_up(self.connection)
             try:
                 await self.connection.closed
@@ -79,18 +81,18 @@ class Link:
             self.connection = None
             self._on_down()
             # An actor that closes so soon is running but not ready, and would reject an immediate retry too.
-            if boottime() - since < REDIAL.max_seconds:
+            if boottime() - since < RECONNECT_BACKOFF.max_seconds:
                 await self._pause(failures if self._backoff else 0)
                 failures = failures + 1 if self._backoff else 0
             else:
                 failures = 0
-                await self._until_wanted()
+                await self._wait_for_connect_request()
 
     async def _pause(self, failures: int) -> None:
-        await asyncio.sleep((self._backoff or REDIAL).delay(failures, machine.here.random()))
-        await self._until_wanted()
+        await asyncio.sleep((self._backoff or RECONNECT_BACKOFF).delay(failures, machine.here.random()))
+        await self._wait_for_connect_request()
 
-    async def _until_wanted(self) -> None:
-        if self._wanted is not None:
-            await self._wanted.wait()
-            self._wanted.clear()
+    async def _wait_for_connect_request(self) -> None:
+        if self._connect_requested_event is not None:
+            await self._connect_requested_event.wait()
+            self._connect_requested_event.clear()

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from raylite.actors.service.responses import Responder
-from raylite.policies.metrics import HOSTED
+from raylite.actors.service.responses import QueryResponder
+from raylite.policies.metrics import HOST_DATABASE_LABEL
 from raylite.policies.status import ActorStatus
 from raylite.policies.system import database_of
 
@@ -13,7 +13,7 @@ Metric = tuple[str, float, dict[str, str]]
 """One sample of a metric: its name, value and tags. A metric always has the same tag names."""
 
 
-def actor_metrics(status: ActorStatus, responder: Responder) -> Iterator[Metric]:
+def actor_metrics(status: ActorStatus, responder: QueryResponder) -> Iterator[Metric]:
     """Yield all metrics of an actor. Their number does not depend on the number of databases in a host."""
     tags = {"actor": status.actor, "region": status.region, "role": status.role}
     yield "raylite_problems", len(status.problems), tags
@@ -29,7 +29,7 @@ def actor_metrics(status: ActorStatus, responder: Responder) -> Iterator[Metric]
         yield "raylite_host_capacity", status.capacity, tags
     elif status.role not in ("primary", "replica"):
         return
-    tags = {**tags, "database": HOSTED if is_host else database_of(status.actor)}
+    tags = {**tags, "database": HOST_DATABASE_LABEL if is_host else database_of(status.actor)}
     yield "raylite_wal_bytes", status.wal_bytes, tags
     yield "raylite_queries_under_way", status.under_way, tags
     if status.needed and not is_host:

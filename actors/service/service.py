@@ -12,27 +12,33 @@ from typing import Any, Final
 from raylite.actors.platform import log
 from raylite.actors.platform.cancellation import cancel
 from raylite.actors.platform.machine import boottime
-from raylite.actors.platform.paths import node_directory
-from raylite.actors.ports.cluster import Surroundings
+from raylite.actors.platform.paths import node_data_directory
+from raylite.actors.ports.cluster import ActorEnvironment
 from raylite.actors.service.metrics import Metric, actor_metrics
-from raylite.actors.service.responses import Responder
+from raylite.actors.service.responses import QueryResponder
 from raylite.actors.stream.codec import Payload, decode_payload, encode_payload
-from raylite.actors.stream.connection import Connection, Cork, Handler, stopped_before_reply
+from raylite.actors.stream.connection import Connection, Handler, WriteBatcher, stopped_before_reply_error
 from raylite.actors.stream.group import LocalActor
-from raylite.actors.stream.handshake import STOPPED, Endpoint, Identity, Tls, tls_from_environment
-from raylite.actors.stream.server import Server, answers_nothing, connect, distance_of
+from raylite.actors.stream.handshake import (
+    ACTOR_STOPPED_REASON,
+    Endpoint,
+    Identity,
+    TlsContexts,
+    tls_from_environment,
+)
+from raylite.actors.stream.server import Server, connect, reject_request, simulated_region_delay
 from raylite.actors.stream.trunk_pool import TrunkPool
 from raylite.policies import limits
 from raylite.policies.errors import Error, Unreachable
-from raylite.policies.hosting import HOST_PREFIX, is_copy
+from raylite.policies.hosting import HOST_PREFIX, is_primary_or_replica
 from raylite.policies.port_range import parse_port_range
 from raylite.policies.query import Failure, Query, to_failure
 from raylite.policies.status import ActorStatus, QueryInFlight, StatementTotals
 from raylite.policies.system import Settings, database_of
 
-Spawn = Callable[[Coroutine[object, object, None]], object]
+SpawnTask = Callable[[Coroutine[object, object, None]], object]
 """Starts a background task of an actor. If the task fails, the actor crashes."""
-_RESPONSE_TURNS: Final = 2
+_LOOP_TURNS_TO_SEND_ERRORS: Final = 2
 """Turns of the event loop that `stop` waits, so that the errors of fenced requests reach their connections."""
 
 
@@ -53,25 +59,25 @@ class Service:
         name: str,
         region: str,
         settings: Settings,
-        surroundings: Surroundings,
+        surroundings: ActorEnvironment,
         *,
         primary: bool = False,
         host: Service | None = None,
     ) -> None:
         self.name, self.region, self.settings, self.surroundings = name, region, settings, surroundings
         self.is_guest, self.is_fenced = host is not None, False
-        self.responder = Responder(name, region, primary=primary)
+        self.responder = QueryResponder(name, region, primary=primary)
         self.identity = Identity(name, region, settings.key)
-        self.distance = distance_of(settings)
-        surroundings.keep_log(self.path("logs"), name)
-        self._party = LocalActor(self.identity, self.handle, surroundings.crash)
+        self.distance = simulated_region_delay(settings)
+        surroundings.start_log_file(self.path("logs"), name)
+        self._local_actor = LocalActor(self.identity, self.handle, surroundings.crash)
         self._tasks: dict[asyncio.Task[Any], None] = {}
         self._is_stopping = self._has_stopped = self._has_failed_dial = False
         if host is None:
             loop = asyncio.get_running_loop()
-            self.tls: Tls | None = tls_from_environment(os.environ)
-            self.cork: Cork = Cork(loop)
-            self._trunks: TrunkPool = TrunkPool(
+            self.tls: TlsContexts | None = tls_from_environment(os.environ)
+            self.cork: WriteBatcher = WriteBatcher(loop)
+            self._trunk_pool: TrunkPool = TrunkPool(
                 self.identity,
                 surroundings.peers.endpoint,
                 self.cork,
@@ -82,7 +88,12 @@ class Service:
             self._server.add_done_callback(self._finished)
             self.spawn(self._report_periodically())
         else:
-            self.tls, self.cork, self._trunks, self._server = host.tls, host.cork, host._trunks, host._server
+            self.tls, self.cork, self._trunk_pool, self._server = (
+                host.tls,
+                host.cork,
+                host._trunk_pool,
+                host._server,
+            )
 
     def __repr__(self) -> str:
         return f"{self.name} ({self.region})"
@@ -106,7 +117,7 @@ class Service:
 
     def path(self, directory: str) -> Path:
         """Return the path of a subdirectory of this node's data directory."""
-        return node_directory(self.settings.data_dir, self.settings.virtual) / directory
+        return node_data_directory(self.settings.data_dir, self.settings.virtual) / directory
 
     async def leave(self) -> None:
         """Terminate the actor without a restart. `Surroundings.leave` calls this as an actor method."""
@@ -115,7 +126,7 @@ class Service:
     async def ask(self, encoded: bytes) -> bytes:
         """Handle one encoded request from a caller that has no stream connection."""
         if self.is_fenced:
-            return encode_payload(to_failure(Unreachable(self.name, STOPPED)))
+            return encode_payload(to_failure(Unreachable(self.name, ACTOR_STOPPED_REASON)))
         try:
             answer = self.handle(None, decode_payload(encoded))
             if isinstance(answer, Awaitable):
@@ -126,7 +137,7 @@ class Service:
             self.surroundings.crash(error)  # A bug leaves the actor's state unknown.
             raise
         if self.is_fenced and not isinstance(answer, Failure):
-            answer = to_failure(stopped_before_reply())
+            answer = to_failure(stopped_before_reply_error())
         return b"" if answer is None else encode_payload(answer)
 
     def handle(
@@ -139,7 +150,7 @@ class Service:
         """Return the primary or replica with this name if this service is its host, or else None."""
         return None
 
-    async def dial(self, actor: str, handler: Handler = answers_nothing) -> Connection:
+    async def dial(self, actor: str, handler: Handler = reject_request) -> Connection:
         """Look up the named actor and connect to it. Raises `Unreachable` or `Unauthorized`."""
         if not self.is_fenced:
             shares = self.is_guest or self.name.startswith(HOST_PREFIX)
@@ -158,16 +169,16 @@ class Service:
             tls=self.tls,
             distance=self.distance,
             cork=self.cork,
-            connections=self._party.connections,
+            connections=self._local_actor.connections,
         )
 
     async def _open_channel(self, actor: str, handler: Handler) -> Connection:
         process = actor
-        if is_copy(actor):  # a failed attempt may mean that it has moved
+        if is_primary_or_replica(actor):  # a failed attempt may mean that it has moved
             process = await self.surroundings.peers.process_of(actor, refresh=self._has_failed_dial)
         self._has_failed_dial = True
-        trunk = await self._trunks.to_process(process)
-        connection = await trunk.open(actor, replace(self._party, handler=handler), Connection)
+        trunk = await self._trunk_pool.trunk_to_process(process)
+        connection = await trunk.open(actor, replace(self._local_actor, handler=handler), Connection)
         self._has_failed_dial = False
         return connection
 
@@ -185,7 +196,7 @@ class Service:
 
     async def insights(self) -> dict[str, StatementTotals]:
         """Return the statistics of each statement since the process started."""
-        return {**self.responder.tallies}  # Ray pickles it on another thread
+        return {**self.responder.statement_totals}  # Ray pickles it on another thread
 
     async def metrics(self) -> list[Metric]:
         """Return the actor's current metrics."""
@@ -199,7 +210,7 @@ class Service:
         """Return the queries in progress for `raylite queries`."""
         now = boottime()
         return [
-            QueryInFlight(one.number, self.name, _first_sql(one), now - came)
+            QueryInFlight(one.number, self.name, _first_statement_sql(one), now - came)
             for one, came in self.under_way()
         ]
 
@@ -215,7 +226,7 @@ class Service:
             for event in log.changes(before, now):
                 log.write_event(event)
             for name, value, tags in actor_metrics(now, self.responder):
-                self.surroundings.gauge(name, value, **tags)
+                self.surroundings.set_gauge(name, value, **tags)
             before = now
 
     def spawn(self, work: Coroutine[object, object, None]) -> asyncio.Task[None]:
@@ -238,7 +249,7 @@ class Service:
         still send requests on its open connections. It keeps its files and their locks until `stop`.
         """
         self.is_fenced = True
-        self._party.connections.fence(self.name)
+        self._local_actor.connections.fence(self.name)
 
     async def stop(self) -> None:
         """Stop the background tasks, then close all connections. Subclasses close their files afterwards.
@@ -251,14 +262,14 @@ class Service:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        for _ in range(_RESPONSE_TURNS):
+        for _ in range(_LOOP_TURNS_TO_SEND_ERRORS):
             await asyncio.sleep(0)
         if not self.is_guest:
             await asyncio.wait([self._server])
             if not self._server.cancelled() and self._server.exception() is None:
                 await self._server.result().stop()
-            await self._trunks.stop()
-        await self._party.connections.stop()
+            await self._trunk_pool.stop()
+        await self._local_actor.connections.stop()
         if not self._has_stopped:
             self._has_stopped = True
             log.write_event(self._stop_event())
@@ -278,14 +289,14 @@ class Service:
             tls=self.tls,
             distance=self.distance,
             cork=self.cork,
-            connections=self._party.connections,
-            find_guest=self._party_of_guest,
+            connections=self._local_actor.connections,
+            find_guest=self._find_guest_local_actor,
             ports=parse_port_range(self.settings.config.actor_ports),
         )
 
-    def _party_of_guest(self, actor: str) -> LocalActor | None:
+    def _find_guest_local_actor(self, actor: str) -> LocalActor | None:
         guest = self.find_guest(actor)
-        return None if guest is None else guest._party
+        return None if guest is None else guest._local_actor
 
     def _finished(self, task: asyncio.Task[Any]) -> None:
         self._tasks.pop(task, None)
@@ -294,5 +305,5 @@ class Service:
             self.surroundings.crash(error)
 
 
-def _first_sql(query: Query) -> str:
+def _first_statement_sql(query: Query) -> str:
     return query.statements[0].sql[: limits.STATS_SQL_CHARACTERS] if query.statements else ""

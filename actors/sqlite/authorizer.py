@@ -1,7 +1,7 @@
 """The rules for clients' SQL. SQLite calls an `Authorizer` for every action of every statement that it compiles.
 
 The authorizer rejects access outside the database (ATTACH, VACUUM INTO, loading code), explicit transaction control,
-temporary objects, which no other connection or replica would have, and every PRAGMA that is not in `PRAGMAS`.
+temporary objects, which no other connection or replica would have, and every PRAGMA that is not in `ALLOWED_PRAGMAS`.
 SQLite does not call it when it runs a cached statement. The `saw_*` flags are therefore reliable only for statements
 that are never cached. See `is_cacheable`.
 """
@@ -18,7 +18,7 @@ from raylite.actors.sqlite import d1_rules
 from raylite.actors.sqlite.pragmas import FOREIGN_KEYS
 from raylite.policies.errors import NotAllowed
 from raylite.policies.features import feed
-from raylite.policies.features.vector_guard import USE_VECTOR_API
+from raylite.policies.features.vector_guard import USE_VECTOR_API_ADVICE
 
 
 class PragmaUse(enum.Enum):
@@ -39,7 +39,7 @@ class PragmaUse(enum.Enum):
     EFFECT = enum.auto()
 
 
-PRAGMAS: Final[dict[str, PragmaUse]] = {
+ALLOWED_PRAGMAS: Final[dict[str, PragmaUse]] = {
     "table_info": PragmaUse.READ,
     "table_xinfo": PragmaUse.READ,
     "table_list": PragmaUse.READ,
@@ -80,21 +80,21 @@ PRAGMAS: Final[dict[str, PragmaUse]] = {
 }
 """The allowed PRAGMAs. All others are rejected."""
 
-RESET_SETTINGS: Final[tuple[str, ...]] = tuple(
+RESET_SETTINGS_STATEMENTS: Final[tuple[str, ...]] = tuple(
     f"PRAGMA {name}={'ON' if name == 'foreign_keys' else 'OFF'}"
-    for name, use in PRAGMAS.items()
+    for name, use in ALLOWED_PRAGMAS.items()
     if use is PragmaUse.SETTING
 )
 """The statements that restore the default of every PRAGMA that is a `SETTING`."""
 
-SCHEMA_WORDS: Final = ("CREATE", "ALTER", "DROP")
+SCHEMA_KEYWORDS: Final = ("CREATE", "ALTER", "DROP")
 """The first keywords of the statements that change the schema."""
 
-USE_TRANSACTION: Final = (
+USE_TRANSACTION_ADVICE: Final = (
     "In Python, use `batch()`, or `transaction()` with its `commit()` and `rollback()` methods. "
     "On the command line, `raylite import` runs a SQL file as one transaction."
 )
-USE_SAVEPOINT: Final = (
+USE_SAVEPOINT_ADVICE: Final = (
     "Savepoints work only inside an open transaction, and not within a batch or script. "
     "In Python, use `transaction()`, or use `batch()` if the statements only need to commit together."
 )
@@ -105,7 +105,7 @@ _D1_ADVICE: Final = "The HTTP API accepts only the SQL that Cloudflare D1 accept
 _FEED_ADVICE: Final = "raylite maintains this table. To trim the change feed, use `set_change_retention()`."
 _TEMPORARY_ADVICE: Final = "Use an ordinary table or a WITH clause instead."
 
-_ALWAYS_ALLOWED: Final = frozenset(
+_ALWAYS_ALLOWED_ACTIONS: Final = frozenset(
     {apsw.SQLITE_READ, apsw.SQLITE_SELECT, apsw.SQLITE_RECURSIVE, apsw.SQLITE_UPDATE, apsw.SQLITE_DELETE}
 )
 _WRITE_ACTIONS: Final = frozenset({apsw.SQLITE_INSERT, apsw.SQLITE_UPDATE, apsw.SQLITE_DELETE})
@@ -132,11 +132,11 @@ _FORBIDDEN_FUNCTIONS: Final = frozenset({"load_extension", "fts3_tokenizer", "re
 _CACHEABLE_PREFIXES: Final = ("SE", "I", "U", "DE", "W", "REP")
 _SPACE_OR_COMMENT: Final = r"(?:[\s;\ufeff]|--[^\n]*\n|/\*(?>(?:[^*]|\*(?!/))*)\*/)"
 """One separator or comment. Patterns repeat it in an atomic group, so that matching takes linear time."""
-_VACUUM: Final = re.compile(rf"(?>{_SPACE_OR_COMMENT}*)VACUUM\b", re.IGNORECASE)
-_ROW_CHANGE: Final = re.compile(
+_VACUUM_PATTERN: Final = re.compile(rf"(?>{_SPACE_OR_COMMENT}*)VACUUM\b", re.IGNORECASE)
+_ROW_CHANGE_PATTERN: Final = re.compile(
     rf"(?>{_SPACE_OR_COMMENT}*)(?:INSERT|UPDATE|DELETE|REPLACE|WITH)\b", re.IGNORECASE
 )
-_TRIGGER: Final = re.compile(
+_TRIGGER_DDL_PATTERN: Final = re.compile(
     rf"(?>{_SPACE_OR_COMMENT}*)(?:CREATE|DROP)(?>{_SPACE_OR_COMMENT}+)TRIGGER\b", re.IGNORECASE
 )
 
@@ -148,12 +148,12 @@ def is_cacheable(sql: str) -> bool:
 
 def is_vacuum(sql: str) -> bool:
     """Return whether a single statement is a VACUUM, which SQLite does not report."""
-    return _VACUUM.match(sql) is not None
+    return _VACUUM_PATTERN.match(sql) is not None
 
 
 def changes_rows(sql: str) -> bool:
     """Return whether a single statement may insert, update or delete rows."""
-    return _ROW_CHANGE.match(sql) is not None
+    return _ROW_CHANGE_PATTERN.match(sql) is not None
 
 
 def changes_triggers(sql: str) -> bool:
@@ -161,7 +161,7 @@ def changes_triggers(sql: str) -> bool:
 
     SQLite reports such a statement as read-only if its IF EXISTS or IF NOT EXISTS leaves nothing to do.
     """
-    return _TRIGGER.match(sql) is not None
+    return _TRIGGER_DDL_PATTERN.match(sql) is not None
 
 
 class Authorizer:
@@ -173,7 +173,7 @@ class Authorizer:
         allows_vacuum: Whether a VACUUM is running, which attaches a nameless file of its own.
         applies_d1_rules: Whether D1's rules apply in addition.
         was_called: Whether SQLite has compiled anything since this flag was cleared.
-        saw_setting, saw_schema_change, saw_side_effect: Whether that included a `SETTING` with a value, a schema
+        saw_pragma_setting, saw_schema_change, saw_side_effect: Whether that included a `SETTING` with a value, a schema
             statement or an `EFFECT`.
         foreign_keys_value: The value of the last `PRAGMA foreign_keys` that was compiled.
         refusal: The reason why the last rejected action was rejected.
@@ -186,15 +186,15 @@ class Authorizer:
         "foreign_keys_value",
         "is_bypassed",
         "refusal",
+        "saw_pragma_setting",
         "saw_schema_change",
-        "saw_setting",
         "saw_side_effect",
         "was_called",
     )
 
     def __init__(self) -> None:
         self.is_bypassed = self.allows_vacuum = self.allows_savepoints = self.applies_d1_rules = False
-        self.was_called = self.saw_setting = self.saw_schema_change = self.saw_side_effect = False
+        self.was_called = self.saw_pragma_setting = self.saw_schema_change = self.saw_side_effect = False
         self.foreign_keys_value: str | None = None
         self.refusal: NotAllowed | None = None
 
@@ -207,12 +207,12 @@ class Authorizer:
         self.was_called = True
         if (
             first
-            and first.lower().startswith(feed.PREFIX)
+            and first.lower().startswith(feed.FEED_TABLE_PREFIX)
             and (refusal := self._check_feed_table(action, first))
         ):
             self.refusal = refusal
             return apsw.SQLITE_DENY
-        if action in _ALWAYS_ALLOWED and not (first and first.lower() == _OPTIMIZE_TABLE):
+        if action in _ALWAYS_ALLOWED_ACTIONS and not (first and first.lower() == _OPTIMIZE_TABLE):
             return apsw.SQLITE_OK
         if action == apsw.SQLITE_PRAGMA and (first or "").lower() == _LIKE_PRAGMA:
             return self._check_like_pragma((second or "off").lower())
@@ -239,7 +239,7 @@ class Authorizer:
                 NotAllowed(f"the function {name}", _NO_FILES_ADVICE) if name in _FORBIDDEN_FUNCTIONS else None
             )
         if action == apsw.SQLITE_CREATE_VTABLE and (second or "").lower() == "vec1":
-            return NotAllowed("creating a vec1 table", USE_VECTOR_API)
+            return NotAllowed("creating a vec1 table", USE_VECTOR_API_ADVICE)
         if first.lower() == _OPTIMIZE_TABLE:
             return NotAllowed(f"querying the table {_OPTIMIZE_TABLE}", "Run `PRAGMA optimize` instead.")
         if action == apsw.SQLITE_PRAGMA:
@@ -282,13 +282,13 @@ class Authorizer:
         return NotAllowed("VACUUM INTO", _EXPORT_ADVICE) if name else None
 
     def _check_pragma(self, name: str, value: str | None, database: str | None) -> NotAllowed | None:
-        use = PRAGMAS.get(name)
+        use = ALLOWED_PRAGMAS.get(name)
         if use is None or database not in {None, "main"} or (use is PragmaUse.SHOW and value is not None):
             pragma = f"PRAGMA {name}" if value is None else f"PRAGMA {name}={value[:40]}"
             return NotAllowed(pragma, "See docs/guides/sql.md for the PRAGMAs that raylite supports.")
         if name == FOREIGN_KEYS:
             self.foreign_keys_value = value
-        self.saw_setting = self.saw_setting or (use is PragmaUse.SETTING and value is not None)
+        self.saw_pragma_setting = self.saw_pragma_setting or (use is PragmaUse.SETTING and value is not None)
         self.saw_side_effect = self.saw_side_effect or use is PragmaUse.EFFECT
         return None
 
@@ -307,5 +307,7 @@ def _check_d1_rules(action: int, first: str, second: str | None) -> NotAllowed |
 
 def _transaction_refusal(action: int, operation: str) -> NotAllowed:
     if action == apsw.SQLITE_TRANSACTION:
-        return NotAllowed(operation, USE_TRANSACTION)
-    return NotAllowed("SAVEPOINT" if operation == "BEGIN" else f"{operation} of a savepoint", USE_SAVEPOINT)
+        return NotAllowed(operation, USE_TRANSACTION_ADVICE)
+    return NotAllowed(
+        "SAVEPOINT" if operation == "BEGIN" else f"{operation} of a savepoint", USE_SAVEPOINT_ADVICE
+    )

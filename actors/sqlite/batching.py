@@ -13,10 +13,10 @@ import msgspec
 from raylite.actors.platform.machine import boottime
 from raylite.actors.sqlite.apsw_types import Connection, Row
 from raylite.actors.sqlite.authorizer import Authorizer
-from raylite.actors.sqlite.errors import translate
+from raylite.actors.sqlite.errors import translate_error
 from raylite.actors.sqlite.size import DatabaseSize
 from raylite.actors.sqlite.statement_run import StatementRun
-from raylite.actors.sqlite.trace import Tracer
+from raylite.actors.sqlite.trace import QueryTracer
 from raylite.policies.errors import Interrupted, StorageFull
 from raylite.policies.query import Rows, Statement
 
@@ -42,7 +42,7 @@ class BatchSink(Protocol):
         """Raise if the rows are no longer wanted."""
 
 
-class Batcher:
+class ResultBatcher:
     """Keeps the first batch of a read as the statement's result, and passes the later batches to a sink.
 
     Attributes:
@@ -51,15 +51,23 @@ class Batcher:
     """
 
     def __init__(
-        self, path: str, connection: Connection, authorizer: Authorizer, trace: Tracer, size: DatabaseSize
+        self,
+        path: str,
+        connection: Connection,
+        authorizer: Authorizer,
+        trace: QueryTracer,
+        size: DatabaseSize,
     ) -> None:
         self._path, self._connection, self._authorizer = path, connection, authorizer
-        self._trace, self._size = trace, size
+        self._tracer, self._size = trace, size
         self.sink: BatchSink | None = None
 
     def first_batch(self, statement: Statement, rows: Iterator[Row], run: StatementRun) -> Iterator[Row]:
-        """Yield the rows of the first batch, then run the statement to its end. See `Tracer.select_first_batch`."""
-        counted = self._trace.result_limits
+        """Yield the rows of the first batch, then run the statement to its end.
+
+        See `QueryTracer.select_first_batch`.
+        """
+        counted = self._tracer.result_limits
         max_rows, max_bytes = counted.batch_limits(statement.batch_bytes)
         for row in rows:
             if run.rows and (counted.rows >= max_rows or counted.bytes >= max_bytes):
@@ -69,46 +77,46 @@ class Batcher:
             return
         later = chain((row,), rows)
         if self.sink is None:
-            if self._trace.has_budget:
-                self._trace.slow_sql = run.compiled.sql
+            if self._tracer.has_time_budget:
+                self._tracer.slow_sql = run.compiled.sql
                 raise Interrupted("the query")
             yield from later
             return
         try:
             self.sink.check_space(max_bytes)
         except StorageFull as full:
-            yield from self._without_cursor(later, full)
+            yield from self._yield_rows_without_cursor(later, full)
         else:
             self._start_cursor(self.sink, statement, run)
             self._add_batches(self.sink, later, max_rows, max_bytes)
 
-    def _without_cursor(self, rows: Iterator[Row], full: StorageFull) -> Iterator[Row]:
+    def _yield_rows_without_cursor(self, rows: Iterator[Row], full: StorageFull) -> Iterator[Row]:
         """Yield the remaining rows for a single response, because the disk is full. Raise `full` if they do not fit."""
         try:
             yield from rows
         except apsw.InterruptError:
-            if self._trace.result_limits.is_exceeded:
+            if self._tracer.result_limits.is_exceeded:
                 raise full from None
             raise
 
     def _start_cursor(self, sink: BatchSink, statement: Statement, run: StatementRun) -> None:
         if self._authorizer.was_called:  # SQLite compiled the statement again, so the schema may have changed
-            run.compiled = msgspec.structs.replace(run.compiled, columns=self._columns(statement))
+            run.compiled = msgspec.structs.replace(run.compiled, columns=self._read_column_names(statement))
         first = StatementRun(run.compiled, run.started, 0)
         first.rows, first.duration = run.rows, boottime() - run.started
-        seconds = sink.start(first.result(self._size.bytes_now()))
-        self._trace.deadline.poll_cursor = sink.check
+        seconds = sink.start(first.result(self._size.current_bytes()))
+        self._tracer.deadline.check_cursor_closed = sink.check
         if seconds is not None:
-            self._trace.deadline.extend(seconds)
+            self._tracer.deadline.extend(seconds)
 
     def _add_batches(self, sink: BatchSink, rows: Iterator[Row], max_rows: int, max_bytes: int) -> None:
-        counted, batch = self._trace.result_limits, list[Row]()
+        counted, batch = self._tracer.result_limits, list[Row]()
         add_row = counted.add_row
         counted.rows = counted.bytes = 0
         try:
             for row in rows:
                 if counted.rows >= max_rows or counted.bytes >= max_bytes:
-                    self._trace.deadline.check(boottime())
+                    self._tracer.deadline.check(boottime())
                     sink.add(batch, is_last=False)
                     batch, counted.rows, counted.bytes = [], 0, 0
                 batch.append(row)
@@ -116,10 +124,10 @@ class Batcher:
         except apsw.InterruptError:
             raise
         except apsw.Error as error:  # a replica would forward SQLite's own error, but rows may have been sent
-            raise translate(error, self._path) from error
+            raise translate_error(error, self._path) from error
         sink.add(batch, is_last=True)
 
-    def _columns(self, statement: Statement) -> tuple[str, ...]:
+    def _read_column_names(self, statement: Statement) -> tuple[str, ...]:
         """Compile the running statement a second time, and return the names of its columns."""
         names: list[str] = []
 

@@ -8,34 +8,35 @@ import apsw
 
 from raylite.actors.sqlite.execution import Execution
 
-OnCommit = Callable[[int, Sequence[Execution]], None]
+CommitCallback = Callable[[int, Sequence[Execution]], None]
 """Receives the WAL's frame count at a commit, and the outcomes of the committed queries if they are known."""
 
 
-class Commits:
+class CommitNotifier:
     """Records each commit in SQLite's WAL hook, which must not do any work, and later passes it to `on_commit`.
 
     Attributes:
-        is_holding: Whether the running query's commit is held until `release_held`. Such a query commits at most once.
-        is_undelivered: True while `on_commit` runs, and permanently if it raised.
-        on_frames: Called with each commit's frame count before `on_commit`.
+        is_holding_commit: Whether the running query's commit is held until `deliver_held_commit`. Such a query commits
+            at most once.
+        is_delivery_incomplete: True while `on_commit` runs, and permanently if it raised.
+        on_frame_count: Called with each commit's frame count before `on_commit`.
         begun: The number of commits that other connections may be able to see.
         ended: How many of those were delivered or turned out to change nothing.
     """
 
-    def __init__(self, on_commit: OnCommit | None) -> None:
-        self.is_undelivered = False
+    def __init__(self, on_commit: CommitCallback | None) -> None:
+        self.is_delivery_incomplete = False
         self.begun = self.ended = 0
-        self.on_frames: Callable[[int], None] = lambda frames: None
+        self.on_frame_count: Callable[[int], None] = lambda frames: None
         self._on_commit = on_commit
-        self._reported: int | None = None
+        self._reported_frame_count: int | None = None
         self._held: int | None = None
-        self.is_holding = False
+        self.is_holding_commit = False
 
     @property
     def lost(self) -> bool:
         """Whether a commit never reached `on_commit`, so that no query may follow. Valid between queries."""
-        return self.is_undelivered or self._held is not None
+        return self.is_delivery_incomplete or self._held is not None
 
     def on_commit_start(self) -> bool:
         """Count a commit in SQLite's commit hook. From then on, other connections may see it before its delivery."""
@@ -44,33 +45,33 @@ class Commits:
 
     def on_wal_commit(self, _connection: apsw.Connection, _database: str, frames: int) -> int:
         """Record the WAL's frame count after a commit. This is SQLite's WAL hook."""
-        self._reported = frames
+        self._reported_frame_count = frames
         return apsw.SQLITE_OK
 
-    def deliver_reported(self) -> bool:
+    def deliver_pending_commit(self) -> bool:
         """Pass the commit that the WAL hook reported to `on_commit`, or hold it back. Return whether there was one."""
-        frames, self._reported = self._reported, None
+        frames, self._reported_frame_count = self._reported_frame_count, None
         if frames is None:
             if self._held is None:
                 self.ended = self.begun
             return False
-        self.on_frames(frames)
-        if self.is_holding:
+        self.on_frame_count(frames)
+        if self.is_holding_commit:
             self._held = frames
         else:
             self._deliver(frames, ())
             self.ended = self.begun
         return True
 
-    def release_held(self, done: Sequence[Execution]) -> None:
+    def deliver_held_commit(self, done: Sequence[Execution]) -> None:
         """Pass the commit that was held back, if any, to `on_commit` with the outcomes of its queries."""
-        frames, self._held, self.is_holding = self._held, None, False
+        frames, self._held, self.is_holding_commit = self._held, None, False
         if frames is not None:
             self._deliver(frames, done)
         self.ended = self.begun
 
     def _deliver(self, frames: int, done: Sequence[Execution]) -> None:
         if self._on_commit is not None:
-            self.is_undelivered = True
+            self.is_delivery_incomplete = True
             self._on_commit(frames, done)
-            self.is_undelivered = False
+            self.is_delivery_incomplete = False

@@ -12,14 +12,14 @@ from apsw import sqlite_extra
 from raylite.actors.sqlite.apsw_types import Connection
 from raylite.policies import limits
 
-CACHED_STATEMENTS: Final = 256
-_OVERWRITE_PAGES: Final = 256
-_REGEXP: Final = sqlite_extra.path("regexp") if sqlite_extra.has("regexp") else None
+STATEMENT_CACHE_SIZE: Final = 256
+_PAGES_PER_BACKUP_STEP: Final = 256
+_REGEXP_EXTENSION_PATH: Final = sqlite_extra.path("regexp") if sqlite_extra.has("regexp") else None
 """SQLite's REGEXP extension. Its run time is linear in the text for every pattern."""
 
 
 def connect(
-    path: str, flags: int, *, waits_for_locks: bool = True, statements: int = CACHED_STATEMENTS
+    path: str, flags: int, *, waits_for_locks: bool = True, statements: int = STATEMENT_CACHE_SIZE
 ) -> Connection:
     """Open a connection with foreign keys, REGEXP and raylite's limits. Closing it does not checkpoint.
 
@@ -39,15 +39,15 @@ def connect(
     connection.limit(apsw.SQLITE_LIMIT_LENGTH, limits.ROW_BYTES)
     connection.limit(apsw.SQLITE_LIMIT_VARIABLE_NUMBER, limits.PARAMETERS)
     connection.limit(apsw.SQLITE_LIMIT_ATTACHED, 1)  # VACUUM's own
-    connection.set_busy_timeout(int(limits.BUSY_SECONDS * 1000) if waits_for_locks else 0)
+    connection.set_busy_timeout(int(limits.SQLITE_BUSY_SECONDS * 1000) if waits_for_locks else 0)
     return connection
 
 
 def load_regexp(connection: apsw.Connection) -> None:
     """Load the REGEXP extension, if APSW has it."""
-    if _REGEXP is not None:
+    if _REGEXP_EXTENSION_PATH is not None:
         connection.config(apsw.SQLITE_DBCONFIG_ENABLE_LOAD_EXTENSION, 1)
-        connection.load_extension(str(_REGEXP))
+        connection.load_extension(str(_REGEXP_EXTENSION_PATH))
         connection.config(apsw.SQLITE_DBCONFIG_ENABLE_LOAD_EXTENSION, 0)
 
 
@@ -66,12 +66,12 @@ def enforce_foreign_keys(connection: Connection, enforced: bool) -> None:
     connection.config(apsw.SQLITE_DBCONFIG_ENABLE_FKEY, int(enforced))
 
 
-def immutable(path: Path) -> tuple[str, int]:
+def immutable_uri_and_flags(path: Path) -> tuple[str, int]:
     """Return the URI and flags that open a file that never changes, without a WAL or locks."""
     return f"{path.absolute().as_uri()}?immutable=1", apsw.SQLITE_OPEN_READONLY | apsw.SQLITE_OPEN_URI
 
 
-def overwrite(
+def overwrite_database(
     target: Connection, source: apsw.Connection, watch: Callable[[int], None], commits: Callable[[], object]
 ) -> None:
     """Replace the content of `target` with that of `source` in one commit. An error leaves `target` unchanged.
@@ -88,6 +88,6 @@ def overwrite(
         backup.step(0)  # counts the pages
         while not backup.done:
             watch(backup.page_count - backup.remaining)
-            if backup.remaining <= _OVERWRITE_PAGES:
+            if backup.remaining <= _PAGES_PER_BACKUP_STEP:
                 commits()
-            backup.step(_OVERWRITE_PAGES)
+            backup.step(_PAGES_PER_BACKUP_STEP)

@@ -14,7 +14,7 @@ from raylite.actors.sqlite.authorizer import (
 from raylite.actors.sqlite.internal_sql import InternalSql
 from raylite.policies.query import Dialect
 
-_NO_CHANGE: Final = nullcontext()
+_NULL_CONTEXT: Final = nullcontext()
 
 
 class D1Limits:
@@ -25,14 +25,14 @@ class D1Limits:
     """
 
     def __init__(self, connection: Connection, authorizer: Authorizer, internal: InternalSql) -> None:
-        self._connection, self._authorizer, self._internal = connection, authorizer, internal
-        self._usual = {limit: connection.limit(limit) for limit in d1_rules.LIMITS}
+        self._connection, self._authorizer, self._internal_sql = connection, authorizer, internal
+        self._default_limits = {limit: connection.limit(limit) for limit in d1_rules.LIMITS}
         self.last_dialect = Dialect.RAYLITE
 
     def enforce(self, dialect: Dialect) -> AbstractContextManager[None]:
         """Return a context in which the rules of `dialect` apply."""
         before, self.last_dialect = self.last_dialect, dialect
-        return _NO_CHANGE if dialect is Dialect.RAYLITE else self._enforce_d1(before)
+        return _NULL_CONTEXT if dialect is Dialect.RAYLITE else self._enforce_d1(before)
 
     @contextmanager
     def _enforce_d1(self, before: Dialect) -> Generator[None]:
@@ -40,19 +40,19 @@ class D1Limits:
             # Cached statements were authorized under raylite's rules. This makes SQLite recompile them.
             self._connection.set_authorizer(self._authorizer)
         # Load the schema first: SQLite's limits also apply to it, and it may exceed D1's.
-        self._internal.read_schema()
-        self._limit(d1_rules.LIMITS)
+        self._internal_sql.read_schema()
+        self._apply_limits(d1_rules.LIMITS)
         self._authorizer.applies_d1_rules = True
         try:
             yield
         finally:
             self._authorizer.applies_d1_rules = False
-            self._limit(self._usual)
+            self._apply_limits(self._default_limits)
 
     def set_suspended(self, *, is_suspended: bool) -> None:
         """Suspend or restore D1's limits. A schema change needs them suspended, because it reloads the schema."""
-        self._limit(self._usual if is_suspended else d1_rules.LIMITS)
+        self._apply_limits(self._default_limits if is_suspended else d1_rules.LIMITS)
 
-    def _limit(self, given: dict[int, int]) -> None:
+    def _apply_limits(self, given: dict[int, int]) -> None:
         for limit, value in given.items():
             self._connection.limit(limit, value)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raylite.actors.sqlite.apsw_types import Connection
-from raylite.actors.sqlite.internal_sql import FREELIST_COUNT, PAGE_COUNT, InternalSql
+from raylite.actors.sqlite.internal_sql import FREELIST_COUNT_SQL, PAGE_COUNT_SQL, InternalSql
 
 
 class D1Metadata:
@@ -13,24 +13,25 @@ class D1Metadata:
     """
 
     def __init__(self, connection: Connection, internal: InternalSql) -> None:
-        self._connection, self._internal = connection, internal
+        self._connection, self._internal_sql = connection, internal
         self._page_bytes = internal.select_integer("PRAGMA page_size")
-        self._size = self._rowid = 0
+        self._size = self._last_rowid = 0
 
     def start_query(self) -> None:
         """Record the state before a query's first statement."""
-        self._size, self._rowid = self._bytes(), self._connection.last_insert_rowid()
+        self._size, self._last_rowid = self._bytes(), self._connection.last_insert_rowid()
 
     def measure_statement(self, changes: int, *, readonly: bool) -> tuple[int, bool]:
         """Return the size in bytes after a statement, and whether the statement changed the database."""
         if readonly:
             return self._size, False
         size, rowid = self._bytes(), self._connection.last_insert_rowid()
-        changed = changes != 0 or (size, rowid) != (self._size, self._rowid)
-        self._size, self._rowid = size, rowid
+        changed = changes != 0 or (size, rowid) != (self._size, self._last_rowid)
+        self._size, self._last_rowid = size, rowid
         return size, changed
 
     def _bytes(self) -> int:
         return (
-            self._internal.select_integer(PAGE_COUNT) - self._internal.select_integer(FREELIST_COUNT)
+            self._internal_sql.select_integer(PAGE_COUNT_SQL)
+            - self._internal_sql.select_integer(FREELIST_COUNT_SQL)
         ) * self._page_bytes

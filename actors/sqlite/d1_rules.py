@@ -28,29 +28,29 @@ LIMITS: Final[dict[int, int]] = {
 
 _NO_ARGUMENT: Final = re.compile(r"(?!)")
 _ANY_ARGUMENT: Final = re.compile(r".*", re.DOTALL)
-_BOOLEAN: Final = re.compile(r"0|1|on|off|yes|no|true|false", re.IGNORECASE)
-_NUMBER: Final = re.compile(r"-?\d+")
+_BOOLEAN_ARGUMENT: Final = re.compile(r"0|1|on|off|yes|no|true|false", re.IGNORECASE)
+_NUMBER_ARGUMENT: Final = re.compile(r"-?\d+")
 
 _PRAGMAS_WITH_OPTIONAL_ARGUMENT: Final[dict[str, re.Pattern[str]]] = {
     "data_version": _NO_ARGUMENT,
     "page_size": _NO_ARGUMENT,
-    "defer_foreign_keys": _BOOLEAN,
-    "foreign_keys": _BOOLEAN,
-    "ignore_check_constraints": _BOOLEAN,
-    "legacy_alter_table": _BOOLEAN,
-    "recursive_triggers": _BOOLEAN,
-    "reverse_unordered_selects": _BOOLEAN,
+    "defer_foreign_keys": _BOOLEAN_ARGUMENT,
+    "foreign_keys": _BOOLEAN_ARGUMENT,
+    "ignore_check_constraints": _BOOLEAN_ARGUMENT,
+    "legacy_alter_table": _BOOLEAN_ARGUMENT,
+    "recursive_triggers": _BOOLEAN_ARGUMENT,
+    "reverse_unordered_selects": _BOOLEAN_ARGUMENT,
     "foreign_key_check": _ANY_ARGUMENT,
     "quick_check": _ANY_ARGUMENT,
     "table_list": _ANY_ARGUMENT,
-    "optimize": _NUMBER,
+    "optimize": _NUMBER_ARGUMENT,
 }
 """The PRAGMAs whose argument is optional, each with the pattern of the arguments that it accepts."""
 _PRAGMAS_WITH_REQUIRED_ARGUMENT: Final = frozenset(
     {"foreign_key_list", "index_info", "index_list", "index_xinfo", "table_info", "table_xinfo"}
 )
-_MODULES: Final = frozenset({"fts5", "fts5vocab", "rtree", "rtree_i32"})
-_FUNCTIONS: Final = frozenset(
+_ALLOWED_MODULES: Final = frozenset({"fts5", "fts5vocab", "rtree", "rtree_i32"})
+_ALLOWED_FUNCTIONS: Final = frozenset(
     {
         "->", "->>", "abs", "acos", "acosh", "asin", "asinh", "atan", "atan2", "atanh", "avg", "bm25", "ceil",
         "changes", "char", "coalesce", "concat", "concat_ws", "cos", "cosh", "count", "cume_dist",
@@ -88,7 +88,11 @@ _RESERVED_PREFIX: Final = "_cf_"
 
 def allows_function(name: str) -> bool:
     """Return whether D1's dialect may call this function."""
-    return name.lower() in _FUNCTIONS or name in _ALTER_TABLE_FUNCTIONS or name.lower() in _VECTOR_FUNCTIONS
+    return (
+        name.lower() in _ALLOWED_FUNCTIONS
+        or name in _ALTER_TABLE_FUNCTIONS
+        or name.lower() in _VECTOR_FUNCTIONS
+    )
 
 
 def allows_pragma(name: str, argument: str | None) -> bool:
@@ -101,7 +105,7 @@ def allows_pragma(name: str, argument: str | None) -> bool:
 
 def allows_module(name: str) -> bool:
     """Return whether D1's dialect may create a virtual table with this module."""
-    return name.lower() in _MODULES
+    return name.lower() in _ALLOWED_MODULES
 
 
 def allows_name(name: str) -> bool:

@@ -24,19 +24,19 @@ class Deadline:
     Attributes:
         ends_at: The `boottime` at which the query times out. Infinite between queries.
         error: Why the query was stopped, if it was.
-        poll_job: Set during an import or table load. It is polled, and raises to abort that job.
-        poll_cursor: Set while a cursor is filled. It is polled, and raises once the cursor is closed.
+        check_job_aborted: Set during an import or table load. It is polled, and raises to abort that job.
+        check_cursor_closed: Set while a cursor is filled. It is polled, and raises once the cursor is closed.
         pause: Set in a host. The progress handler calls it, and it blocks while the query must wait for its turn.
     """
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
         self._started_at = 0.0
-        self._number = 0
+        self._query_number = 0
         self.ends_at = math.inf
         self.error: Error | None = None
-        self.poll_job: Callable[[], None] | None = None
-        self.poll_cursor: Callable[[], None] | None = None
+        self.check_job_aborted: Callable[[], None] | None = None
+        self.check_cursor_closed: Callable[[], None] | None = None
         self.pause: Callable[[], None] | None = None
 
     @property
@@ -46,13 +46,13 @@ class Deadline:
 
     def start(self, now: float, seconds: float, number: int) -> None:
         """Start timing a query. `number` identifies it for cancellation."""
-        self.error = self.poll_job = None
-        self._started_at, self._number = now, number
+        self.error = self.check_job_aborted = None
+        self._started_at, self._query_number = now, number
         self.ends_at = now + max(0.0, seconds)
 
     def clear(self) -> None:
         """Stop timing, because the query has ended."""
-        self.ends_at, self.poll_job, self.poll_cursor = math.inf, None, None
+        self.ends_at, self.check_job_aborted, self.check_cursor_closed = math.inf, None, None
 
     def extend(self, seconds: float) -> None:
         """Let the query run until `seconds` after its start."""
@@ -62,7 +62,7 @@ class Deadline:
         """Raise if the query must not start another statement."""
         if self.error is not None:
             raise self.error
-        if self._number in cancelled_queries:
+        if self._query_number in cancelled_queries:
             raise Cancelled("the query")
         if now > self.ends_at:
             raise self._timeout_error()
@@ -71,10 +71,10 @@ class Deadline:
         """Return whether the running statement must stop, and if so set `error`. For SQLite's progress handler."""
         if self.pause is not None:
             self.pause()
-        if self._number in cancelled_queries:
+        if self._query_number in cancelled_queries:
             self.error = Cancelled("the query")
             return True
-        if (check := self.poll_job or self.poll_cursor) is not None:
+        if (check := self.check_job_aborted or self.check_cursor_closed) is not None:
             try:
                 check()
             except Error as error:
@@ -96,7 +96,7 @@ class Deadline:
 
     def _timeout_error(self) -> Error:
         took, allowed = boottime() - self._started_at, max(0.0, self.ends_at - self._started_at)
-        advice = _QUERY_ADVICE if self.poll_job is None else _IMPORT_ADVICE
+        advice = _QUERY_ADVICE if self.check_job_aborted is None else _IMPORT_ADVICE
         return timeout_error(took, allowed, advice)
 
 

@@ -12,26 +12,26 @@ from typing import Final
 import apsw
 
 from raylite.actors.sqlite.apsw_types import Connection
-from raylite.actors.sqlite.internal_sql import PAGE_COUNT, InternalSql
+from raylite.actors.sqlite.internal_sql import PAGE_COUNT_SQL, InternalSql
 from raylite.policies.errors import Unreachable
 
-_ATTEMPTS: Final = 100
-_DATABASE, _WAL = 0, 1
+_MAX_DIGEST_ATTEMPTS: Final = 100
+_DATABASE_FILE_CODE, _WAL_FILE_CODE = 0, 1
 _WAL_HEADER_BYTES: Final = 32
 _FRAME_HEADER_BYTES: Final = 24
 
 
 def digest(connection: Connection, internal: InternalSql, page_bytes: int) -> tuple[int, str]:
     """Return the page count and the BLAKE2b digest of the database's image. No transaction may be open."""
-    for _ in range(_ATTEMPTS):
-        internal.select_integer(PAGE_COUNT)
+    for _ in range(_MAX_DIGEST_ATTEMPTS):
+        internal.select_integer(PAGE_COUNT_SQL)
         version = connection.data_version()
         frames, copied = connection.wal_checkpoint("main", apsw.SQLITE_CHECKPOINT_NOOP)
         frames = frames if frames > copied else 0
         salts = _wal_header(connection) if frames else b""
         internal.execute_idempotent("BEGIN")
         try:
-            pages = internal.select_integer(PAGE_COUNT)
+            pages = internal.select_integer(PAGE_COUNT_SQL)
             if connection.data_version() != version:  # the frame count is of another snapshot
                 continue
             found = _hash_pages(connection, pages, frames, page_bytes)
@@ -44,15 +44,21 @@ def digest(connection: Connection, internal: InternalSql, page_bytes: int) -> tu
 
 
 def _wal_header(connection: Connection) -> bytes:
-    return connection.read("main", _WAL, 0, _WAL_HEADER_BYTES)[1]
+    return connection.read("main", _WAL_FILE_CODE, 0, _WAL_HEADER_BYTES)[1]
 
 
 def _hash_pages(connection: Connection, pages: int, frames: int, page_bytes: int) -> str:
     frame_bytes, in_wal = _FRAME_HEADER_BYTES + page_bytes, dict[int, int]()
     for offset in range(_WAL_HEADER_BYTES, _WAL_HEADER_BYTES + frames * frame_bytes, frame_bytes):
-        in_wal[int.from_bytes(connection.read("main", _WAL, offset, 4)[1])] = offset + _FRAME_HEADER_BYTES
+        in_wal[int.from_bytes(connection.read("main", _WAL_FILE_CODE, offset, 4)[1])] = (
+            offset + _FRAME_HEADER_BYTES
+        )
     state = blake2b(digest_size=16)
     for page in range(1, pages + 1):
-        file, offset = (_WAL, in_wal[page]) if page in in_wal else (_DATABASE, (page - 1) * page_bytes)
+        file, offset = (
+            (_WAL_FILE_CODE, in_wal[page])
+            if page in in_wal
+            else (_DATABASE_FILE_CODE, (page - 1) * page_bytes)
+        )
         state.update(connection.read("main", file, offset, page_bytes)[1])
     return state.hexdigest()

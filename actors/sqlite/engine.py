@@ -26,48 +26,48 @@ from typing import Final, NoReturn, Self, TypeVar
 import apsw
 
 from raylite.actors.sqlite.apsw_types import Cursor, Row
-from raylite.actors.sqlite.authorizer import SCHEMA_WORDS, Authorizer, changes_rows, is_cacheable
-from raylite.actors.sqlite.batching import Batcher, BatchSink
-from raylite.actors.sqlite.commits import Commits, OnCommit
+from raylite.actors.sqlite.authorizer import SCHEMA_KEYWORDS, Authorizer, changes_rows, is_cacheable
+from raylite.actors.sqlite.batching import BatchSink, ResultBatcher
+from raylite.actors.sqlite.commits import CommitCallback, CommitNotifier
 from raylite.actors.sqlite.connection import (
-    CACHED_STATEMENTS,
+    STATEMENT_CACHE_SIZE,
     connect,
     enforce_foreign_keys,
     enforces_foreign_keys,
-    immutable,
-    overwrite,
+    immutable_uri_and_flags,
+    overwrite_database,
 )
 from raylite.actors.sqlite.d1_limits import D1Limits
 from raylite.actors.sqlite.d1_metadata import D1Metadata
 from raylite.actors.sqlite.deadline import Deadline
 from raylite.actors.sqlite.digest import digest
-from raylite.actors.sqlite.errors import QUERY_ERRORS, translate
+from raylite.actors.sqlite.errors import QUERY_ERRORS, translate_error
 from raylite.actors.sqlite.execution import Execution, GroupRolledBack
 from raylite.actors.sqlite.extension import Extension
 from raylite.actors.sqlite.functions import add_functions
 from raylite.actors.sqlite.internal_sql import (
     BEGIN,
+    BEGIN_SUBTRANSACTION_SQL,
     COMMIT,
     RELEASE,
+    RELEASE_SUBTRANSACTION_SQL,
+    ROLLBACK_SUBTRANSACTION_SQL,
     ROLLBACK_TO,
     SAVEPOINT,
-    SUB_RELEASE,
-    SUB_ROLLBACK_TO,
-    SUB_SAVEPOINT,
     InternalSql,
 )
 from raylite.actors.sqlite.point_statements import PointStatements
-from raylite.actors.sqlite.pragmas import is_on
+from raylite.actors.sqlite.pragmas import is_pragma_value_on
 from raylite.actors.sqlite.result_limits import ResultLimits
 from raylite.actors.sqlite.size import DatabaseSize
-from raylite.actors.sqlite.statement_run import StatementRun, mark_changed
-from raylite.actors.sqlite.trace import Tracer
+from raylite.actors.sqlite.statement_run import StatementRun, mark_statements_changed
+from raylite.actors.sqlite.trace import QueryTracer
 from raylite.actors.sqlite.undecoded_text import (
-    Decode,
-    as_raw_text,
-    can_wrap,
+    TextDecoder,
+    can_be_subquery,
     decode_bytewise,
     decode_replacing,
+    row_to_raw_text,
     unwrapped,
     wrapped,
 )
@@ -88,16 +88,16 @@ from raylite.policies.errors import (
 )
 from raylite.policies.query import Dialect, Mode, Query, Statement
 from raylite.policies.sql.tokens import first_word, quoted, statement_end
-from raylite.policies.sql.validation import check, is_small
+from raylite.policies.sql.validation import are_params_cacheable, check
 
 _FORWARDED_ERRORS: Final = (StatementError, NotAllowed, Unreachable)
 """Errors that a replica forwards, because they may be due to its stale or read-only file."""
-_WRITE_WORDS: Final = frozenset(("INSERT", "UPDATE", "DELETE", "REPLACE", "WITH", *SCHEMA_WORDS))
-_SEPARATORS: Final = re.compile(r"[ \t\r\n;]*")
+_WRITE_KEYWORDS: Final = frozenset(("INSERT", "UPDATE", "DELETE", "REPLACE", "WITH", *SCHEMA_KEYWORDS))
+_STATEMENT_SEPARATOR_PATTERN: Final = re.compile(r"[ \t\r\n;]*")
 _CHECKPOINT_ATTEMPTS: Final = 3
-_NO_CONTEXT: Final = contextlib.nullcontext()
+_NULL_CONTEXT: Final = contextlib.nullcontext()
 
-Extensions = Sequence[Callable[["Engine"], Extension]]
+ExtensionFactories = Sequence[Callable[["Engine"], Extension]]
 """The classes of an engine's extensions."""
 Job = Callable[[], None]
 """A function that writes through the engine's connection, inside a transaction that the engine has opened."""
@@ -113,10 +113,10 @@ class Engine:
     Attributes:
         running_query: The query of a group commit that is running.
         in_transaction: Whether an interactive transaction is open.
-        on_loop: Whether the next query blocks an event loop.
+        is_on_event_loop: Whether the next query blocks an event loop.
         path: The database file.
         connection, authorizer, internal, trace: The parts that extensions and jobs work with.
-        plain_cursor: Runs SQL that passes the authorizer, but not the tracer. It is replaced after an error.
+        untraced_cursor: Runs SQL that passes the authorizer, but not the tracer. It is replaced after an error.
         commands: Statements that an extension carries out in place of SQLite, by their SQL. Each function checks the
             parameters, and returns the job to run.
     """
@@ -125,39 +125,39 @@ class Engine:
         self,
         path: str,
         flags: int,
-        on_commit: OnCommit | None,
+        on_commit: CommitCallback | None,
         config: Config,
-        extensions: Extensions,
+        extensions: ExtensionFactories,
         *,
         reader: bool,
         errors_are_final: bool = False,
         on_primary: bool = False,
         in_process: bool = False,
-        statements: int = CACHED_STATEMENTS,
+        statements: int = STATEMENT_CACHE_SIZE,
     ) -> None:
         """Open the connection. Callers use `writer` or one of the `*_reader` class methods."""
         self.path, self._is_reader, self._errors_are_final = path, reader, errors_are_final
-        self._on_primary = on_primary
+        self._is_primary_reader = on_primary
         self.running_query: Query | None = None
-        self.in_transaction = self.on_loop = False
+        self.in_transaction = self.is_on_event_loop = False
         self.commands: dict[str, Callable[[Statement], Job]] = {}
-        self._has_settings = self._has_written = self._has_savepoint = self._wrote_before_subtransaction = (
-            False
-        )
+        self._has_changed_settings = self._has_written = self._has_savepoint = (
+            self._wrote_before_subtransaction
+        ) = False
         self._row_id_before_transaction = self._row_id_before_subtransaction = 0
         self._counters = (0, 0, 0)
         self.authorizer = Authorizer()
-        self._commits = Commits(on_commit)
+        self._commits = CommitNotifier(on_commit)
         if not in_process:
             apsw.hard_heap_limit(config.sqlite_heap_bytes)  # applies to the whole process
         try:
             self.connection = connect(path, flags, waits_for_locks=not in_process, statements=statements)
         except (apsw.Error, MemoryError) as error:
-            raise translate(error, path) from error
+            raise translate_error(error, path) from error
         try:
             self.internal = InternalSql(self.connection, self.authorizer)
-            self._points = PointStatements(self.internal)
-            self.trace = Tracer(
+            self._point_statements = PointStatements(self.internal)
+            self.trace = QueryTracer(
                 self.connection,
                 self.authorizer,
                 self._commits,
@@ -172,26 +172,26 @@ class Engine:
             if on_primary:
                 self.connection.create_scalar_function("total_changes", lambda: self._counters[2], 0)
             self._extensions = self.trace.extensions = tuple(create(self) for create in extensions)
-            self._cursor, self.plain_cursor = self._new_cursor(), self.connection.cursor()
+            self._cursor, self.untraced_cursor = self._new_cursor(), self.connection.cursor()
             self._set_up()
             for extension in self._extensions:
                 extension.on_open()
-            self._batcher = Batcher(path, self.connection, self.authorizer, self.trace, self._size)
+            self._batcher = ResultBatcher(path, self.connection, self.authorizer, self.trace, self._size)
             self._d1_limits = D1Limits(self.connection, self.authorizer, self.internal)
             self._d1_metadata = D1Metadata(self.connection, self.internal)
         except (apsw.Error, MemoryError) as error:
             self.connection.close(True)  # the error's traceback would keep the file open
-            raise translate(error, path) from error
+            raise translate_error(error, path) from error
 
     @classmethod
     def writer(
         cls,
         path: str,
-        on_commit: OnCommit | None = None,
+        on_commit: CommitCallback | None = None,
         config: Config = DEFAULT_CONFIG,
-        extensions: Extensions = (),
+        extensions: ExtensionFactories = (),
         *,
-        statements: int = CACHED_STATEMENTS,
+        statements: int = STATEMENT_CACHE_SIZE,
     ) -> Self:
         """Open the only writer of an existing database. Raise `Corrupt` unless it is a database in WAL mode.
 
@@ -211,12 +211,16 @@ class Engine:
         )
 
     @classmethod
-    def replica_reader(cls, path: str, config: Config = DEFAULT_CONFIG, extensions: Extensions = ()) -> Self:
+    def replica_reader(
+        cls, path: str, config: Config = DEFAULT_CONFIG, extensions: ExtensionFactories = ()
+    ) -> Self:
         """Open a read-only connection to a replica's file. Queries that need the primary are forwarded."""
         return cls(path, apsw.SQLITE_OPEN_READONLY, None, config, extensions, reader=True)
 
     @classmethod
-    def primary_reader(cls, path: str, config: Config = DEFAULT_CONFIG, extensions: Extensions = ()) -> Self:
+    def primary_reader(
+        cls, path: str, config: Config = DEFAULT_CONFIG, extensions: ExtensionFactories = ()
+    ) -> Self:
         """Open a read-only connection to the primary's file.
 
         A query that would write is forwarded, or rejected if it has `only_reads`. All other errors are final.
@@ -226,18 +230,22 @@ class Engine:
 
     @classmethod
     def in_process_reader(
-        cls, path: str, config: Config = DEFAULT_CONFIG, extensions: Extensions = ()
+        cls, path: str, config: Config = DEFAULT_CONFIG, extensions: ExtensionFactories = ()
     ) -> Self:
         """Open a reader in an application's process. It sets no heap limit and does not wait for locks."""
         return cls(path, apsw.SQLITE_OPEN_READONLY, None, config, extensions, reader=True, in_process=True)
 
     @classmethod
-    def past_reader(cls, path: Path, config: Config = DEFAULT_CONFIG, extensions: Extensions = ()) -> Self:
+    def past_state_reader(
+        cls, path: Path, config: Config = DEFAULT_CONFIG, extensions: ExtensionFactories = ()
+    ) -> Self:
         """Open a database file that never changes, without a WAL or locks.
 
         A query that would write is forwarded. All other errors are final.
         """
-        return cls(*immutable(path), None, config, extensions, reader=True, errors_are_final=True)
+        return cls(
+            *immutable_uri_and_flags(path), None, config, extensions, reader=True, errors_are_final=True
+        )
 
     # Queries
 
@@ -255,8 +263,8 @@ class Engine:
             query: The query.
             seconds: Its timeout.
             refusal: The error to return if the query would write. Reads still run.
-            budget_seconds: See `Tracer.start`.
-            sink: See `Batcher`.
+            budget_seconds: See `QueryTracer.start`.
+            sink: See `ResultBatcher`.
         """
         if self._commits.lost:
             return Execution([], False, self.lost_commit_error())
@@ -271,9 +279,9 @@ class Engine:
                 apsw.SQLITE_READONLY,
                 -1,
             )
-        trace.on_loop, self._batcher.sink = self.on_loop, sink
+        trace.is_on_event_loop, self._batcher.sink = self.is_on_event_loop, sink
         trace.start(query.mode, seconds, query.number, refusal, budget_seconds, query.recalls)
-        self._commits.is_holding = query.mode is not Mode.SCRIPT
+        self._commits.is_holding_commit = query.mode is not Mode.SCRIPT
         try:
             # This test saves three calls in a point read.
             if query.dialect is Dialect.RAYLITE is self._d1_limits.last_dialect:
@@ -282,27 +290,27 @@ class Engine:
                 with self._d1_limits.enforce(query.dialect):
                     self._run(query)
         except QUERY_ERRORS as caught:
-            if self._commits.is_undelivered:
+            if self._commits.is_delivery_incomplete:
                 raise
             problem = self._handle_failure(caught)
         trace.end()
         self._batcher.sink = None
-        if trace.forward and query.only_reads and self._on_primary:
+        if trace.forward and query.only_reads and self._is_primary_reader:
             trace.forward, problem = False, refusal
         if trace.wrote and not self.in_transaction and not (problem and query.transaction):
             self.publish_counters()
-        self._has_settings = self._has_settings or self.authorizer.saw_setting
+        self._has_changed_settings = self._has_changed_settings or self.authorizer.saw_pragma_setting
         self._has_written = self.in_transaction and (self._has_written or trace.wrote)
-        if self._has_settings and not self.in_transaction:
+        if self._has_changed_settings and not self.in_transaction:
             self.internal.restore_settings()
-            self._has_settings = False
+            self._has_changed_settings = False
         if trace.forward or trace.slow_sql:
-            self._commits.release_held(())
+            self._commits.deliver_held_commit(())
             return Execution([], trace.wrote, None, trace.forward, trace.slow_sql)
         done, trace.finished = trace.finished, []  # results may be large, so do not retain them
-        size = self._size.bytes_now()
+        size = self._size.current_bytes()
         execution = Execution([one.result(size) for one in done], trace.wrote, problem)
-        self._commits.release_held([execution])
+        self._commits.deliver_held_commit([execution])
         return execution
 
     def execute_group(self, queries: Sequence[Query], seconds: float) -> list[Execution]:
@@ -317,7 +325,7 @@ class Engine:
             raise GroupRolledBack(None)
         finished: list[tuple[list[StatementRun], bool]] = []
         committed, result_bytes, row_id = False, 0, self.trace.last_row_id
-        self._commits.is_holding = True
+        self._commits.is_holding_commit = True
         try:
             self._begin()
             for query in queries:
@@ -340,32 +348,32 @@ class Engine:
             self._commit()
             committed = True
         except QUERY_ERRORS:
-            self.trace.discard_current()
+            self.trace.discard_current_statement()
             self._clean_up()
         self.trace.end()
         cause, self.running_query = self.running_query if len(finished) < len(queries) else None, None
-        changed, size = self._commits.deliver_reported(), self._size.bytes_now()
+        changed, size = self._commits.deliver_pending_commit(), self._size.current_bytes()
         if not (committed or changed):
-            self._forget_writes(row_id)
-            self._commits.release_held(())
+            self._reset_after_rollback(row_id)
+            self._commits.deliver_held_commit(())
             raise GroupRolledBack(cause)
         self.publish_counters()
         executions: list[Execution] = []
         for done, wrote in finished:
             if changed:
-                mark_changed(done)
+                mark_statements_changed(done)
             executions.append(Execution([one.result(size) for one in done], wrote))
-        self._commits.release_held(executions)
+        self._commits.deliver_held_commit(executions)
         return executions
 
     def is_point_query(self, query: Query) -> bool:
         """Return whether the query is one statement that cannot take long. See `PointStatements`."""
-        return self._has_default_plan(query) and self._points.contains(query.statements[0])
+        return self._has_default_plan(query) and self._point_statements.contains(query.statements[0])
 
-    def learn_plan(self, query: Query) -> None:
+    def record_query_plan(self, query: Query) -> None:
         """Record a successful run of the query, so that it can be recognized as a point query later."""
         if self._has_default_plan(query):
-            self._points.learn(query.statements[0])
+            self._point_statements.record_run(query.statements[0])
 
     # Interactive transactions
 
@@ -373,12 +381,12 @@ class Engine:
         """Roll back the interactive transaction, if one is open."""
         if self.in_transaction:
             self.in_transaction = False
-            self._forget_writes(self._row_id_before_transaction)
+            self._reset_after_rollback(self._row_id_before_transaction)
             if self.connection.in_transaction:
                 self.internal.execute_idempotent("ROLLBACK")
-            if self._has_settings:
+            if self._has_changed_settings:
                 self.internal.restore_settings()
-            self._has_settings = self._has_written = False
+            self._has_changed_settings = self._has_written = False
 
     def begin_subtransaction(self, query: Query) -> None:
         """Start a subtransaction of the interactive transaction, on behalf of `query`.
@@ -387,13 +395,13 @@ class Engine:
         `end_subtransaction` raises an `Error`, the whole transaction was rolled back.
         """
         self.running_query = query
-        self._announce_transaction()
+        self._notify_transaction_start()
         self._wrote_before_subtransaction, self._has_written = self._has_written, False
         self._row_id_before_subtransaction = self.trace.last_row_id
         try:
-            self.internal.execute_idempotent(SUB_SAVEPOINT)
+            self.internal.execute_idempotent(BEGIN_SUBTRANSACTION_SQL)
         except QUERY_ERRORS as caught:
-            self._abandon(caught)
+            self._roll_back_and_raise(caught)
 
     def end_subtransaction(self, *, keep: bool) -> None:
         """Keep or undo the subtransaction's writes, and reset its settings. Do nothing if the transaction has ended."""
@@ -402,15 +410,15 @@ class Engine:
             return
         try:
             if not keep:
-                self.internal.execute_idempotent(SUB_ROLLBACK_TO)
-                self._forget_writes(self._row_id_before_subtransaction)
-            self.internal.execute_idempotent(SUB_RELEASE)
-            if self._has_settings:
+                self.internal.execute_idempotent(ROLLBACK_SUBTRANSACTION_SQL)
+                self._reset_after_rollback(self._row_id_before_subtransaction)
+            self.internal.execute_idempotent(RELEASE_SUBTRANSACTION_SQL)
+            if self._has_changed_settings:
                 self.internal.restore_settings()
                 enforce_foreign_keys(self.connection, True)  # the PRAGMA has no effect in a transaction
-                self._has_settings = False
+                self._has_changed_settings = False
         except QUERY_ERRORS as caught:
-            self._abandon(caught)
+            self._roll_back_and_raise(caught)
         self._has_written = self._wrote_before_subtransaction or (keep and self._has_written)
 
     @property
@@ -457,30 +465,30 @@ class Engine:
             self._run_job(job)
         except QUERY_ERRORS as caught:
             problem = self.authorizer.refusal or self._translate_error(caught)
-            trace.discard_current()
+            trace.discard_current_statement()
             trace.finished.clear()
             self._clean_up()
         trace.end()
         done, trace.finished = trace.finished, []
-        if changed := self._commits.deliver_reported():
-            mark_changed(done)
-        if self.authorizer.saw_setting or not enforces_foreign_keys(self.connection):
+        if changed := self._commits.deliver_pending_commit():
+            mark_statements_changed(done)
+        if self.authorizer.saw_pragma_setting or not enforces_foreign_keys(self.connection):
             self.internal.restore_settings()
-        size = self._size.bytes_now()
+        size = self._size.current_bytes()
         return Execution([one.result(size) for one in done], changed, problem)
 
     def run_statement(self, sql: str) -> None:
         """Run one statement of a client within a job, with all the checks of a query."""
-        with self.watching(sql):
+        with self.watch_statement(sql):
             self._run_sql(sql)
 
-    def watching(self, sql: str) -> AbstractContextManager[None]:
+    def watch_statement(self, sql: str) -> AbstractContextManager[None]:
         """Return the context in which extensions watch a statement. A job needs it for its own schema changes."""
-        watchers = [one for one in self._extensions if one.watches(sql)]
-        return self._watched_by(watchers, sql) if watchers else _NO_CONTEXT
+        watchers = [one for one in self._extensions if one.should_watch_statement(sql)]
+        return self._run_with_watchers(watchers, sql) if watchers else _NULL_CONTEXT
 
     @contextlib.contextmanager
-    def observing(
+    def observe_compilation(
         self,
         authorize: Callable[[int, str | None, str | None, str | None, str | None], int],
         after_compile: Callable[[apsw.Cursor], None],
@@ -510,19 +518,19 @@ class Engine:
         if self._commits.lost:
             raise self.lost_commit_error()
         try:
-            overwrite(self.connection, source, on_progress, self._commits.on_commit_start)
-            self._points.is_schema_checked = False
+            overwrite_database(self.connection, source, on_progress, self._commits.on_commit_start)
+            self._point_statements.is_schema_checked = False
             for extension in self._extensions:
                 extension.on_open()
             # SQLite calls the WAL hook only after a statement succeeds.
             self.internal.execute_idempotent("SELECT 1")
         except QUERY_ERRORS as caught:
             self._clean_up()
-            self._commits.deliver_reported()
+            self._commits.deliver_pending_commit()
             if isinstance(caught, Error):
                 raise
-            raise translate(caught, self.path) from caught
-        self._commits.deliver_reported()
+            raise translate_error(caught, self.path) from caught
+        self._commits.deliver_pending_commit()
 
     # State and maintenance
 
@@ -561,7 +569,7 @@ class Engine:
 
         It is infinite between queries, and while a commit is being delivered, which can wait for the followers.
         """
-        return math.inf if self._commits.is_undelivered else self.trace.deadline.ends_at
+        return math.inf if self._commits.is_delivery_incomplete else self.trace.deadline.ends_at
 
     def expire(self) -> None:
         """Make the running statement time out at SQLite's next step. Any thread may call this."""
@@ -589,7 +597,7 @@ class Engine:
         return self.trace.result_limits
 
     @property
-    def commits(self) -> Commits:
+    def commits(self) -> CommitNotifier:
         """The progress of this connection's commits. Any thread may read this."""
         return self._commits
 
@@ -606,9 +614,9 @@ class Engine:
         )
 
     @property
-    def known_bytes(self) -> int:
+    def cached_size_bytes(self) -> int:
         """The size of the database after the last commit or query. Any thread may read this."""
-        return self._size.known_bytes
+        return self._size.cached_bytes
 
     @property
     def page_count(self) -> int:
@@ -622,7 +630,7 @@ class Engine:
         except (apsw.CorruptError, apsw.NotADBError) as error:
             return [str(error)]
         except apsw.Error as error:
-            raise translate(error, self.path) from error
+            raise translate_error(error, self.path) from error
         return [] if found == ["ok"] else found
 
     def digest(self) -> tuple[int, str]:
@@ -630,7 +638,7 @@ class Engine:
         try:
             return digest(self.connection, self.internal, self._size.page_bytes)
         except apsw.Error as error:
-            raise translate(error, self.path) from error
+            raise translate_error(error, self.path) from error
 
     def release_memory(self) -> None:
         """Free the page cache, and close the descriptors that the next commit can open again."""
@@ -660,7 +668,7 @@ class Engine:
             is_recorded = is_recorded or extension.records_writes
         return is_recorded
 
-    def _announce_transaction(self) -> None:
+    def _notify_transaction_start(self) -> None:
         for extension in self._extensions:
             extension.on_transaction()
 
@@ -669,17 +677,17 @@ class Engine:
             extension.after_write()
 
     def _run_job(self, job: Job) -> None:
-        self._points.is_schema_checked = False
+        self._point_statements.is_schema_checked = False
         self._prepare_extensions()
-        self._announce_transaction()
+        self._notify_transaction_start()
         self._begin()
         job()
         self._commit()
 
     @contextlib.contextmanager
-    def _atomic(self, sql: str) -> Generator[None]:
+    def _ensure_transaction(self, sql: str) -> Generator[None]:
         """Run the block in a transaction of its own, if none is open and the statement `sql` can write."""
-        needs_transaction = not self.connection.in_transaction and first_word(sql) in _WRITE_WORDS
+        needs_transaction = not self.connection.in_transaction and first_word(sql) in _WRITE_KEYWORDS
         before = len(self.trace.finished)
         if needs_transaction:
             self._begin()
@@ -690,13 +698,13 @@ class Engine:
         except QUERY_ERRORS:
             del self.trace.finished[before:]  # they will be rolled back
             raise
-        if needs_transaction and self._commits.deliver_reported():
+        if needs_transaction and self._commits.deliver_pending_commit():
             for run in self.trace.finished[before:]:
                 run.changed |= run.size is None  # D1 measures its own flag
 
     @contextlib.contextmanager
-    def _watched_by(self, watchers: Sequence[Extension], sql: str) -> Generator[None]:
-        with self._atomic(sql), contextlib.ExitStack() as stack:
+    def _run_with_watchers(self, watchers: Sequence[Extension], sql: str) -> Generator[None]:
+        with self._ensure_transaction(sql), contextlib.ExitStack() as stack:
             for extension in watchers:
                 stack.enter_context(extension.around_statement(sql))
             yield
@@ -705,10 +713,10 @@ class Engine:
         """Roll back what the failed query left open, and make SQLite report any commit that the failure hid."""
         for extension in self._extensions:
             extension.after_rollback()
-        self._points.is_schema_checked = False
-        for cursor in (self._cursor, self.plain_cursor):
+        self._point_statements.is_schema_checked = False
+        for cursor in (self._cursor, self.untraced_cursor):
             cursor.close(True)
-        self._cursor, self.plain_cursor = self._new_cursor(), self.connection.cursor()
+        self._cursor, self.untraced_cursor = self._new_cursor(), self.connection.cursor()
         is_there = self.connection.in_transaction
         if self.in_transaction and (self.trace.mode is Mode.COMMIT or not is_there):
             self.roll_back()  # after some errors SQLite has already rolled back
@@ -721,23 +729,23 @@ class Engine:
         # SQLite calls the WAL hook only after a statement succeeds.
         self.internal.execute_idempotent("SELECT 1")
 
-    def _forget_writes(self, row_id: int) -> None:
+    def _reset_after_rollback(self, row_id: int) -> None:
         """After a rollback, set the last rowid back to `row_id`, and make point statements check the schema again."""
-        self._points.is_schema_checked = False
+        self._point_statements.is_schema_checked = False
         self.trace.last_row_id = row_id
         self.connection.set_last_insert_rowid(row_id)
 
-    def _abandon(self, caught: Exception) -> NoReturn:
+    def _roll_back_and_raise(self, caught: Exception) -> NoReturn:
         self.running_query = None
         self.roll_back()
-        raise translate(caught, self.path) from caught
+        raise translate_error(caught, self.path) from caught
 
     # Running a query
 
     def _has_default_plan(self, query: Query) -> bool:
         """Return whether the query is one plain statement, and no PRAGMA setting can have changed its program."""
         is_single = query.mode is Mode.RUN and len(query.statements) == 1 and not query.statements[0].tables
-        return is_single and not self._has_settings
+        return is_single and not self._has_changed_settings
 
     def _run(self, query: Query) -> None:
         if query.transaction:
@@ -762,8 +770,8 @@ class Engine:
             self._begin()
             self._run_with_hooks(query)
             self._commit()
-        if self._commits.deliver_reported():
-            mark_changed(self.trace.finished)
+        if self._commits.deliver_pending_commit():
+            mark_statements_changed(self.trace.finished)
 
     def _run_command(self, statement: Statement) -> None:
         job = self.commands[statement.sql](statement)
@@ -785,7 +793,7 @@ class Engine:
             self.trace.wrote = self._has_written
             self._commit()
             self.in_transaction = False
-            self._commits.deliver_reported()
+            self._commits.deliver_pending_commit()
         elif self._needs_savepoint(query):
             self.internal.execute(SAVEPOINT)
             self._has_savepoint = True
@@ -800,7 +808,7 @@ class Engine:
         else:
             self.authorizer.allows_savepoints = True
             self._run_with_hooks(query)
-        mark_changed(self.trace.finished)
+        mark_statements_changed(self.trace.finished)
 
     def _needs_savepoint(self, query: Query) -> bool:
         """Return whether the query needs a savepoint, because a failure could leave some of its changes.
@@ -809,7 +817,7 @@ class Engine:
         """
         if query.mode is not Mode.RUN or changes_rows(sql := query.statements[0].sql):
             return True
-        return self.watching(sql) is not _NO_CONTEXT
+        return self.watch_statement(sql) is not _NULL_CONTEXT
 
     def _run_with_hooks(self, query: Query) -> None:
         """Run a query's statements. If an extension records writes, they run in a transaction and between its hooks."""
@@ -820,8 +828,8 @@ class Engine:
             self._run_statements(query)
             return
         if not query.step:
-            self._announce_transaction()
-        with self._atomic(query.statements[0].sql if query.statements else ""):
+            self._notify_transaction_start()
+        with self._ensure_transaction(query.statements[0].sql if query.statements else ""):
             self._run_statements(query)
             self._flush_extensions()
 
@@ -843,15 +851,15 @@ class Engine:
                     self._run_raw_text(statement)
                 elif statement.tables:
                     self._run_with_tables(statement)
-                elif not self.trace.repeat(self.plain_cursor, statement):
-                    self._run_one(statement)
+                elif not self.trace.repeat(self.untraced_cursor, statement):
+                    self._run_uncached_statement(statement)
             except UnicodeDecodeError:
                 failed = self.trace.current
-                if query.dialect is not Dialect.D1 or failed is None or not can_wrap(statement.sql):
+                if query.dialect is not Dialect.D1 or failed is None or not can_be_subquery(statement.sql):
                     raise
-                self.trace.result_limits.discard(failed.rows)
-                self.trace.discard_current()
-                self._run_undecoded(statement, decode_replacing)
+                self.trace.result_limits.uncount_rows(failed.rows)
+                self.trace.discard_current_statement()
+                self._run_with_custom_decoding(statement, decode_replacing)
 
     def _run_with_tables(self, statement: Statement) -> None:
         """Run a SELECT, and append all rows of the statement's tables to its result. See `Statement.tables`."""
@@ -860,7 +868,7 @@ class Engine:
             yield selected
             for table in statement.tables:
                 yield [()]
-                yield self.plain_cursor.execute(f"SELECT * FROM {quoted(table)}", can_cache=False)
+                yield self.untraced_cursor.execute(f"SELECT * FROM {quoted(table)}", can_cache=False)
 
         self.trace.set_sql(statement.sql)
         selected = self._cursor.execute(statement.sql, statement.params, can_cache=False)
@@ -868,15 +876,15 @@ class Engine:
         self.trace.finish()
 
     def _run_raw_text(self, statement: Statement) -> None:
-        if can_wrap(statement.sql):
-            self._run_undecoded(statement, decode_bytewise)
+        if can_be_subquery(statement.sql):
+            self._run_with_custom_decoding(statement, decode_bytewise)
             return
         self.trace.select_first_batch = None
-        self._run_one(statement)
+        self._run_uncached_statement(statement)
         run = self.trace.finished[-1]
-        run.rows = [*map(as_raw_text, run.rows)]
+        run.rows = [*map(row_to_raw_text, run.rows)]
 
-    def _run_undecoded(self, statement: Statement, decode: Decode) -> None:
+    def _run_with_custom_decoding(self, statement: Statement, decode: TextDecoder) -> None:
         """Run a SELECT through a wrapper that passes TEXT bytes to `decode`. Compile the original for its checks."""
         trace = self.trace
 
@@ -896,7 +904,7 @@ class Engine:
         if trace.current is not None:
             sql = wrapped(trace.current.compiled.sql, len(trace.current.compiled.columns))
             trace.collect_rows(
-                unwrapped(self.plain_cursor.execute(sql, statement.params, can_cache=False), decode)
+                unwrapped(self.untraced_cursor.execute(sql, statement.params, can_cache=False), decode)
             )
         trace.finish()
 
@@ -906,105 +914,105 @@ class Engine:
         for number, row in enumerate(statement.rows):
             self.trace.row_number = number + 1
             one = Statement(statement.sql, row)
-            if not self.trace.repeat(self.plain_cursor, one):
-                self._run_one(one)
+            if not self.trace.repeat(self.untraced_cursor, one):
+                self._run_uncached_statement(one)
             done[0].rows.clear()
             if number:
                 done[0].add(done.pop())
-            elif self.trace.repeat_for_remaining_rows(self.plain_cursor, statement):
+            elif self.trace.run_remaining_parameter_rows(self.untraced_cursor, statement):
                 return
 
-    def _run_one(self, statement: Statement) -> None:
+    def _run_uncached_statement(self, statement: Statement) -> None:
         """Run a statement that is not in the tracer's cache."""
         if self._is_reader:
             self._compile_and_run(statement)
         else:
-            with self.watching(statement.sql):
+            with self.watch_statement(statement.sql):
                 self._compile_and_run(statement)
 
     def _compile_and_run(self, statement: Statement) -> None:
         sql, params = statement.sql, statement.params
-        self._points.is_schema_checked = False  # a schema change is never a cached statement
+        self._point_statements.is_schema_checked = False  # a schema change is never a cached statement
         self.trace.set_sql(sql)
         compiled = is_cacheable(sql)
         if self._is_reader and not compiled:  # a PRAGMA, maybe
             self.internal.read_schema()
-        kept, before = compiled and is_small(params), len(self.trace.finished)
+        kept, before = compiled and are_params_cacheable(params), len(self.trace.finished)
         self.authorizer.foreign_keys_value = None
         self.trace.collect_rows(self._cursor.execute(sql, params, can_cache=kept))
         if self.in_transaction:
             self._apply_foreign_keys_pragma()
         # A comment that follows the statement has ended it already.
-        if self.trace.has_current or len(self.trace.finished) == before:
+        if self.trace.has_current_statement or len(self.trace.finished) == before:
             self.trace.finish()
         if compiled:
             self.trace.refresh_columns(statement)
         if kept:
-            self.trace.cache_last()
+            self.trace.cache_last_statement()
 
     def _apply_foreign_keys_pragma(self) -> None:
         """Apply the statement that just ran if it set `foreign_keys`, which SQLite ignores inside a transaction."""
         value = self.authorizer.foreign_keys_value
-        if value is None or is_on(value) == enforces_foreign_keys(self.connection):
+        if value is None or is_pragma_value_on(value) == enforces_foreign_keys(self.connection):
             return
-        if not is_on(value) and (self._has_written or self.trace.wrote):
+        if not is_pragma_value_on(value) and (self._has_written or self.trace.wrote):
             raise NotAllowed(
                 "PRAGMA foreign_keys=OFF after a write in the same transaction",
                 "Foreign keys are still on. Run the PRAGMA before the first write.",
             )
-        enforce_foreign_keys(self.connection, is_on(value))
+        enforce_foreign_keys(self.connection, is_pragma_value_on(value))
 
     def _run_script(self, script: str) -> None:
         is_recorded = self._prepare_extensions()
-        if not (is_recorded or any(one.watches_script(script) for one in self._extensions)):
+        if not (is_recorded or any(one.should_watch_script(script) for one in self._extensions)):
             self._run_sql(script)
             return
-        self._points.is_schema_checked = False
+        self._point_statements.is_schema_checked = False
         self.trace.set_sql(script)
         # SQLite would compile the next statement before the previous one is committed, and a PRAGMA acts at that time.
-        for sql in _split(script):
-            self._announce_transaction()
-            with self._atomic(sql) if is_recorded else _NO_CONTEXT, self.watching(sql):
+        for sql in _split_script(script):
+            self._notify_transaction_start()
+            with self._ensure_transaction(sql) if is_recorded else _NULL_CONTEXT, self.watch_statement(sql):
                 self._run_traced(sql)
 
     def _run_sql(self, sql: str) -> None:
         """Run any number of statements without parameters."""
-        self._points.is_schema_checked = False
+        self._point_statements.is_schema_checked = False
         self.trace.set_sql(sql)
         self._run_traced(sql)
 
     def _run_traced(self, sql: str) -> None:
         self.trace.collect_rows(self._cursor.execute(sql, can_cache=False))
-        if self.trace.has_current:
+        if self.trace.has_current_statement:
             self.trace.finish()
 
     # Failures
 
     def _handle_failure(self, caught: Exception) -> Error | None:
-        if self.trace.mode is Mode.SCRIPT and self._is_compile_error_of_next(caught):
+        if self.trace.mode is Mode.SCRIPT and self._is_next_statement_compile_error(caught):
             self.trace.finish()
         error, refusal = self._translate_error(caught), self.authorizer.refusal
         if self.trace.row_number and isinstance(error, StatementError | ParameterError):
             error = type(error)(f"row {self.trace.row_number}: {error.message}", *error.args[1:])
-        self.trace.discard_current()
+        self.trace.discard_current_statement()
         self._clean_up()
         may_succeed_on_writer = isinstance(caught, apsw.Error) and isinstance(error, _FORWARDED_ERRORS)
         if self._is_reader and not self._errors_are_final and may_succeed_on_writer:
             self.trace.forward = True
-        elif self._on_primary and isinstance(caught, apsw.ReadOnlyError):
+        elif self._is_primary_reader and isinstance(caught, apsw.ReadOnlyError):
             # A function or virtual table can write from within a statement that SQLite reports as read-only.
             self.trace.forward = True
-        return self._note_partial_commit(refusal or error)
+        return self._error_after_partial_commit(refusal or error)
 
     def _translate_error(self, caught: Exception) -> Error:
         if isinstance(caught, apsw.InterruptError):
             return self.trace.deadline.error or Interrupted("the query")
-        return translate(caught, self.path)
+        return translate_error(caught, self.path)
 
-    def _is_compile_error_of_next(self, caught: Exception) -> bool:
+    def _is_next_statement_compile_error(self, caught: Exception) -> bool:
         """Return whether the error came from compiling the script's next statement, by compiling it again."""
         rest = self.trace.remaining_sql()
-        if not self.trace.has_current or not isinstance(caught, apsw.Error) or not rest.strip():
+        if not self.trace.has_current_statement or not isinstance(caught, apsw.Error) or not rest.strip():
             return False
         cursor = self.connection.cursor()
         cursor.set_exec_trace(_abort_statement)
@@ -1014,16 +1022,16 @@ class Engine:
             return type(error) is type(caught) and str(error) == str(caught)
         return False
 
-    def _note_partial_commit(self, error: Error) -> Error | None:
+    def _error_after_partial_commit(self, error: Error) -> Error | None:
         """Return the error to report: `PartlyApplied` if part of the query was committed, or None if a batch was."""
         done = self.trace.finished
         if self.trace.mode in (Mode.BATCH, Mode.MANY):
-            if self._commits.deliver_reported():  # the error came after the commit
-                mark_changed(done)
+            if self._commits.deliver_pending_commit():  # the error came after the commit
+                mark_statements_changed(done)
                 return None
             done.clear()
             return error
-        if self._commits.deliver_reported():
+        if self._commits.deliver_pending_commit():
             kept = "The rows written before the failing row were committed, as OR FAIL specifies."
         elif any(one.changed for one in done):
             kept = f"Statement {len(done) + 1} failed. The statements before it were committed."
@@ -1039,7 +1047,7 @@ class Engine:
         except apsw.InterruptError:
             return -1, -1
         except apsw.Error as error:
-            raise translate(error, self.path) from error
+            raise translate_error(error, self.path) from error
 
     def _set_up(self) -> None:
         connection = self.connection
@@ -1058,7 +1066,7 @@ class Engine:
         self.internal.execute_idempotent(
             f"PRAGMA max_page_count={limits.DATABASE_BYTES // self._size.page_bytes}"
         )
-        self._commits.on_frames = self._size.update_from_commit
+        self._commits.on_frame_count = self._size.update_from_commit
 
     def _new_cursor(self) -> Cursor:
         cursor = self.connection.cursor()
@@ -1070,11 +1078,11 @@ def _abort_statement(_cursor: apsw.Cursor, _sql: str, _bindings: object) -> bool
     return False
 
 
-def _split(script: str) -> Iterator[str]:
+def _split_script(script: str) -> Iterator[str]:
     """Yield the statements of a script. Together they are the whole text."""
     start = 0
     while start < len(script):
-        separators = _SEPARATORS.match(script, statement_end(script, start) or len(script))
+        separators = _STATEMENT_SEPARATOR_PATTERN.match(script, statement_end(script, start) or len(script))
         assert separators is not None, "the pattern matches the empty string"
         yield script[start : separators.end()]
         start = separators.end()

@@ -36,7 +36,7 @@ QUERY_ERRORS: Final = (apsw.Error, Error, UnicodeDecodeError, MemoryError)
 """The exceptions that a query's SQL, its values or the disk can cause. Any other exception is a bug in raylite."""
 
 
-def translate(error: Exception, path: str) -> Error:
+def translate_error(error: Exception, path: str) -> Error:
     """Return the raylite error for one of the `QUERY_ERRORS` exceptions. `path` is the database file."""
     match error:
         case Error():

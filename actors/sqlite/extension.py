@@ -33,11 +33,11 @@ class Extension:
     def on_compile(self, sql: str, cursor: apsw.Cursor) -> None:
         """Inspect a client's statement before it runs, if it changes the schema or names an internal object."""
 
-    def watches(self, sql: str) -> bool:
+    def should_watch_statement(self, sql: str) -> bool:
         """Return whether a statement must run in `around_statement`. Cached statements are never watched."""
         return False
 
-    def watches_script(self, sql: str) -> bool:
+    def should_watch_script(self, sql: str) -> bool:
         """Return whether a script may contain a statement to watch. The engine then runs its statements singly."""
         return False
 

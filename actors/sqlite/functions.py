@@ -16,11 +16,11 @@ from uuid import uuid4
 
 import apsw
 
-from raylite.actors.platform.machine import token_hex, wall
+from raylite.actors.platform.machine import token_hex, wall_seconds
 from raylite.actors.sqlite.apsw_types import Connection, typed_connection
 from raylite.policies import limits
 
-_DJANGO_SCALARS: Final = {
+_DJANGO_SCALAR_ARGUMENT_COUNTS: Final = {
     "django_date_extract": 2, "django_date_trunc": 4, "django_datetime_cast_date": 3, "django_datetime_cast_time": 3,
     "django_datetime_extract": 4, "django_datetime_trunc": 4, "django_time_extract": 2, "django_time_trunc": 4,
     "django_time_diff": 2, "django_timestamp_diff": 2, "django_format_dtdelta": 3, "bitxor": 2, "cot": 1, "lpad": 3,
@@ -40,7 +40,7 @@ _SCHEMA_SAFE_FLAGS: Final = apsw.SQLITE_DETERMINISTIC | apsw.SQLITE_INNOCUOUS
 """Flags that allow a function in a schema, even in an untrusted one."""
 _REGEX_ONLY_SYNTAX: Final = re.compile(r"(?P<escape>\\N\{[^}]*\}|\\.)|\{(?!\d*,?\d*\})|\[\[(?=:)", re.DOTALL)
 """Matches syntax that is literal in `re` but special in `regex`: the braces of fuzzy matching, and POSIX classes."""
-_GROUP_TOKENS: Final = re.compile(r"\\.|\[\^?\]?(?:\\.|[^\]\\])*\]|\(|(?P<end>\)\{?)", re.DOTALL)
+_REGEX_GROUP_PATTERN: Final = re.compile(r"\\.|\[\^?\]?(?:\\.|[^\]\\])*\]|\(|(?P<end>\)\{?)", re.DOTALL)
 """Matches the parentheses of groups. It also consumes escapes and character classes, whose parentheses are literal."""
 _INT64_RANGE: Final = range(-(1 << 63), 1 << 63)
 
@@ -54,22 +54,22 @@ class _Variance:
     """
 
     def __init__(self, *, sample: bool, root: bool) -> None:
-        self._lost_degrees, self._power = int(sample), 0.5 if root else 1.0
-        self._count, self._mean, self._squares = 0, 0.0, 0.0
+        self._bessel_correction, self._power = int(sample), 0.5 if root else 1.0
+        self._count, self._mean, self._sum_of_squared_deviations = 0, 0.0, 0.0
 
     def step(self, value: Any) -> None:
         """Add one row's value."""
         if value is not None:
-            number = float(_call_for_sql(float, value))
+            number = float(_call_as_sql_function(float, value))
             self._count += 1
             delta = number - self._mean
             self._mean += delta / self._count
-            self._squares += delta * (number - self._mean)
+            self._sum_of_squared_deviations += delta * (number - self._mean)
 
     def final(self) -> float | None:
         """Return the result, or None if there were too few values."""
-        count = self._count - self._lost_degrees
-        return (self._squares / count) ** self._power if count > 0 else None
+        count = self._count - self._bessel_correction
+        return (self._sum_of_squared_deviations / count) ** self._power if count > 0 else None
 
 
 class _FoldingAggregate:
@@ -82,7 +82,9 @@ class _FoldingAggregate:
     def step(self, value: Any) -> None:
         """Add one row's value."""
         if value is not None:
-            self._result = value if self._result is None else _call_for_sql(self._fold, self._result, value)
+            self._result = (
+                value if self._result is None else _call_as_sql_function(self._fold, self._result, value)
+            )
 
     def final(self) -> Any:
         """Return the result, or None if there was no value."""
@@ -91,18 +93,18 @@ class _FoldingAggregate:
 
 def _uuid7() -> str:
     """Return a version 7 UUID in hex: 48 bits of milliseconds, followed by random bits (RFC 9562)."""
-    number = (int(1000 * wall()) & (1 << 48) - 1) << 80 | int(token_hex(10), 16)
+    number = (int(1000 * wall_seconds()) & (1 << 48) - 1) << 80 | int(token_hex(10), 16)
     return f"{number & ~(0xF << 76 | 3 << 62) | 7 << 76 | 2 << 62:032x}"
 
 
 def add_functions(connection: Connection) -> None:
     """Register all of this module's SQL functions on a connection."""
-    for name, count in _DJANGO_SCALARS.items():
+    for name, count in _DJANGO_SCALAR_ARGUMENT_COUNTS.items():
         connection.create_scalar_function(
             name, partial(_call_within_limits, name), count, flags=_SCHEMA_SAFE_FLAGS
         )
     connection.create_scalar_function(
-        "django_regexp", partial(_call_for_sql, _matches), 2, flags=_SCHEMA_SAFE_FLAGS
+        "django_regexp", partial(_call_as_sql_function, _regexp_matches), 2, flags=_SCHEMA_SAFE_FLAGS
     )
     connection.create_scalar_function("rand", random.random, 0)
     connection.create_scalar_function("uuid4", lambda: str(uuid4()), 0)
@@ -148,14 +150,14 @@ def _call_within_limits(name: str, *values: Any) -> Any:
         longest = max([len(one) for one in values if isinstance(one, str | bytes)], default=0)
         if count * longest > limits.VALUE_BYTES:
             raise apsw.TooBigError("string or blob too big")
-    return _call_for_sql(_call_django, name, *values)
+    return _call_as_sql_function(_call_django, name, *values)
 
 
 def _call_django(name: str, *values: Any) -> Any:
     return _django_functions()[name](*values)
 
 
-def _matches(text: object, pattern: str | None) -> bool | None:
+def _regexp_matches(text: object, pattern: str | None) -> bool | None:
     """Search as Python's `re` does, but with a time limit, because some patterns would never finish."""
     if text is None or pattern is None:
         return None
@@ -176,7 +178,7 @@ def _matches(text: object, pattern: str | None) -> bool | None:
 def _repeat_depth(pattern: str) -> int:
     """Return how deeply groups with a repeat count, such as `(…){2,9}`, are nested. Each multiplies its content."""
     depths = [0]
-    for match in _GROUP_TOKENS.finditer(pattern):
+    for match in _REGEX_GROUP_PATTERN.finditer(pattern):
         if match[0] == "(":
             depths.append(0)
         elif match["end"] and len(depths) > 1:
@@ -185,7 +187,7 @@ def _repeat_depth(pattern: str) -> int:
     return max(depths)
 
 
-def _call_for_sql(function: Callable[..., Any], *values: Any) -> Any:
+def _call_as_sql_function(function: Callable[..., Any], *values: Any) -> Any:
     """Call a function for SQL. Raise `apsw.SQLError` if it raises, or returns a value that SQLite cannot store."""
     try:
         result = function(*values)

@@ -10,35 +10,44 @@ import apsw
 from raylite.actors.platform import machine
 from raylite.actors.sqlite.apsw_types import Connection, Row
 from raylite.actors.sqlite.authorizer import (
-    RESET_SETTINGS,
+    RESET_SETTINGS_STATEMENTS,
     Authorizer,
 )
 from raylite.policies.query import Value
 
-_ATTEMPTS: Final = 3
+_MAX_ATTEMPTS: Final = 3
 _MEMORY_PAUSE_SECONDS: Final = 0.05
-_SECRET: Final = secrets.token_hex(8)
+_CACHE_KEY_SECRET: Final = secrets.token_hex(8)
 """A random token that keeps a user's SQL from matching an internal statement in the statement cache."""
-BEGIN: Final = f"BEGIN IMMEDIATE -- {_SECRET}"
-COMMIT: Final = f"COMMIT -- {_SECRET}"
-SAVEPOINT: Final = f"SAVEPOINT s_{_SECRET}"
-RELEASE: Final = f"RELEASE s_{_SECRET}"
-ROLLBACK_TO: Final = f"ROLLBACK TO s_{_SECRET}"
-SUB_SAVEPOINT: Final = f"SAVEPOINT c_{_SECRET}"
-SUB_RELEASE: Final = f"RELEASE c_{_SECRET}"
-SUB_ROLLBACK_TO: Final = f"ROLLBACK TO c_{_SECRET}"
-PAGE_COUNT: Final = f"PRAGMA page_count -- {_SECRET}"
-FREELIST_COUNT: Final = f"PRAGMA freelist_count -- {_SECRET}"
-SCHEMA_VERSION: Final = f"PRAGMA schema_version -- {_SECRET}"
-_SCHEMA: Final = f"SELECT 1 FROM sqlite_schema LIMIT 0 -- {_SECRET}"
-_CACHEABLE: Final = frozenset(
-    (BEGIN, COMMIT, SAVEPOINT, RELEASE, PAGE_COUNT, FREELIST_COUNT, SCHEMA_VERSION, _SCHEMA)
-) | {SUB_SAVEPOINT, SUB_RELEASE}
+BEGIN: Final = f"BEGIN IMMEDIATE -- {_CACHE_KEY_SECRET}"
+COMMIT: Final = f"COMMIT -- {_CACHE_KEY_SECRET}"
+SAVEPOINT: Final = f"SAVEPOINT s_{_CACHE_KEY_SECRET}"
+RELEASE: Final = f"RELEASE s_{_CACHE_KEY_SECRET}"
+ROLLBACK_TO: Final = f"ROLLBACK TO s_{_CACHE_KEY_SECRET}"
+BEGIN_SUBTRANSACTION_SQL: Final = f"SAVEPOINT c_{_CACHE_KEY_SECRET}"
+RELEASE_SUBTRANSACTION_SQL: Final = f"RELEASE c_{_CACHE_KEY_SECRET}"
+ROLLBACK_SUBTRANSACTION_SQL: Final = f"ROLLBACK TO c_{_CACHE_KEY_SECRET}"
+PAGE_COUNT_SQL: Final = f"PRAGMA page_count -- {_CACHE_KEY_SECRET}"
+FREELIST_COUNT_SQL: Final = f"PRAGMA freelist_count -- {_CACHE_KEY_SECRET}"
+SCHEMA_VERSION_SQL: Final = f"PRAGMA schema_version -- {_CACHE_KEY_SECRET}"
+_RELOAD_SCHEMA_SQL: Final = f"SELECT 1 FROM sqlite_schema LIMIT 0 -- {_CACHE_KEY_SECRET}"
+_CACHEABLE_STATEMENTS: Final = frozenset(
+    (
+        BEGIN,
+        COMMIT,
+        SAVEPOINT,
+        RELEASE,
+        PAGE_COUNT_SQL,
+        FREELIST_COUNT_SQL,
+        SCHEMA_VERSION_SQL,
+        _RELOAD_SCHEMA_SQL,
+    )
+) | {BEGIN_SUBTRANSACTION_SQL, RELEASE_SUBTRANSACTION_SQL}
 
 
-def cacheable(sql: str) -> str:
+def make_cacheable(sql: str) -> str:
     """Return the SQL with a secret comment that no user can send, so that `InternalSql.execute_with` may cache it."""
-    return f"{sql} -- {_SECRET}"
+    return f"{sql} -- {_CACHE_KEY_SECRET}"
 
 
 class InternalSql:
@@ -55,15 +64,15 @@ class InternalSql:
         """Run a statement and return its rows."""
         self._authorizer.is_bypassed = True
         try:
-            return list(self._connection.execute(sql, can_cache=sql in _CACHEABLE))
+            return list(self._connection.execute(sql, can_cache=sql in _CACHEABLE_STATEMENTS))
         finally:
             self._authorizer.is_bypassed = False
 
     def execute_with(self, sql: str, *params: Value) -> list[Row]:
-        """Run a statement with parameters and return its rows. It is cached if it comes from `cacheable`."""
+        """Run a statement with parameters and return its rows. It is cached if it comes from `make_cacheable`."""
         self._authorizer.is_bypassed = True
         try:
-            return list(self._connection.execute(sql, params, can_cache=sql.endswith(_SECRET)))
+            return list(self._connection.execute(sql, params, can_cache=sql.endswith(_CACHE_KEY_SECRET)))
         finally:
             self._authorizer.is_bypassed = False
 
@@ -72,7 +81,7 @@ class InternalSql:
 
         It is also retried if another connection's statement has taken all of SQLite's heap for a moment.
         """
-        for _ in range(_ATTEMPTS):
+        for _ in range(_MAX_ATTEMPTS):
             try:
                 return self.execute(sql)
             except apsw.InterruptError:
@@ -93,7 +102,7 @@ class InternalSql:
 
     def read_schema(self) -> None:
         """Reload the schema if another connection changed it. Some PRAGMAs do not do this themselves."""
-        self.execute_idempotent(_SCHEMA)
+        self.execute_idempotent(_RELOAD_SCHEMA_SQL)
 
     def select_integer(self, sql: str) -> int:
         """Run a statement and return the single integer that it selects."""
@@ -103,5 +112,5 @@ class InternalSql:
 
     def restore_settings(self) -> None:
         """Reset every setting that a user's PRAGMA can change."""
-        for statement in RESET_SETTINGS:
+        for statement in RESET_SETTINGS_STATEMENTS:
             self.execute_idempotent(statement)

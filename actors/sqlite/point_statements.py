@@ -13,19 +13,19 @@ from typing import Final
 import apsw
 
 from raylite.actors.sqlite.authorizer import is_cacheable
-from raylite.actors.sqlite.internal_sql import SCHEMA_VERSION, InternalSql
+from raylite.actors.sqlite.internal_sql import SCHEMA_VERSION_SQL, InternalSql
 from raylite.policies import limits
 from raylite.policies.lru import SqlCache
 from raylite.policies.query import Statement
-from raylite.policies.sql.validation import is_small
+from raylite.policies.sql.validation import are_params_cacheable
 
 _UNBOUNDED_OPCODE: Final = re.compile(
     r"Next|Prev|Program|Func|Gosub|Yield|RowSet|Sorter|Ephemeral|Autoindex|^Count|^Clear|^V[A-Z]"
 )
-_SQL_CHARACTERS: Final = 1000
+_MAX_SQL_CHARACTERS: Final = 1000
 
 
-class _Plan(enum.Enum):
+class _PlanKind(enum.Enum):
     RAN_ONCE = enum.auto()
     POINT = enum.auto()
     OTHER = enum.auto()
@@ -39,42 +39,46 @@ class PointStatements:
     """
 
     def __init__(self, internal: InternalSql) -> None:
-        self._internal = internal
-        self._plans: SqlCache[_Plan] = SqlCache(limits.SQL_CACHE_ENTRIES)
+        self._internal_sql = internal
+        self._plans: SqlCache[_PlanKind] = SqlCache(limits.SQL_CACHE_ENTRIES)
         self._schema_version = -1
         self.is_schema_checked = False
 
     def contains(self, statement: Statement) -> bool:
         """Return whether the statement is known to be a point statement under the current schema."""
-        if self._plans.get(statement.sql) is not _Plan.POINT or not is_small(statement.params):
+        if self._plans.get(statement.sql) is not _PlanKind.POINT or not are_params_cacheable(
+            statement.params
+        ):
             return False
         try:
-            return not self._forget_old_schema()
+            return not self._reset_if_schema_changed()
         except apsw.Error:  # running the statement will report it
             return False
 
-    def learn(self, statement: Statement) -> None:
+    def record_run(self, statement: Statement) -> None:
         """Record a successful run. The program is inspected after the second run, so one-off SQL costs nothing."""
         sql = statement.sql
         plan = self._plans.get(sql)
         if plan is None:
-            if len(sql) <= _SQL_CHARACTERS and is_cacheable(sql):
-                self._plans.put(sql, _Plan.RAN_ONCE)
-        elif plan is _Plan.RAN_ONCE:
+            if len(sql) <= _MAX_SQL_CHARACTERS and is_cacheable(sql):
+                self._plans.put(sql, _PlanKind.RAN_ONCE)
+        elif plan is _PlanKind.RAN_ONCE:
             try:
-                self._forget_old_schema()
-                opcodes = self._internal.opcodes(sql, statement.params)
+                self._reset_if_schema_changed()
+                opcodes = self._internal_sql.opcodes(sql, statement.params)
             except apsw.Error:
                 return
             except UnicodeDecodeError:  # EXPLAIN shows a blob literal as text
-                self._plans.put(sql, _Plan.OTHER)
+                self._plans.put(sql, _PlanKind.OTHER)
                 return
-            self._plans.put(sql, _Plan.OTHER if any(map(_UNBOUNDED_OPCODE.search, opcodes)) else _Plan.POINT)
+            self._plans.put(
+                sql, _PlanKind.OTHER if any(map(_UNBOUNDED_OPCODE.search, opcodes)) else _PlanKind.POINT
+            )
 
-    def _forget_old_schema(self) -> bool:
+    def _reset_if_schema_changed(self) -> bool:
         if self.is_schema_checked:
             return False
-        version = self._internal.select_integer(SCHEMA_VERSION)
+        version = self._internal_sql.select_integer(SCHEMA_VERSION_SQL)
         self.is_schema_checked = True
         if version == self._schema_version:
             return False

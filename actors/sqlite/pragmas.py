@@ -49,18 +49,18 @@ def parse_pragma(sql: str) -> Pragma | None:
     return found[0] if found else None
 
 
-def is_on(value: str) -> bool:
+def is_pragma_value_on(value: str) -> bool:
     """Return the boolean that SQLite reads from a PRAGMA's value. For example, `00`, `-1` and `nope` are off."""
-    return bool(_read_back(FOREIGN_KEYS, value))
+    return bool(_set_and_read_pragma(FOREIGN_KEYS, value))
 
 
 def milliseconds(value: str) -> int:
     """Return the number that SQLite reads from a value of `PRAGMA busy_timeout`."""
-    return _read_back("busy_timeout", value)
+    return _set_and_read_pragma("busy_timeout", value)
 
 
 @lru_cache(maxsize=16)
-def _read_back(name: str, value: str) -> int:
+def _set_and_read_pragma(name: str, value: str) -> int:
     with closing(apsw.Connection(":memory:")) as scratch:
         scratch.pragma(name, value)
         return int(scratch.pragma(name))

@@ -14,17 +14,17 @@ from raylite.policies import limits
 from raylite.policies.config import DEFAULT_CONFIG, Config
 from raylite.policies.errors import LimitExceeded
 
-_ADVICE: Final = (
+_RESULT_LIMIT_ADVICE: Final = (
     "Return fewer rows or columns in each query, for example with LIMIT. "
     "In Python, `stream()` and DB-API cursors read a SELECT of any size."
 )
-_LEAST_ROW_BYTES: Final = 128
+_MIN_ROW_BYTES: Final = 128
 """The least size that a row counts for in a batch. Python needs about this much memory for any row."""
-_STATEMENT_BYTES: Final = 256
+_STATEMENT_OVERHEAD_BYTES: Final = 256
 """The size charged for each statement of a script, in addition to its rows."""
-_LONG_NAMES_CHARACTERS: Final = 4096
+_UNCOUNTED_COLUMN_NAME_CHARACTERS: Final = 4096
 """Column names count toward the result size once their total length exceeds this."""
-_WIDE_COLUMNS: Final = 32
+_WIDE_RESULT_COLUMNS: Final = 32
 """The number of result columns above which the size limit of each value is lowered."""
 
 
@@ -36,18 +36,18 @@ class ResultLimits:
     Attributes:
         rows: The number of rows so far.
         bytes: The size of the results so far.
-        is_wide: Whether the limit for each value is lowered.
+        has_many_columns: Whether the limit for each value is lowered.
     """
 
     def __init__(self, connection: Connection, deadline: Deadline, config: Config) -> None:
         self._connection, self._deadline, self._config = connection, deadline, config
         self._max_rows, self._max_bytes = config.result_rows, config.result_bytes
         self.rows = self.bytes = self._name_bytes_per_row = 0
-        self._is_d1 = self.is_wide = False
+        self._is_d1 = self.has_many_columns = False
 
     def start(self) -> None:
         """Reset the counts for a new query."""
-        if self.is_wide:  # the previous query failed before it returned rows
+        if self.has_many_columns:  # the previous query failed before it returned rows
             self.restore_value_limit()
         self.rows = self.bytes = self._name_bytes_per_row = 0
         self._max_rows, self._max_bytes, self._is_d1 = (
@@ -63,10 +63,10 @@ class ResultLimits:
 
     def batch_limits(self, batch_bytes: int) -> tuple[int, int]:
         """Return the rows and bytes at which a batch is full. The batch's last row must still fit in a result."""
-        rows = max(1, batch_bytes // _LEAST_ROW_BYTES)
+        rows = max(1, batch_bytes // _MIN_ROW_BYTES)
         return min(rows, self._max_rows), max(1, min(batch_bytes, self._max_bytes // 2))
 
-    def discard(self, rows: Iterable[Row]) -> None:
+    def uncount_rows(self, rows: Iterable[Row]) -> None:
         """Subtract rows from the counts, because their statement runs again."""
         for row in rows:
             self.rows -= 1
@@ -83,9 +83,9 @@ class ResultLimits:
 
     def add_script_statement(self) -> None:
         """Count a script's next statement before it runs. Raise `LimitExceeded` if the results are too large."""
-        self.bytes += _STATEMENT_BYTES
+        self.bytes += _STATEMENT_OVERHEAD_BYTES
         if self.bytes > self._max_bytes:
-            raise self._too_large()
+            raise self._too_large_error()
 
     def add_columns(self, compiled: CompiledStatement) -> None:
         """Count a statement's column names if they are long, and limit each value if there are many columns.
@@ -95,33 +95,43 @@ class ResultLimits:
         """
         count, names = len(compiled.columns), compiled.name_characters
         self._name_bytes_per_row = 0
-        if count <= _WIDE_COLUMNS and names <= _LONG_NAMES_CHARACTERS and not self.is_wide:
+        if (
+            count <= _WIDE_RESULT_COLUMNS
+            and names <= _UNCOUNTED_COLUMN_NAME_CHARACTERS
+            and not self.has_many_columns
+        ):
             return
-        self.is_wide = count > _WIDE_COLUMNS
+        self.has_many_columns = count > _WIDE_RESULT_COLUMNS
         if self._is_d1:  # D1's responses repeat the names in every row
             self._name_bytes_per_row = names
-        most = max(1 << 20, _WIDE_COLUMNS * limits.VALUE_BYTES // count) if self.is_wide else limits.ROW_BYTES
+        most = (
+            max(1 << 20, _WIDE_RESULT_COLUMNS * limits.VALUE_BYTES // count)
+            if self.has_many_columns
+            else limits.ROW_BYTES
+        )
         self._connection.limit(apsw.SQLITE_LIMIT_LENGTH, min(most, limits.ROW_BYTES))
         self.bytes += names
         if self.bytes > self._max_bytes:
-            self._deadline.interrupt(self._too_large())
+            self._deadline.interrupt(self._too_large_error())
 
     def add_row(self, row: Row) -> None:
         """Count one row of the running statement."""
         self.rows += 1
         self.bytes += row_bytes(row) + self._name_bytes_per_row
         if self.bytes > self._max_bytes:
-            self._deadline.interrupt(self._too_large())
+            self._deadline.interrupt(self._too_large_error())
         elif self.rows > self._max_rows:
-            self._deadline.interrupt(LimitExceeded("the result", self.rows, self._max_rows, "rows", _ADVICE))
+            self._deadline.interrupt(
+                LimitExceeded("the result", self.rows, self._max_rows, "rows", _RESULT_LIMIT_ADVICE)
+            )
 
     def restore_value_limit(self) -> None:
         """Restore SQLite's limit on the size of a value, which was lowered for a result with many columns."""
-        self.is_wide = False
+        self.has_many_columns = False
         self._connection.limit(apsw.SQLITE_LIMIT_LENGTH, limits.ROW_BYTES)
 
-    def _too_large(self) -> LimitExceeded:
-        return LimitExceeded("the result", self.bytes, self._max_bytes, "bytes", _ADVICE)
+    def _too_large_error(self) -> LimitExceeded:
+        return LimitExceeded("the result", self.bytes, self._max_bytes, "bytes", _RESULT_LIMIT_ADVICE)
 
 
 def row_bytes(row: Row) -> int:

@@ -17,12 +17,12 @@ from typing import Final
 
 from raylite.actors.sqlite.statement_cache import CompiledStatement
 
-_FROM: Final = re.compile(r"\bFROM\b", re.IGNORECASE)
-_FILTERED_WRITE: Final = re.compile(r"\s*(UPDATE|DELETE)\b.*\bWHERE\b", re.IGNORECASE | re.DOTALL)
-_CREATE_OR_DROP: Final = re.compile(
+_FROM_KEYWORD_PATTERN: Final = re.compile(r"\bFROM\b", re.IGNORECASE)
+_WRITE_WITH_WHERE_PATTERN: Final = re.compile(r"\s*(UPDATE|DELETE)\b.*\bWHERE\b", re.IGNORECASE | re.DOTALL)
+_CREATE_OR_DROP_PATTERN: Final = re.compile(
     r"\s*(CREATE|DROP)\s+(?:UNIQUE\s+|VIRTUAL\s+)?(TABLE|VIEW|INDEX|TRIGGER)\b", re.IGNORECASE
 )
-_SCHEMA_ROWS: Final[dict[tuple[str, str], tuple[int, int]]] = {
+_SCHEMA_ROW_ESTIMATES: Final[dict[tuple[str, str], tuple[int, int]]] = {
     ("CREATE", "TABLE"): (1, 2),
     ("CREATE", "VIEW"): (1, 2),
     ("CREATE", "INDEX"): (2, 1),
@@ -37,7 +37,7 @@ _SCHEMA_ROWS: Final[dict[tuple[str, str], tuple[int, int]]] = {
 
 def reads_rows(sql: str, readonly: bool) -> bool:
     """Return whether a statement must read the rows that it returns or changes."""
-    return bool(_FROM.search(sql) if readonly else _FILTERED_WRITE.match(sql))
+    return bool(_FROM_KEYWORD_PATTERN.search(sql) if readonly else _WRITE_WITH_WHERE_PATTERN.match(sql))
 
 
 def estimate_rows(
@@ -54,8 +54,8 @@ def estimate_rows(
     """
     if compiled.readonly:
         return max(1, scanned, returned) if compiled.reads_rows else 0, 0
-    match = _CREATE_OR_DROP.match(compiled.sql) if compiled.changes_schema else None
-    read, written = (0, None) if match is None else _SCHEMA_ROWS[match[1].upper(), match[2].upper()]
+    match = _CREATE_OR_DROP_PATTERN.match(compiled.sql) if compiled.changes_schema else None
+    read, written = (0, None) if match is None else _SCHEMA_ROW_ESTIMATES[match[1].upper(), match[2].upper()]
     if changes or compiled.counts_changes:
         written = changes
     return max(read, scanned, max(1, own_changes) if compiled.reads_rows else 0), written

@@ -11,20 +11,20 @@ from typing import Final
 import apsw
 
 from raylite.actors.platform import machine
-from raylite.actors.platform.transfer_files import translated
+from raylite.actors.platform.transfer_files import translate_file_errors
 from raylite.actors.sqlite.apsw_types import Connection, typed_connection
 from raylite.actors.sqlite.engine import Engine
-from raylite.actors.sqlite.errors import translate
+from raylite.actors.sqlite.errors import translate_error
 from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Overloaded, Unreachable
 from raylite.policies.status import FileCheck
 
-_STEP_PAGES: Final = 256
+_PAGES_PER_BACKUP_STEP: Final = 256
 _CLOSE_POLL_SECONDS: Final = 0.01
-_VERSIONS_OFFSET: Final = 18
-_ROLLBACK_JOURNAL: Final = bytes((1, 1))
+_FORMAT_VERSIONS_OFFSET: Final = 18
+_ROLLBACK_JOURNAL_VERSIONS: Final = bytes((1, 1))
 """The header's write and read versions in a database that is not in WAL mode (https://sqlite.org/fileformat2.html)."""
 
 
@@ -45,7 +45,7 @@ class Snapshot:
         wal_bytes: Callable[[], int] = lambda: 0,
         most_wal_bytes: int = limits.WAL_SNAPSHOT_BYTES,
     ) -> None:
-        """Open a snapshot of the current state. Raises the errors of `errors.translate`.
+        """Open a snapshot of the current state. Raises the errors of `errors.translate_error`.
 
         Args:
             database: The database file.
@@ -54,23 +54,23 @@ class Snapshot:
             most_wal_bytes: The size of the WAL at which a copy is aborted.
         """
         self.is_open = False
-        self._database, self._first_page, self._wal_bytes = database, first_page, wal_bytes
-        self._most_wal_bytes = most_wal_bytes
-        self._in_use = threading.Lock()  # never waited for
+        self._database, self._first_page, self._get_wal_bytes = database, first_page, wal_bytes
+        self._max_wal_bytes = most_wal_bytes
+        self._connection_lock = threading.Lock()  # never waited for
         self._is_closed = False
         try:
             self._connection = apsw.Connection(str(database), flags=apsw.SQLITE_OPEN_READONLY)
         except apsw.Error as error:
-            raise translate(error, str(database)) from error
+            raise translate_error(error, str(database)) from error
         try:
             self._connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
             self._connection.set_busy_timeout(1000)
             view = typed_connection(self._connection)
             view.execute("BEGIN")
-            self.size = PAGE_SIZE * _number(view, "PRAGMA page_count")
+            self.size = PAGE_SIZE * _select_integer(view, "PRAGMA page_count")
         except apsw.Error as error:
             self.close()
-            raise translate(error, str(database)) from error
+            raise translate_error(error, str(database)) from error
         self.is_open = True
 
     def copy(self, target: Path, on_progress: Callable[[int], None]) -> None:
@@ -80,13 +80,13 @@ class Snapshot:
         `Overloaded` if concurrent writes grow the WAL to its limit. After an error, `target` is unusable.
         """
         self._copy(target, on_progress)
-        _overwrite(target, _VERSIONS_OFFSET, _ROLLBACK_JOURNAL)
+        _write_at_offset(target, _FORMAT_VERSIONS_OFFSET, _ROLLBACK_JOURNAL_VERSIONS)
 
     def clone(self, target: Path) -> None:
         """Copy the database to `target` byte for byte, and close the snapshot. Blocks, and raises as `copy` does."""
         assert self._first_page is not None, "a snapshot to be cloned is taken with page 1"
         self._copy(target, lambda _: None)
-        _overwrite(target, 0, self._first_page)
+        _write_at_offset(target, 0, self._first_page)
 
     def _copy(self, target: Path, on_progress: Callable[[int], None]) -> None:
         closed = Unreachable(f"cannot copy the database file {self._database}", "the file is being closed")
@@ -94,8 +94,8 @@ class Snapshot:
         def check_progress(size: int) -> None:
             if not self.is_open:
                 raise closed
-            if self._wal_bytes() >= self._most_wal_bytes:
-                limit = self._most_wal_bytes
+            if self._get_wal_bytes() >= self._max_wal_bytes:
+                limit = self._max_wal_bytes
                 what = (
                     f"copying the database file {self._database} was aborted, "
                     f"because concurrent writes grew its WAL to {limit:,} bytes"
@@ -103,27 +103,27 @@ class Snapshot:
                 raise Overloaded(what, limit, "Try again when the database receives fewer writes.")
             on_progress(size)
 
-        if not self._in_use.acquire(blocking=False):
+        if not self._connection_lock.acquire(blocking=False):
             raise closed
         try:
             if not self.is_open:
                 raise closed
             _copy(self._connection, target, check_progress)
         except apsw.Error as error:
-            raise translate(error, str(target)) from error
+            raise translate_error(error, str(target)) from error
         finally:
-            self._in_use.release()
+            self._connection_lock.release()
             self.close()
 
     def close(self) -> None:
         """End the read transaction. Safe to repeat. If another thread is copying, the copy fails and then ends it."""
         self.is_open = False
-        if self._in_use.acquire(blocking=False):
+        if self._connection_lock.acquire(blocking=False):
             try:
                 self._connection.close(True)
                 self._is_closed = True
             finally:
-                self._in_use.release()
+                self._connection_lock.release()
 
     @property
     def is_closed(self) -> bool:
@@ -167,18 +167,18 @@ def _copy(source: apsw.Connection, target: Path, on_progress: Callable[[int], No
         view.execute("PRAGMA journal_mode=OFF; PRAGMA synchronous=OFF; PRAGMA locking_mode=EXCLUSIVE")
         with connection.backup("main", source, "main") as backup:
             while not backup.done:
-                backup.step(_STEP_PAGES)
+                backup.step(_PAGES_PER_BACKUP_STEP)
                 on_progress(PAGE_SIZE * (backup.page_count - backup.remaining))
     finally:
         connection.close(True)
 
 
-def _overwrite(target: Path, offset: int, data: bytes) -> None:
-    with translated(target), target.open("r+b", buffering=0) as file:
+def _write_at_offset(target: Path, offset: int, data: bytes) -> None:
+    with translate_file_errors(target), target.open("r+b", buffering=0) as file:
         os.pwrite(file.fileno(), data, offset)
 
 
-def _number(connection: Connection, sql: str) -> int:
+def _select_integer(connection: Connection, sql: str) -> int:
     for row in connection.execute(sql):
         assert isinstance(row[0], int)
         return row[0]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from raylite.actors.sqlite.connection import CACHED_STATEMENTS
+from raylite.actors.sqlite.connection import STATEMENT_CACHE_SIZE
 from raylite.policies import limits
 
 
@@ -33,7 +33,7 @@ class CompiledStatement(msgspec.Struct, frozen=True):
 class StatementCache(dict[str, CompiledStatement]):
     """Statements by SQL text. Each is also in APSW's statement cache, so it can run without the execution trace."""
 
-    def __init__(self, statements: int = CACHED_STATEMENTS) -> None:
+    def __init__(self, statements: int = STATEMENT_CACHE_SIZE) -> None:
         super().__init__()
         self._capacity = statements // 2  # stay well within APSW's cache
 

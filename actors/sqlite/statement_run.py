@@ -14,7 +14,7 @@ class StatementRun:
     """One run of a statement. The rows accumulate while it runs, and the counters are set when it finishes."""
 
     __slots__ = (
-        "changed", "changes", "compiled", "duration", "last_row_id", "own_changes", "rows", "scanned", "size",
+        "changed", "changes", "compiled", "duration", "last_row_id", "own_changes", "rows", "scanned_rows", "size",
         "started",
     )  # fmt: skip
 
@@ -22,7 +22,7 @@ class StatementRun:
         self.compiled, self.started, self.changes = compiled, started, changes
         self.rows: list[Row] = []
         self.changed = False
-        self.scanned = self.last_row_id = self.own_changes = 0
+        self.scanned_rows = self.last_row_id = self.own_changes = 0
         self.size: int | None = None
         self.duration = 0.0
 
@@ -31,14 +31,14 @@ class StatementRun:
         self.duration += other.duration
         self.changes += other.changes
         self.own_changes += other.own_changes
-        self.scanned += other.scanned
+        self.scanned_rows += other.scanned_rows
         self.last_row_id, self.changed = other.last_row_id, self.changed or other.changed
         self.size = other.size
 
     def result(self, size_after: int) -> Rows:
         """Return the statement's result. `size_after` is the database size, unless the run measured its own."""
         read, written = estimate_rows(
-            self.compiled, self.scanned, len(self.rows), self.changes, self.own_changes
+            self.compiled, self.scanned_rows, len(self.rows), self.changes, self.own_changes
         )
         meta = StatementMeta(
             self.duration * 1000, self.changes, self.last_row_id, self.changed,
@@ -47,7 +47,7 @@ class StatementRun:
         return Rows(self.compiled.columns, self.rows, meta)
 
 
-def mark_changed(done: Iterable[StatementRun]) -> None:
+def mark_statements_changed(done: Iterable[StatementRun]) -> None:
     """Set `changed` on the writing statements of a transaction that changed the database. Skip D1's statements."""
     for one in done:
         if one.size is None:

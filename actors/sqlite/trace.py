@@ -1,7 +1,7 @@
 """Follow a query statement by statement through APSW's and SQLite's callbacks.
 
-APSW calls `Tracer.before_statement` after it compiles a statement and before it runs it, also within a script. That is
-where a statement can be rejected, and where the previous one is known to have finished.
+APSW calls `QueryTracer.before_statement` after it compiles a statement and before it runs it, also within a script.
+That is where a statement can be rejected, and where the previous one is known to have finished.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from raylite.actors.sqlite.authorizer import (
     is_cacheable,
     is_vacuum,
 )
-from raylite.actors.sqlite.commits import Commits
-from raylite.actors.sqlite.connection import CACHED_STATEMENTS
+from raylite.actors.sqlite.commits import CommitNotifier
+from raylite.actors.sqlite.connection import STATEMENT_CACHE_SIZE
 from raylite.actors.sqlite.d1_limits import D1Limits
 from raylite.actors.sqlite.d1_metadata import D1Metadata
 from raylite.actors.sqlite.deadline import Deadline
@@ -38,29 +38,29 @@ from raylite.policies import limits
 from raylite.policies.config import Config
 from raylite.policies.errors import Error, NotAllowed, StatementError
 from raylite.policies.features.vector_guard import check_statement
-from raylite.policies.features.vectors import PREFIX
+from raylite.policies.features.vectors import VECTOR_OBJECT_PREFIX
 from raylite.policies.query import Mode, Statement, Value
-from raylite.policies.sql.tokens import is_empty
-from raylite.policies.sql.validation import is_small
+from raylite.policies.sql.tokens import is_empty_sql
+from raylite.policies.sql.validation import are_params_cacheable
 
 _PROGRESS_STEPS: Final = 100_000
 """SQLite steps between deadline checks, about a millisecond. Each check takes the GIL."""
-_EVENT_LOOP_STEPS: Final = 250
+_STEPS_PER_CHECK_ON_LOOP: Final = 250
 """SQLite steps between deadline checks on an event loop. One step can be slow, such as a function of a long string."""
 _CHECK_INTERVAL_ROWS: Final = 16
 """Parameter rows of a MANY query between deadline checks."""
 
-_CHANGES: Final = re.compile(r"\bchanges\s*\(", re.IGNORECASE)
-_NEEDS_WRITER: Final = re.compile(
+_CHANGES_CALL_PATTERN: Final = re.compile(r"\bchanges\s*\(", re.IGNORECASE)
+_NEEDS_WRITER_PATTERN: Final = re.compile(
     r"\b(?:last_insert_rowid|changes|total_changes)\s*\(|'(?:localtime|utc)'", re.IGNORECASE
 )
 """SQL that depends on the writer's counters, or on the time zone of the writer's process."""
 _TIME_ZONE_MODIFIERS: Final = frozenset(("localtime", "utc"))
-_TIME_FUNCTIONS: Final = re.compile(
+_TIME_FUNCTION_PATTERN: Final = re.compile(
     r"\b(?:date|time|datetime|julianday|unixepoch|strftime)\s*\(", re.IGNORECASE
 )
 """Functions that can receive a time zone modifier as a parameter."""
-_COUNTED_ONLY: Final = StatementRun(CompiledStatement("", (), False, False, False, True, 0), 0.0, 0)
+_PLACEHOLDER_RUN: Final = StatementRun(CompiledStatement("", (), False, False, False, True, 0), 0.0, 0)
 """A placeholder for a job's statement that has no result. Describing each one would cost more than running it."""
 
 
@@ -74,7 +74,7 @@ class ChangeCounter(Protocol):
         """Return the number of rows that were changed since the connection was opened."""
 
 
-class Tracer:
+class QueryTracer:
     """Tracks the query that runs on one connection. Only the engine's thread may call it.
 
     `is_remote` is True for a reader whose writer is in another process.
@@ -88,24 +88,24 @@ class Tracer:
         writer_changes: The value of `changes()` on a reader.
         change_counter: Counts the clients' changes on the writer. An extension replaces it to hide its own writes.
         extensions: The engine's extensions.
-        on_loop: Whether the next query blocks an event loop.
+        is_on_event_loop: Whether the next query blocks an event loop.
         select_first_batch: Selects the rows of a read that its result keeps. A write is never split into batches,
             because the outcome that is stored for its retries must be complete.
-        consumed: The length of the SQL text that belongs to statements that have started.
-        began: The offset of the last statement that started.
-        job_statements, job_rows_scanned: The statements run and the rows scanned by a job.
+        consumed_characters: The length of the SQL text that belongs to statements that have started.
+        statement_offset: The offset of the last statement that started.
+        job_statement_count, job_rows_scanned: The statements run and the rows scanned by a job.
     """
 
     def __init__(
         self,
         connection: Connection,
         authorizer: Authorizer,
-        commits: Commits,
+        commits: CommitNotifier,
         config: Config,
         reader: bool,
         *,
         is_remote: bool = False,
-        statements: int = CACHED_STATEMENTS,
+        statements: int = STATEMENT_CACHE_SIZE,
     ) -> None:
         self._connection, self._authorizer, self._commits = connection, authorizer, commits
         self._is_reader, self._is_remote = reader, is_remote
@@ -116,23 +116,23 @@ class Tracer:
         self.writer_changes = 0
         self.change_counter: ChangeCounter = connection
         self._current: StatementRun | None = None
-        self._scanned = 0
+        self._scanned_rows = 0
         self._budget_ends_at = math.inf
         self.slow_sql = ""
         self._sql, self._sql_length = "", 0
         self.mode, self._is_script, self._in_job = Mode.RUN, False, False
         self._keeps_results = False
-        self.job_statements = self.job_rows_scanned = self.began = self.last_row_id = 0
+        self.job_statement_count = self.job_rows_scanned = self.statement_offset = self.last_row_id = 0
         self.recalls: tuple[int, int] | None = None
         self.finished: list[StatementRun] = []
         self.wrote = self.forward = False
-        self._refusal: Error | None = None
+        self._write_refusal: Error | None = None
         self._d1_metadata: D1Metadata | None = None
         self._d1_limits: D1Limits | None = None
         self._suspended_limits: D1Limits | None = None
-        self.consumed = self.row_number = 0
+        self.consumed_characters = self.row_number = 0
         self.set_profiling(True)
-        self._steps, self.on_loop = 0, False
+        self._steps, self.is_on_event_loop = 0, False
         self.select_first_batch: Callable[[Iterator[Row], StatementRun], Iterator[Row]] | None = None
 
     def start(
@@ -165,13 +165,13 @@ class Tracer:
         self.result_limits.start()
         authorizer = self._authorizer
         authorizer.allows_vacuum = authorizer.allows_savepoints = False
-        authorizer.saw_setting = authorizer.saw_schema_change = authorizer.saw_side_effect = False
+        authorizer.saw_pragma_setting = authorizer.saw_schema_change = authorizer.saw_side_effect = False
         authorizer.refusal = None
-        self._refusal, self._current, self.row_number = refusal, None, 0
+        self._write_refusal, self._current, self.row_number = refusal, None, 0
         now = boottime()
         self.deadline.start(now, seconds, number)
         self._budget_ends_at = math.inf if mode is Mode.SCRIPT else now + budget_seconds
-        steps = _EVENT_LOOP_STEPS if self.on_loop else _PROGRESS_STEPS
+        steps = _STEPS_PER_CHECK_ON_LOOP if self.is_on_event_loop else _PROGRESS_STEPS
         if steps != self._steps:
             self._steps = steps
             self._connection.set_progress_handler(self._on_progress, steps)
@@ -192,14 +192,17 @@ class Tracer:
         `seconds` is the timeout of the whole job. `poll` is called during long statements, and raises to abort it.
         """
         self.start(Mode.SCRIPT, seconds)
-        self._in_job, self.job_statements, self.job_rows_scanned = True, 0, 0
+        self._in_job, self.job_statement_count, self.job_rows_scanned = True, 0, 0
         self._keeps_results = keeps_results
-        self.deadline.poll_job = poll
+        self.deadline.check_job_aborted = poll
 
     def skip(self, sql: str) -> None:
         """Record a statement that succeeded without being run by SQLite."""
         compiled = CompiledStatement(sql, (), True, False, False, True, 0)
-        self._current, self._scanned = StatementRun(compiled, boottime(), self._connection.total_changes()), 0
+        self._current, self._scanned_rows = (
+            StatementRun(compiled, boottime(), self._connection.total_changes()),
+            0,
+        )
         self.finish()
 
     def end(self) -> None:
@@ -214,18 +217,18 @@ class Tracer:
         if self._suspended_limits is not None:
             self._suspended_limits.set_suspended(is_suspended=False)
             self._suspended_limits = None
-        self._sql, self._sql_length, self.consumed, self.began = sql, len(sql), 0, 0
+        self._sql, self._sql_length, self.consumed_characters, self.statement_offset = sql, len(sql), 0, 0
 
     def remaining_sql(self) -> str:
         """Return the SQL text that follows the statements that have started."""
-        return self._sql[self.consumed :]
+        return self._sql[self.consumed_characters :]
 
     def before_statement(self, cursor: apsw.Cursor, sql: str, bindings: object) -> bool:
         """Inspect a compiled statement, and return whether it may run. This is APSW's execution trace."""
         if self._current is not None:
             self.finish()
-        self.began = self.consumed
-        self.consumed += len(sql)
+        self.statement_offset = self.consumed_characters
+        self.consumed_characters += len(sql)
         if not cursor.has_vdbe:
             return True
         now = boottime()
@@ -234,11 +237,11 @@ class Tracer:
             self.result_limits.add_script_statement()
         authorizer = self._authorizer
         authorizer.refusal = None
-        if authorizer.saw_schema_change or PREFIX in sql.lower():
+        if authorizer.saw_schema_change or VECTOR_OBJECT_PREFIX in sql.lower():
             self._inspect(sql, cursor)
         columns = tuple([name for name, _ in cursor.get_description()])
         if self._in_job and not (columns or self._keeps_results or is_vacuum(sql)):
-            self._current = _COUNTED_ONLY
+            self._current = _PLACEHOLDER_RUN
             return True
         readonly = (
             cursor.is_readonly
@@ -261,8 +264,8 @@ class Tracer:
         values = (
             cast("tuple[Value, ...]", bindings) if self._is_remote and isinstance(bindings, tuple) else ()
         )
-        is_local = not _TIME_ZONE_MODIFIERS.isdisjoint(values) and _TIME_FUNCTIONS.search(sql)
-        if self._is_remote and (is_local or _NEEDS_WRITER.search(sql)):
+        is_local = not _TIME_ZONE_MODIFIERS.isdisjoint(values) and _TIME_FUNCTION_PATTERN.search(sql)
+        if self._is_remote and (is_local or _NEEDS_WRITER_PATTERN.search(sql)):
             self.forward = True
             return False
         if not readonly:
@@ -275,7 +278,7 @@ class Tracer:
         elif now > self._budget_ends_at and not self.wrote:
             self.slow_sql = sql
             return False
-        if self.consumed != self._sql_length and not self._is_script:
+        if self.consumed_characters != self._sql_length and not self._is_script:
             self._check_single_statement()
         self._current = StatementRun(compiled, now, self._connection.total_changes())
         if compiled.changes_schema and self._d1_metadata is not None and self._d1_limits is not None:
@@ -287,9 +290,9 @@ class Tracer:
 
     def start_write(self) -> None:
         """Record that the query writes. Raise if it is not allowed to write."""
-        if self._refusal is not None:
+        if self._write_refusal is not None:
             # The error is shared between queries, so its traceback must not retain this one.
-            raise self._refusal.with_traceback(None)
+            raise self._write_refusal.with_traceback(None)
         self.wrote = True
 
     def collect_rows(self, cursor: Iterable[Row]) -> None:
@@ -312,22 +315,22 @@ class Tracer:
             self._roll_back_statement(rows)
             raise
         finally:
-            if self.result_limits.is_wide:
+            if self.result_limits.has_many_columns:
                 self.result_limits.restore_value_limit()
 
-    def cache_last(self) -> None:
+    def cache_last_statement(self) -> None:
         """Cache the statement that just finished, so that `repeat` can run it."""
         self._cache.add(self._sql, self.finished[-1].compiled)
 
     def repeat(self, cursor: Cursor, statement: Statement) -> bool:
         """Run a cached statement without inspecting it again. Return False if it must take the full path."""
         cached = self._cache.get(statement.sql)
-        if cached is None or not is_small(statement.params):
+        if cached is None or not are_params_cacheable(statement.params):
             return False
         if (
             self._is_remote
             and not _TIME_ZONE_MODIFIERS.isdisjoint(statement.params)
-            and _TIME_FUNCTIONS.search(statement.sql)
+            and _TIME_FUNCTION_PATTERN.search(statement.sql)
         ):
             return False
         if self._suspended_limits is not None:
@@ -335,7 +338,7 @@ class Tracer:
             self._suspended_limits = None
         now = boottime()
         self.deadline.check(now)
-        if now > self._budget_ends_at if cached.readonly else self._refusal is not None:
+        if now > self._budget_ends_at if cached.readonly else self._write_refusal is not None:
             return False
         self.wrote = self.wrote or not cached.readonly
         self._authorizer.was_called = False
@@ -349,7 +352,7 @@ class Tracer:
             self.refresh_columns(statement)
         return True
 
-    def repeat_for_remaining_rows(self, cursor: Cursor, statement: Statement) -> bool:
+    def run_remaining_parameter_rows(self, cursor: Cursor, statement: Statement) -> bool:
         """Run a statement with its remaining parameter rows. Return False if each must run separately.
 
         The first row has just run. Profiling is off for the others, because it takes longer than each run.
@@ -357,7 +360,7 @@ class Tracer:
         cached, first, connection = self._cache.get(statement.sql), self.finished[0], self._connection
         if cached is None or cached.readonly or cached.columns or self._d1_metadata is not None:
             return False
-        if not is_small([one for row in statement.rows for one in row]):
+        if not are_params_cacheable([one for row in statement.rows for one in row]):
             return False
         before, own = connection.total_changes(), 0
 
@@ -400,15 +403,17 @@ class Tracer:
         cursor = self._connection.cursor()
         cursor.set_exec_trace(read_columns)
         with suppress(apsw.ExecTraceAbort):
-            cursor.execute(statement.sql, statement.params, can_cache=is_small(statement.params))
+            cursor.execute(statement.sql, statement.params, can_cache=are_params_cacheable(statement.params))
 
     def finish(self) -> None:
         """Record that the current statement succeeded."""
         current, self._current = self._current, None
         if current is not None and self._in_job:
-            self.job_statements += 1
-            self.job_rows_scanned += self._scanned
-            is_reported = current.compiled.columns or self.job_statements <= limits.FILE_RESULT_STATEMENTS
+            self.job_statement_count += 1
+            self.job_rows_scanned += self._scanned_rows
+            is_reported = (
+                current.compiled.columns or self.job_statement_count <= limits.FILE_RESULT_STATEMENTS
+            )
             if not (self._keeps_results and is_reported):
                 return
             if current.compiled.columns:  # the number of the other reports is limited already
@@ -423,8 +428,8 @@ class Tracer:
         current.last_row_id = self._connection.last_insert_rowid()
         if self.recalls is None or current.last_row_id != self.recalls[0]:
             self.last_row_id = current.last_row_id
-        current.scanned = self._scanned
-        current.changed = self._commits.deliver_reported()
+        current.scanned_rows = self._scanned_rows
+        current.changed = self._commits.deliver_pending_commit()
         if self._d1_metadata is not None:
             current.size, current.changed = self._d1_metadata.measure_statement(
                 current.changes, readonly=current.compiled.readonly
@@ -438,11 +443,16 @@ class Tracer:
         """
         current = self._current
         wrote = any(changes_rows(one.compiled.sql) and not one.compiled.readonly for one in self.finished)
-        if self.recalls is None or wrote or current is None or not _CHANGES.search(current.compiled.sql):
+        if (
+            self.recalls is None
+            or wrote
+            or current is None
+            or not _CHANGES_CALL_PATTERN.search(current.compiled.sql)
+        ):
             return self.writer_changes if self._is_reader else self.change_counter.changes()
         return self.recalls[1]
 
-    def discard_current(self) -> None:
+    def discard_current_statement(self) -> None:
         """Discard the current statement, which failed."""
         self._current = None
 
@@ -452,18 +462,18 @@ class Tracer:
         return self._current
 
     @property
-    def has_budget(self) -> bool:
+    def has_time_budget(self) -> bool:
         """Whether the query has a time budget, after which it must restart on another connection."""
         return self._budget_ends_at < math.inf
 
     @property
-    def has_current(self) -> bool:
+    def has_current_statement(self) -> bool:
         """Whether a statement has started and is not known to have finished."""
         return self._current is not None
 
     def _inspect(self, sql: str, cursor: apsw.Cursor) -> None:
         """Guard the objects of vector indexes, with or without extensions, and then tell the extensions."""
-        if PREFIX in sql.lower():
+        if VECTOR_OBJECT_PREFIX in sql.lower():
             check_statement(sql, readonly=cursor.is_readonly)
         for extension in self.extensions:
             extension.on_compile(sql, cursor)
@@ -477,7 +487,7 @@ class Tracer:
 
     def _allow_vacuum(self) -> None:
         # SQLite would compile a later statement while the authorizer still permits what VACUUM needs.
-        ends_script = self._is_script and not self._in_job and is_empty(self.remaining_sql())
+        ends_script = self._is_script and not self._in_job and is_empty_sql(self.remaining_sql())
         if self.mode is not Mode.RUN and not ends_script:
             raise NotAllowed(
                 "VACUUM before the end of a script" if self._is_script else "VACUUM in a batch",
@@ -498,7 +508,7 @@ class Tracer:
 
     def _has_statement(self, sql: str) -> bool:
         cursor = self._connection.cursor()
-        cursor.set_exec_trace(_only_comments)
+        cursor.set_exec_trace(_allow_only_comments)
         try:
             cursor.execute(sql, can_cache=False)
         except apsw.Error:
@@ -520,13 +530,15 @@ class Tracer:
 
     def set_profiling(self, is_on: bool) -> None:
         """Switch the callback that counts scanned rows on or off."""
-        self._connection.trace_v2(apsw.SQLITE_TRACE_PROFILE if is_on else 0, self._profile if is_on else None)
+        self._connection.trace_v2(
+            apsw.SQLITE_TRACE_PROFILE if is_on else 0, self._on_profile_event if is_on else None
+        )
 
-    def _profile(self, event: dict[str, Mapping[str, int]]) -> None:
+    def _on_profile_event(self, event: dict[str, Mapping[str, int]]) -> None:
         """Record the rows that a statement scanned. This profile callback costs about 2.5 us for each statement."""
         steps = event["stmt_status"]["SQLITE_STMTSTATUS_FULLSCAN_STEP"]
-        self._scanned = steps + 1 if steps else 0
+        self._scanned_rows = steps + 1 if steps else 0
 
 
-def _only_comments(cursor: apsw.Cursor, _sql: str, _bindings: object) -> bool:
+def _allow_only_comments(cursor: apsw.Cursor, _sql: str, _bindings: object) -> bool:
     return not cursor.has_vdbe

@@ -9,16 +9,16 @@ from raylite.actors.sqlite.apsw_types import Row
 from raylite.policies.query import Value
 from raylite.policies.sql.tokens import main_keyword, trimmed
 
-Decode = Callable[[bytes], str]
+TextDecoder = Callable[[bytes], str]
 
-_TEXT: Final = b"t"
-_TAGGED: Final = (
+_TEXT_TAG: Final = b"t"
+_TAGGED_VALUE_SQL: Final = (
     "CASE typeof({0}) WHEN 'text' THEN CAST('t' || {0} AS BLOB) WHEN 'blob' THEN CAST('b' || {0} AS BLOB) "
     "ELSE {0} END"
 )
 
 
-def can_wrap(sql: str) -> bool:
+def can_be_subquery(sql: str) -> bool:
     """Return whether the statement can be a subquery."""
     return main_keyword(sql) in ("SELECT", "VALUES")
 
@@ -31,17 +31,17 @@ def wrapped(sql: str, columns: int) -> str:
     names = [f"c{index}" for index in range(columns)]
     return (
         f"WITH _raylite_rows({', '.join(names)}) AS ({trimmed(sql).rstrip(';')}) "
-        f"SELECT {', '.join(map(_TAGGED.format, names))} FROM (SELECT * FROM _raylite_rows LIMIT -1 OFFSET 0)"
+        f"SELECT {', '.join(map(_TAGGED_VALUE_SQL.format, names))} FROM (SELECT * FROM _raylite_rows LIMIT -1 OFFSET 0)"
     )
 
 
-def unwrapped(rows: Iterable[Row], decode: Decode) -> Iterator[Row]:
+def unwrapped(rows: Iterable[Row], decode: TextDecoder) -> Iterator[Row]:
     """Convert type-tagged blobs in rows back to text and blobs. `decode` gets the bytes of each TEXT value."""
 
     def untagged(value: Value) -> Value:
         if not isinstance(value, bytes):
             return value
-        return decode(value[1:]) if value.startswith(_TEXT) else value[1:]
+        return decode(value[1:]) if value.startswith(_TEXT_TAG) else value[1:]
 
     return (tuple(map(untagged, row)) for row in rows)
 
@@ -56,6 +56,6 @@ def decode_bytewise(text: bytes) -> str:
     return text.decode("latin-1")
 
 
-def as_raw_text(row: Row) -> Row:
+def row_to_raw_text(row: Row) -> Row:
     """Convert a row that APSW has decoded to the form of `Statement.raw_text`."""
     return tuple([decode_bytewise(one.encode()) if isinstance(one, str) else one for one in row])

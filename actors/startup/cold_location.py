@@ -6,7 +6,7 @@ from pathlib import Path
 
 from raylite.actors.cold import marker
 from raylite.actors.cold.folder_store import open_store
-from raylite.actors.cold.marker import Marker
+from raylite.actors.cold.marker import OwnerMarker
 from raylite.actors.startup.data_directory import DataDirectory
 from raylite.policies.errors import NotAllowed
 from raylite.policies.system import SystemRecord
@@ -28,15 +28,15 @@ def claim_cold_storage(directory: DataDirectory, record: SystemRecord, given: st
     """
     address = choose_address(directory, given)
     is_elsewhere = address != COLD_OFF and not Path(address).is_relative_to(directory.path)
-    if is_elsewhere and not given and directory.is_copy:
+    if is_elsewhere and not given and directory.was_copied:
         raise NotAllowed(
             f"starting a copied data directory with the original's cold storage ({address})",
             "Copy the cold storage too, and pass the new path or URL with --cold. Pass the original's cold storage "
             "only if the original system will never run again. See docs/operations/recovery.md.",
         )
     if address != directory.cold() and address != COLD_OFF:
-        marker.claim(open_store(address), Marker(record.system_id, record.registry_id))
-    directory.set_cold(address)
+        marker.claim(open_store(address), OwnerMarker(record.system_id, record.registry_id))
+    directory.set_cold_address(address)
     return "" if address == COLD_OFF else address
 
 

@@ -10,8 +10,8 @@ from raylite.policies.system import (
     REGISTRY_DATABASE,
     PrimaryConfig,
     ReplicaConfig,
-    copy_directory,
     follower_number,
+    primary_or_replica_directory,
 )
 
 
@@ -23,11 +23,11 @@ def follower_directory(follower: str) -> str:
 def registry_config(registry_id: str, members: Members, region: str) -> PrimaryConfig:
     """Return the configuration of the catalogue's primary, which runs in the registry actor."""
     return PrimaryConfig(
-        registry_id, REGISTRY_DATABASE, members, region, copy_directory(registry_id, "primary")
+        registry_id, REGISTRY_DATABASE, members, region, primary_or_replica_directory(registry_id, "primary")
     )
 
 
 def replica_config(entry: DatabaseEntry, region: str) -> ReplicaConfig:
     """Return the configuration of a database's dedicated replica in a region."""
-    directory = copy_directory(entry.database_id, f"replica-{region}")
+    directory = primary_or_replica_directory(entry.database_id, f"replica-{region}")
     return ReplicaConfig(entry.database_id, entry.name, region, directory)

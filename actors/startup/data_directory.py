@@ -15,10 +15,10 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from raylite.actors.follower.ownership import LOCK, OWNER, JournalOwner
+from raylite.actors.follower.ownership import LOCK_FILE, OWNER_FILE, JournalOwner
 from raylite.actors.platform import machine
 from raylite.actors.platform.machine import token_hex
-from raylite.actors.storage.files import RealFiles, translate_disk_full
+from raylite.actors.storage.files import RealFileSystem, translate_disk_full
 from raylite.policies import limits
 from raylite.policies.config import Config, changed_settings, checked_config
 from raylite.policies.errors import Corrupt, ForeignDirectory, ParameterError, Unreachable
@@ -59,13 +59,13 @@ class DirectoryContents(msgspec.Struct, frozen=True):
     journals: tuple[JournalDirectory, ...] = ()
 
 
-class _Versioned(msgspec.Struct, frozen=True):
+class _FormatVersion(msgspec.Struct, frozen=True):
     """The one field of `system.json` that every format has."""
 
     version: int
 
 
-class _Numbers(msgspec.Struct, frozen=True):
+class _FollowerCounter(msgspec.Struct, frozen=True):
     """The content of `followers.json`: the next unused follower number."""
 
     next: int
@@ -110,13 +110,13 @@ class DataDirectory:
             os.close(self._lock_descriptor)
             self._lock_descriptor = None
 
-    def await_journals(self) -> None:
+    def wait_for_journal_locks(self) -> None:
         """Wait until no process has locked a follower's journal here. Raise `Unreachable` if one keeps its lock."""
         # The processes of a cluster that was just killed keep their locks for a while.
         seconds = 3 * limits.DIRECTORY_LOCK_SECONDS
-        for journal in self.contents().journals:
+        for journal in self.read_contents().journals:
             try:
-                lock = RealFiles().lock(Path(journal.path) / LOCK, seconds)
+                lock = RealFileSystem().lock(Path(journal.path) / LOCK_FILE, seconds)
             except BlockingIOError:
                 raise Unreachable(
                     str(self.path),
@@ -131,7 +131,7 @@ class DataDirectory:
         `elsewhere` has the contents of the other nodes. Raises `ForeignDirectory` if any belongs to another system.
         """
         disks = tuple(elsewhere)
-        copies = [one.record for one in (self.contents(), *disks) if one.record is not None]
+        copies = [one.record for one in (self.read_contents(), *disks) if one.record is not None]
         record = copies[0] if copies else _new_record()
         for copy in copies:
             if copy != record:
@@ -153,14 +153,16 @@ class DataDirectory:
         self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
         if self._read_record() is None:  # a start on a full disk must not write an existing record again
             with suppress(FileExistsError):
-                self._create("system.json", msgspec.json.encode(record))
+                self._create_file("system.json", msgspec.json.encode(record))
         found = self._read_record()
         if found != record:
             owner = f"system {found.system_id}" if found else "an unknown system"
             raise ForeignDirectory(str(self.path), owner, f"system {record.system_id}")
-        if self._format() != RECORD_VERSION:  # from here on, earlier releases refuse this directory
+        if (
+            self._read_format_version() != RECORD_VERSION
+        ):  # from here on, earlier releases refuse this directory
             with translate_disk_full(self.path):
-                self._replace("system.json", msgspec.json.encode(record))
+                self._replace_file("system.json", msgspec.json.encode(record))
         if members is not None:
             if self.registry_members() is None:
                 with suppress(FileExistsError):
@@ -172,22 +174,25 @@ class DataDirectory:
                     "the nodes have different lists, because raylite's first start was interrupted and then repeated",
                     "Delete this file on the node that was offline when the start was repeated.",
                 )
-        if next_follower > self._next_follower():
-            self._replace("followers.json", msgspec.json.encode(_Numbers(next_follower)))
+        if next_follower > self._read_next_follower_number():
+            self._replace_file("followers.json", msgspec.json.encode(_FollowerCounter(next_follower)))
 
-    def contents(self) -> DirectoryContents:
+    def read_contents(self) -> DirectoryContents:
         """Return the directory's metadata and journals. Raises `Corrupt`."""
         return DirectoryContents(
-            self._read_record(), self.registry_members(), self._next_follower(), self._journals()
+            self._read_record(),
+            self.registry_members(),
+            self._read_next_follower_number(),
+            self._list_journals(),
         )
 
     def check_format(self) -> None:
         """Raise `UnsupportedVersion` if the directory has a format that this release does not read."""
-        with suppress(Corrupt):  # `contents` reports corruption
-            self._format()
+        with suppress(Corrupt):  # `read_contents` reports corruption
+            self._read_format_version()
 
-    def _format(self) -> int | None:
-        found = self._read("system.json", _Versioned)
+    def _read_format_version(self) -> int | None:
+        found = self._read("system.json", _FormatVersion)
         if found is None:
             return None
         check_stored(f"the data directory {self.path}", found.version, RECORD_VERSION)
@@ -195,7 +200,7 @@ class DataDirectory:
 
     def _read_record(self) -> SystemRecord | None:
         """Return the record with the current version, so that nodes compare equal midway through an upgrade."""
-        self._format()
+        self._read_format_version()
         found = self._read("system.json", SystemRecord)
         if found is None:
             return None
@@ -212,27 +217,27 @@ class DataDirectory:
 
     def set_registry_members(self, members: Members) -> None:
         """Store the first members of the catalogue's log. Raise `FileExistsError` if they are stored already."""
-        self._create("registry.json", msgspec.json.encode(members))
+        self._create_file("registry.json", msgspec.json.encode(members))
 
     def cold(self) -> str:
         """Return the stored address of cold storage, or "" before one was chosen."""
         found = self._read("cold.json", str) or ""
         return str(self.path / found) if found.startswith("./") else found
 
-    def set_cold(self, address: str) -> None:
+    def set_cold_address(self, address: str) -> None:
         """Store the address of cold storage. A folder inside this directory gets a relative path."""
         inside = Path(address).is_relative_to(self.path)
         stored = f"./{Path(address).relative_to(self.path)}" if inside else address
         if stored != self._read("cold.json", str):
-            self._replace("cold.json", msgspec.json.encode(stored))
+            self._replace_file("cold.json", msgspec.json.encode(stored))
         if self._read("home.json", int) != self.path.stat().st_ino:
-            self._replace("home.json", msgspec.json.encode(self.path.stat().st_ino))
+            self._replace_file("home.json", msgspec.json.encode(self.path.stat().st_ino))
 
     def update_retention(self, given: float) -> float:
         """Store and return cold storage's retention period in seconds. With 0, keep the previous period."""
         before = self._read("retention.json", float) or limits.COLD_RETENTION_SECONDS
         if given not in (0, before):
-            self._replace("retention.json", msgspec.json.encode(given))
+            self._replace_file("retention.json", msgspec.json.encode(given))
         return given or before
 
     def read_config(self) -> Config:
@@ -252,11 +257,11 @@ class DataDirectory:
         stored = self.read_config()
         config = checked_config(overrides, stored)
         if config != stored:
-            self._replace("settings.json", msgspec.json.encode(changed_settings(config)))
+            self._replace_file("settings.json", msgspec.json.encode(changed_settings(config)))
         return config
 
     @property
-    def is_copy(self) -> bool:
+    def was_copied(self) -> bool:
         """Whether the directory was copied since its last start. A move within its file system does not count."""
         home = self._read("home.json", int)
         if home is not None:
@@ -265,12 +270,12 @@ class DataDirectory:
         original = Path(self.cold()).parent
         return original.is_absolute() and original != self.path and (original / "system.json").exists()
 
-    def set_aside(self, system_id: str) -> None:
+    def move_system_aside(self, system_id: str) -> None:
         """Move a system's files, except for cold storage, into a new subdirectory. Nothing is deleted.
 
         After an interruption, the next call moves the rest, because the files that name the system move last.
         """
-        found = self.contents()
+        found = self.read_contents()
         if system_id not in {one.system_id for one in (found.record, *found.journals) if one is not None}:
             return
         folder = self.path / f"aside-{system_id}-{token_hex(4)}"
@@ -280,15 +285,15 @@ class DataDirectory:
                 (self.path / name).rename(folder / name)
                 self._sync()
 
-    def _next_follower(self) -> int:
-        found = self._read("followers.json", _Numbers)
+    def _read_next_follower_number(self) -> int:
+        found = self._read("followers.json", _FollowerCounter)
         return found.next if found else 0
 
-    def _journals(self) -> tuple[JournalDirectory, ...]:
+    def _list_journals(self) -> tuple[JournalDirectory, ...]:
         """Return the journals in this directory. One that was never opened has no owner and no data, and is omitted."""
         folder = self.path / "followers"
         names = sorted(one.name for one in folder.iterdir()) if folder.is_dir() else []
-        found = [_journal(folder / name, int(name)) for name in names if name.isdecimal()]
+        found = [_read_journal_directory(folder / name, int(name)) for name in names if name.isdecimal()]
         return tuple(one for one in found if one is not None)
 
     def _read(self, name: str, kind: type[T]) -> T | None:
@@ -302,7 +307,7 @@ class DataDirectory:
                 "a file of the data directory", str(path), "the file is not valid JSON in the expected format"
             ) from error
 
-    def _create(self, name: str, data: bytes) -> None:
+    def _create_file(self, name: str, data: bytes) -> None:
         """Create a file atomically, and fsync it. Raise `FileExistsError` if it exists."""
         temporary = self._write(name, data)
         try:
@@ -311,7 +316,7 @@ class DataDirectory:
             temporary.unlink()
         self._sync()
 
-    def _replace(self, name: str, data: bytes) -> None:
+    def _replace_file(self, name: str, data: bytes) -> None:
         self._write(name, data).rename(self.path / name)
         self._sync()
 
@@ -329,23 +334,23 @@ class DataDirectory:
         return temporary
 
     def _sync(self) -> None:
-        RealFiles().sync_directory(self.path)
+        RealFileSystem().sync_directory(self.path)
 
 
 def _new_record() -> SystemRecord:
     return SystemRecord(RECORD_VERSION, token_hex(16), token_hex(16), token_hex(32))
 
 
-def _journal(path: Path, number: int) -> JournalDirectory | None:
+def _read_journal_directory(path: Path, number: int) -> JournalDirectory | None:
     """Return the journal in a follower's directory, or None if it has no owner yet. Raises `Corrupt`."""
     try:
-        owner = msgspec.json.decode((path / OWNER).read_bytes(), type=JournalOwner)
+        owner = msgspec.json.decode((path / OWNER_FILE).read_bytes(), type=JournalOwner)
     except FileNotFoundError:
         return None
     except (ValueError, RecursionError) as error:
         raise Corrupt(
             "a follower's journal directory",
-            str(path / OWNER),
+            str(path / OWNER_FILE),
             "the file that identifies the follower cannot be decoded",
         ) from error
     stat = path.stat()

@@ -7,7 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from raylite.actors.cold import marker
-from raylite.actors.cold.folder_store import open_existing
+from raylite.actors.cold.folder_store import open_existing_store
 from raylite.actors.startup.data_directory import DataDirectory
 from raylite.policies import limits
 from raylite.policies.errors import Corrupt, NotAllowed, ParameterError, Unavailable, UnsupportedVersion
@@ -29,12 +29,12 @@ def check(path: Path, cold: str = "") -> None:
     directory.check_format()
     with suppress(Corrupt, NotAllowed, ParameterError, Unavailable):
         address = cold or directory.cold() or str(path / "cold")
-        store = open_existing(address, limits.CALL_SECONDS)
+        store = open_existing_store(address, limits.CALL_SECONDS)
         if store is not None:
             marker.owner(store)
 
 
-def check_followers(answers: Iterable[object]) -> None:
+def check_follower_responses(answers: Iterable[object]) -> None:
     """Raise the `UnsupportedVersion` with which followers have answered, if the others are too few for a quorum."""
     errors = [from_failure(one) for one in answers if isinstance(one, Failure)]
     refusals = [one for one in errors if isinstance(one, UnsupportedVersion)]

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import warnings
 
-from raylite.actors.platform.paths import node_directory
-from raylite.actors.storage.mounts import network_file_system, network_warning
+from raylite.actors.platform.paths import node_data_directory
+from raylite.actors.storage.mounts import format_network_warning, network_file_system_type
 from raylite.actors.stream import ports
-from raylite.policies.port_range import PORTS_TO_START, parse_port_range
+from raylite.policies.port_range import MIN_PORT_COUNT, parse_port_range
 from raylite.policies.system import Settings
 
 
-def check_process(settings: Settings, host: str) -> None:
+def check_local_machine(settings: Settings, host: str) -> None:
     """Check a system whose actors all listen on `host`, an address of this machine.
 
     Warn if the data directory is on a network file system. Raise `Unreachable` if too few ports are free.
@@ -24,11 +24,11 @@ def check_process(settings: Settings, host: str) -> None:
 def inspect_machine(settings: Settings, host: str) -> tuple[str, str]:
     """Return the data directory and its network file system, or "". Raise `Unreachable` if too few ports are free."""
     if (allowed := parse_port_range(settings.config.actor_ports)) is not None:
-        ports.check_free(host, allowed, PORTS_TO_START)
-    directory = node_directory(settings.data_dir, settings.virtual)
-    return str(directory), network_file_system(directory)
+        ports.check_free_ports(host, allowed, MIN_PORT_COUNT)
+    directory = node_data_directory(settings.data_dir, settings.virtual)
+    return str(directory), network_file_system_type(directory)
 
 
 def warn_of_network_disk(directory: str, kind: str) -> None:
     """Warn that a data directory is on a network file system of this type."""
-    warnings.warn(network_warning(directory, kind), RuntimeWarning, stacklevel=3)
+    warnings.warn(format_network_warning(directory, kind), RuntimeWarning, stacklevel=3)

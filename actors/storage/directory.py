@@ -20,31 +20,31 @@ import msgspec
 from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.actors.platform import machine, threads
 from raylite.actors.platform.machine import token_hex
-from raylite.actors.storage.files import RealFiles, as_storage_full, write_all
+from raylite.actors.storage.files import RealFileSystem, as_storage_full, write_all
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import BookmarkError, Corrupt, Error, Unreachable
 
 DATABASE: Final = "database"
-MARKS: Final = "marks"
+READER_POSITION_FILE: Final = "marks"
 """The file in which a replica publishes its log position to readers on its node (`actors/replica/in_process.py`)."""
-_SCRATCH: Final = "scratch-"
-_LOCK: Final = "lock"
-_RECORD: Final = "record"
-_NEW_RECORD: Final = "record.new"
-_KEYS: Final = "keys"
-_FOLDER: Final = "generation-"
-_SPOOL: Final = "transfers"
-_FOLDER_DIGITS: Final = 8
-_FRESH: Final = ".fresh-"
-_ID_BYTES: Final = 16
-_CHECK_BYTES: Final = 16
+_SCRATCH_PREFIX: Final = "scratch-"
+_LOCK_FILE: Final = "lock"
+_RECORD_FILE: Final = "record"
+_TEMPORARY_RECORD_FILE: Final = "record.new"
+_KEYS_FILE: Final = "keys"
+_GENERATION_PREFIX: Final = "generation-"
+_SPOOL_FOLDER: Final = "transfers"
+_GENERATION_DIGITS: Final = 8
+_SUBSTITUTE_DIRECTORY_INFIX: Final = ".fresh-"
+_DIRECTORY_ID_BYTES: Final = 16
+_CHECKSUM_BYTES: Final = 16
 _RECORD_VERSION: Final = 2
 _LOCK_POLL_SECONDS: Final = 0.02
 """The pause between attempts to lock a directory. It delays a takeover by at most this much."""
 
 
-class FileRecord(msgspec.Struct, frozen=True):
+class DatabaseFileRecord(msgspec.Struct, frozen=True):
     """States which log entries a database file contains.
 
     The stored form has a checksum, because a flipped bit could yield a valid bookmark of another epoch.
@@ -67,7 +67,7 @@ class FileRecord(msgspec.Struct, frozen=True):
         return msgspec.json.encode(msgspec.structs.replace(stored, check=stored.checksum()))
 
     @classmethod
-    def decode(cls, encoded: bytes) -> FileRecord:
+    def decode(cls, encoded: bytes) -> DatabaseFileRecord:
         """Decode a stored record. Raise `Corrupt` if it is invalid."""
         try:
             stored = msgspec.json.decode(encoded, type=_StoredRecord)
@@ -75,21 +75,25 @@ class FileRecord(msgspec.Struct, frozen=True):
             applied = Bookmark.parse(stored.applied)
         except (ValueError, RecursionError, BookmarkError) as error:  # includes invalid UTF-8
             raise Corrupt(
-                "the metadata of a local database copy", f"file `{_RECORD}`", "the file cannot be decoded"
+                "the metadata of a local database copy",
+                f"file `{_RECORD_FILE}`",
+                "the file cannot be decoded",
             ) from error
         if stored.version != _RECORD_VERSION:
             raise Corrupt(
                 "the metadata of a local database copy",
-                f"file `{_RECORD}`",
+                f"file `{_RECORD_FILE}`",
                 f"unexpected format version {stored.version}",
             )
         if stored.check != stored.checksum():
-            raise Corrupt("the metadata of a local database copy", f"file `{_RECORD}`", "checksum mismatch")
+            raise Corrupt(
+                "the metadata of a local database copy", f"file `{_RECORD_FILE}`", "checksum mismatch"
+            )
         return cls(stored.database_id, stored.boot, applied, goal)
 
 
 class _StoredRecord(msgspec.Struct, frozen=True):
-    """The JSON form of a `FileRecord`. Its keys are part of the stored format."""
+    """The JSON form of a `DatabaseFileRecord`. Its keys are part of the stored format."""
 
     version: int
     database_id: str
@@ -101,7 +105,7 @@ class _StoredRecord(msgspec.Struct, frozen=True):
     def checksum(self) -> str:
         """Return the checksum of all fields except `check`."""
         body = msgspec.json.encode(msgspec.structs.replace(self, check=""))
-        return blake2b(body, digest_size=_CHECK_BYTES).hexdigest()
+        return blake2b(body, digest_size=_CHECKSUM_BYTES).hexdigest()
 
 
 class DatabaseDirectory:
@@ -114,7 +118,7 @@ class DatabaseDirectory:
     def __init__(self, path: Path, lock: int, boot: str) -> None:
         self.path, self.boot = path, boot
         self._lock = lock
-        self.id = self._read_id()
+        self.id = self._read_or_create_id()
 
     @classmethod
     def claim(cls, path: Path, seconds: float) -> Self:
@@ -122,7 +126,7 @@ class DatabaseDirectory:
         while True:
             try:
                 path.mkdir(parents=True, exist_ok=True)
-                lock = RealFiles().lock(path / _LOCK, seconds)
+                lock = RealFileSystem().lock(path / _LOCK_FILE, seconds)
             except FileNotFoundError:  # another process has just removed it
                 continue
             except FileExistsError as error:  # the same race, unless the path exists and is not a directory
@@ -133,7 +137,7 @@ class DatabaseDirectory:
                 raise Unreachable(
                     str(path), f"the directory is locked by another process (waited {seconds:g} s)"
                 ) from error
-            if _is_same_file(path / _LOCK, lock):
+            if _is_same_file(path / _LOCK_FILE, lock):
                 return cls(path, lock, machine.here.boot_id())
             os.close(lock)
 
@@ -146,29 +150,29 @@ class DatabaseDirectory:
         deadline = machine.boottime() + seconds
         while machine.boottime() < deadline:
             with contextlib.suppress(Unreachable):
-                return await threads.run(cls._claim_clean, path, 0.0, discard=cls.release)
+                return await threads.run(cls._lock_and_clean_up, path, 0.0, discard=cls.release)
             await asyncio.sleep(_LOCK_POLL_SECONDS)
-        return await threads.run(cls.claim_or_fresh, path, 0.0, discard=cls.release)
+        return await threads.run(cls.lock_or_create_substitute, path, 0.0, discard=cls.release)
 
     @classmethod
-    def claim_or_fresh(cls, path: Path, seconds: float) -> Self:
+    def lock_or_create_substitute(cls, path: Path, seconds: float) -> Self:
         """Lock the directory or a new one beside it, like `acquire`, but block the calling thread."""
         try:
-            return cls._claim_clean(path, seconds)
+            return cls._lock_and_clean_up(path, seconds)
         except Unreachable:
-            return cls.claim(path.with_name(f"{path.name}{_FRESH}{token_hex(4)}"), 0)
+            return cls.claim(path.with_name(f"{path.name}{_SUBSTITUTE_DIRECTORY_INFIX}{token_hex(4)}"), 0)
 
     @classmethod
-    def _claim_clean(cls, path: Path, seconds: float) -> Self:
+    def _lock_and_clean_up(cls, path: Path, seconds: float) -> Self:
         """Claim the directory, then remove its temporary folders and the unused substitutes beside it."""
         directory = cls.claim(path, seconds)
         with contextlib.ExitStack() as undo:
             undo.callback(directory.release)
             for name in sorted(os.listdir(path)):
-                if name == _SPOOL or name.startswith(_SCRATCH):
+                if name == _SPOOL_FOLDER or name.startswith(_SCRATCH_PREFIX):
                     shutil.rmtree(path / name, ignore_errors=True)
             for name in sorted(os.listdir(path.parent)):
-                if name.startswith(f"{path.name}{_FRESH}"):
+                if name.startswith(f"{path.name}{_SUBSTITUTE_DIRECTORY_INFIX}"):
                     with contextlib.suppress(Unreachable):  # its owner is still running
                         _remove_directory(path.parent / name)
             undo.pop_all()
@@ -180,14 +184,14 @@ class DatabaseDirectory:
         if lock >= 0:
             os.close(lock)
 
-    def read_record(self) -> FileRecord | None:
+    def read_record(self) -> DatabaseFileRecord | None:
         """Return the record of the database file, or None if there is none. Raise `Corrupt` if it is invalid."""
         try:
-            return FileRecord.decode((self.path / _RECORD).read_bytes())
+            return DatabaseFileRecord.decode((self.path / _RECORD_FILE).read_bytes())
         except FileNotFoundError:
             return None
 
-    def write_record(self, record: FileRecord) -> None:
+    def write_record(self, record: DatabaseFileRecord) -> None:
         """Replace the record in one step. Raise `StorageFull` or OSError, and leave the old record, if that fails.
 
         An existing record is overwritten, because ext4 takes a millisecond to flush a file that a rename replaces.
@@ -196,28 +200,28 @@ class DatabaseDirectory:
         encoded = record.encode()
         try:
             try:
-                with (self.path / _RECORD).open("r+b", buffering=0) as file:
+                with (self.path / _RECORD_FILE).open("r+b", buffering=0) as file:
                     padded = encoded.ljust(os.fstat(file.fileno()).st_size)
                     write_all(file.fileno(), padded, 0, str(self.path))
             except FileNotFoundError:
-                (self.path / _NEW_RECORD).write_bytes(encoded)
-                os.replace(self.path / _NEW_RECORD, self.path / _RECORD)
+                (self.path / _TEMPORARY_RECORD_FILE).write_bytes(encoded)
+                os.replace(self.path / _TEMPORARY_RECORD_FILE, self.path / _RECORD_FILE)
         except OSError as error:
             raise as_storage_full(error, str(self.path)) from error
 
-    def read_keys(self, applied: Bookmark) -> IdempotencyKeys:
+    def read_idempotency_keys(self, applied: Bookmark) -> IdempotencyKeys:
         """Return the idempotency keys saved at entry `applied`. Without them, all keys up to it count as evicted."""
         try:
-            return decode_keys_file(applied, (self.path / _KEYS).read_bytes())
+            return decode_keys_file(applied, (self.path / _KEYS_FILE).read_bytes())
         except (FileNotFoundError, Corrupt):
             return IdempotencyKeys(applied.sequence)
 
-    def write_keys(self, applied: Bookmark, keys: IdempotencyKeys) -> None:
+    def write_idempotency_keys(self, applied: Bookmark, keys: IdempotencyKeys) -> None:
         """Save the idempotency keys as of entry `applied`. Raises `StorageFull` or OSError."""
         sealed = encode_keys_file(applied, keys)
         try:  # ext4 also flushes a file that was truncated to zero, so the old contents are overwritten
             with open(
-                os.open(self.path / _KEYS, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o666), "wb"
+                os.open(self.path / _KEYS_FILE, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o666), "wb"
             ) as file:
                 file.write(sealed)
                 file.truncate()
@@ -227,24 +231,24 @@ class DatabaseDirectory:
     @property
     def spool(self) -> Path:
         """The folder for the temporary files of imports and exports."""
-        return self.path / _SPOOL
+        return self.path / _SPOOL_FOLDER
 
     def invalidate(self) -> None:
         """Delete the record, so that no later generation reuses the database file in this directory."""
-        (self.path / _RECORD).unlink(missing_ok=True)
+        (self.path / _RECORD_FILE).unlink(missing_ok=True)
 
     def is_invalidated(self) -> bool:
         """Return whether a generation exists but has no record, as after its owner found the database file corrupt."""
-        return not (self.path / _RECORD).exists() and bool(self.folders())
+        return not (self.path / _RECORD_FILE).exists() and bool(self.folders())
 
     def folders(self) -> list[Path]:
         """Return the generation folders, oldest first."""
-        return sorted(self.path.glob(f"{_FOLDER}{'[0-9]' * _FOLDER_DIGITS}"))
+        return sorted(self.path.glob(f"{_GENERATION_PREFIX}{'[0-9]' * _GENERATION_DIGITS}"))
 
-    def next_folder(self) -> Path:
+    def create_generation_folder(self) -> Path:
         """Create and return the folder of the next generation. Raises `StorageFull` or OSError."""
         folders = self.folders()
-        number = int(folders[-1].name.removeprefix(_FOLDER)) + 1 if folders else 1
+        number = int(folders[-1].name.removeprefix(_GENERATION_PREFIX)) + 1 if folders else 1
         folder = self.folder(number)
         try:
             folder.mkdir()
@@ -254,33 +258,33 @@ class DatabaseDirectory:
 
     def folder(self, number: int) -> Path:
         """Return the path of a generation's folder. Generations are numbered from 1."""
-        return self.path / f"{_FOLDER}{number:0{_FOLDER_DIGITS}}"
+        return self.path / f"{_GENERATION_PREFIX}{number:0{_GENERATION_DIGITS}}"
 
-    def _read_id(self) -> str:
-        text = os.pread(self._lock, 2 * _ID_BYTES, 0).decode("ascii", "replace")
-        if len(text) == 2 * _ID_BYTES and set(text) <= set("0123456789abcdef"):
+    def _read_or_create_id(self) -> str:
+        text = os.pread(self._lock, 2 * _DIRECTORY_ID_BYTES, 0).decode("ascii", "replace")
+        if len(text) == 2 * _DIRECTORY_ID_BYTES and set(text) <= set("0123456789abcdef"):
             return text
-        text = token_hex(_ID_BYTES)
+        text = token_hex(_DIRECTORY_ID_BYTES)
         os.ftruncate(self._lock, 0)
         os.pwrite(self._lock, text.encode(), 0)
         return text
 
 
-def scratch_folder(directory: Path) -> Path:
+def new_scratch_folder_path(directory: Path) -> Path:
     """Return an unused path for a temporary folder in a database directory. The next owner removes leftovers."""
-    return directory / f"{_SCRATCH}{token_hex(8)}"
+    return directory / f"{_SCRATCH_PREFIX}{token_hex(8)}"
 
 
-def generations_at(path: Path) -> list[Path]:
+def list_generation_folders(path: Path) -> list[Path]:
     """Return the generation folders in a database directory and in the substitute directories beside it."""
-    paths = [path, *path.parent.glob(f"{path.name}{_FRESH}*")]
-    return [folder for one in paths for folder in one.glob(f"{_FOLDER}*")]
+    paths = [path, *path.parent.glob(f"{path.name}{_SUBSTITUTE_DIRECTORY_INFIX}*")]
+    return [folder for one in paths for folder in one.glob(f"{_GENERATION_PREFIX}*")]
 
 
 def encode_keys_file(applied: Bookmark, keys: IdempotencyKeys) -> bytes:
     """Return the contents of the `keys` file: a checksum, the position `applied` and the idempotency keys."""
     body = str(applied).encode() + keys.encode()
-    return blake2b(body, digest_size=_CHECK_BYTES).digest() + body
+    return blake2b(body, digest_size=_CHECKSUM_BYTES).digest() + body
 
 
 def decode_keys_file(applied: Bookmark, data: bytes) -> IdempotencyKeys:
@@ -288,9 +292,9 @@ def decode_keys_file(applied: Bookmark, data: bytes) -> IdempotencyKeys:
 
     The file has a checksum because nothing else would reveal a changed key or outcome.
     """
-    check, body = data[:_CHECK_BYTES], data[_CHECK_BYTES:]
+    check, body = data[:_CHECKSUM_BYTES], data[_CHECKSUM_BYTES:]
     position = str(applied).encode()
-    if check != blake2b(body, digest_size=_CHECK_BYTES).digest() or not body.startswith(position):
+    if check != blake2b(body, digest_size=_CHECKSUM_BYTES).digest() or not body.startswith(position):
         raise Corrupt(
             "the stored idempotency keys",
             f"at bookmark {applied}",
@@ -314,11 +318,11 @@ def stop_readers(folder: Path) -> None:
 
     Readers hold a shared lock on the `marks` file. Raises `Corrupt` if one of them does not finish in time.
     """
-    marks = folder / MARKS
+    marks = folder / READER_POSITION_FILE
     if not marks.exists():
         return
     try:
-        lock = RealFiles().lock(marks, limits.LEASE_SECONDS)
+        lock = RealFileSystem().lock(marks, limits.LEASE_SECONDS)
     except BlockingIOError as error:
         raise Corrupt(
             "a database copy",
@@ -344,7 +348,7 @@ def remove_database_directories(folder: Path) -> None:
     with contextlib.suppress(FileNotFoundError):  # another follower of this node was quicker
         for copy in folder.iterdir():
             _remove_directory(copy)
-        _remove_empty(folder)
+        _remove_empty_folder(folder)
 
 
 def remove_restored_files(cache: Path, database_id: str) -> None:
@@ -365,7 +369,7 @@ def _remove_directory(path: Path) -> None:
         directory.release()
 
 
-class UnusedDirectories:
+class UnusedDirectoryCleaner:
     """Deletes the unused database directories on a node, such as those of a database that woke on another node.
 
     Every new owner of a directory creates a generation. `_since` holds the `boottime` at which each directory's newest
@@ -388,21 +392,23 @@ class UnusedDirectories:
 
     def _newest_generations(self) -> Iterator[str]:
         """Yield each directory's newest generation as a relative path. `Path` is too costly for 50,000 databases."""
-        for database in _list(str(self._databases)):
-            for copy in _list(f"{self._databases}/{database}"):
-                names = _list(f"{self._databases}/{database}/{copy}")
-                newest = max((one for one in names if one.startswith(_FOLDER)), default=_FOLDER)
+        for database in _list_names_or_empty(str(self._databases)):
+            for copy in _list_names_or_empty(f"{self._databases}/{database}"):
+                names = _list_names_or_empty(f"{self._databases}/{database}/{copy}")
+                newest = max(
+                    (one for one in names if one.startswith(_GENERATION_PREFIX)), default=_GENERATION_PREFIX
+                )
                 yield f"{database}/{copy}/{newest}"
 
 
-def _list(folder: str) -> list[str]:
+def _list_names_or_empty(folder: str) -> list[str]:
     try:
         return os.listdir(folder)
     except (FileNotFoundError, NotADirectoryError, PermissionError):  # other followers remove copies too
         return []
 
 
-def _remove_empty(folder: Path) -> None:
+def _remove_empty_folder(folder: Path) -> None:
     try:
         folder.rmdir()
     except OSError as error:

@@ -1,4 +1,4 @@
-"""Ports to the disk, so that tests can count and fail each call: `Files` for a journal, `WalMedium` for a replica."""
+"""Ports to the disk, so that tests can count and fail each call: `FileSystem` for a journal, `WalIo` for a replica."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def translate_disk_full(directory: Path) -> Generator[None]:
         raise StorageFull(str(directory), describe_cause(error, str(directory))) from error
 
 
-class Files(Protocol):
+class FileSystem(Protocol):
     """File operations by descriptor. They raise OSError like the system calls. Nothing is durable before an fsync."""
 
     def open(self, path: Path, *, create: bool = False) -> int:
@@ -99,8 +99,8 @@ class Files(Protocol):
         ...
 
 
-class RealFiles:
-    """The implementation of `Files` that calls the operating system."""
+class RealFileSystem:
+    """The implementation of `FileSystem` that calls the operating system."""
 
     def open(self, path: Path, *, create: bool = False) -> int:
         """Open a file for reading and writing, and return its descriptor. With `create`, create it if missing."""
@@ -197,7 +197,7 @@ def _try_lock(descriptor: int, deadline: float) -> bool:
     return True
 
 
-class WalMedium(Protocol):
+class WalIo(Protocol):
     """The operations with which a replica writes SQLite's `-wal` and `-shm` files.
 
     Once `barrier` has returned, every other process sees the writes in the order of the calls.
@@ -216,8 +216,8 @@ class WalMedium(Protocol):
         """Issue a memory barrier, so that no later store becomes visible before an earlier one."""
 
 
-class RealWalMedium:
-    """The implementation of `WalMedium` that writes to real files and memory."""
+class RealWalIo:
+    """The implementation of `WalIo` that writes to real files and memory."""
 
     def write(self, fd: int, data: bytes | bytearray, offset: int) -> None:
         """Write all of `data` at `offset`. Raise `StorageFull` if space runs out."""

@@ -24,12 +24,12 @@ from typing import Final, Self
 
 import msgspec
 
-from raylite.actors.core.chunk import decode_pages, describe, outcomes_of
+from raylite.actors.core.chunk import decode_pages, describe, encoded_outcomes_of
 from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.actors.storage.directory import (
     DATABASE,
     DatabaseDirectory,
-    FileRecord,
+    DatabaseFileRecord,
     remove_generation,
     stop_readers,
 )
@@ -41,7 +41,7 @@ from raylite.policies.errors import Corrupt, Unreachable
 _PAGE_COUNT_OFFSET: Final = 28
 
 
-class Generation:
+class DatabaseGeneration:
     """One process's folder with the database file. When it is created, no other process has that file open.
 
     Attributes:
@@ -54,7 +54,7 @@ class Generation:
         self,
         directory: DatabaseDirectory,
         path: Path,
-        record: FileRecord,
+        record: DatabaseFileRecord,
         reset_reason: str,
         *,
         is_new: bool = True,
@@ -62,14 +62,14 @@ class Generation:
         self.directory, self.path, self.record, self.reset_reason = directory, path, record, reset_reason
         self.is_new = is_new
         self.database = path / DATABASE
-        self.keys = directory.read_keys(record.applied)
-        self._invalidated = False
+        self.keys = directory.read_idempotency_keys(record.applied)
+        self._is_invalidated = False
 
     @classmethod
-    def begin(cls, directory: DatabaseDirectory, database_id: str) -> Generation:
+    def begin(cls, directory: DatabaseDirectory, database_id: str) -> DatabaseGeneration:
         """Start a generation with the previous one's file if its record is valid, and otherwise with an empty file.
 
-        If the record has a goal, the file may contain partly applied entries (see `FileRecord`).
+        If the record has a goal, the file may contain partly applied entries (see `DatabaseFileRecord`).
         """
         try:
             record, database = _find_database_file(directory, database_id)
@@ -78,9 +78,9 @@ class Generation:
             return cls.create_empty(directory, database_id, error.summary)
         if record is None:
             return cls.create_empty(directory, database_id, "")
-        folder = directory.next_folder()
+        folder = directory.create_generation_folder()
         os.replace(database, folder / DATABASE)
-        _remove_all_but(directory, folder)
+        _remove_other_generations(directory, folder)
         generation = cls(directory, folder, record, "", is_new=False)
         if record.goal:
             try:
@@ -92,7 +92,9 @@ class Generation:
         return generation
 
     @classmethod
-    def create_empty(cls, directory: DatabaseDirectory, database_id: str, reset_reason: str) -> Generation:
+    def create_empty(
+        cls, directory: DatabaseDirectory, database_id: str, reset_reason: str
+    ) -> DatabaseGeneration:
         """Start a generation with an empty database at the origin of the log, and delete all earlier generations."""
 
         def write(path: Path) -> None:
@@ -102,7 +104,10 @@ class Generation:
                 raise as_storage_full(error, str(path)) from error
 
         return cls._create(
-            directory, FileRecord(database_id, directory.boot, origin(database_id)), write, reset_reason
+            directory,
+            DatabaseFileRecord(database_id, directory.boot, origin(database_id)),
+            write,
+            reset_reason,
         )
 
     @classmethod
@@ -113,12 +118,12 @@ class Generation:
         """
         directory = DatabaseDirectory.claim(path, 0)
         try:
-            cls._create(directory, FileRecord(database_id, directory.boot, applied), write, "")
+            cls._create(directory, DatabaseFileRecord(database_id, directory.boot, applied), write, "")
         finally:
             directory.release()
 
     @staticmethod
-    def unseed(path: Path) -> None:
+    def remove_unused_seed(path: Path) -> None:
         """Delete a directory that `seed` prepared, unless a process has used it or is using it."""
         if not path.is_dir():
             return
@@ -136,13 +141,13 @@ class Generation:
     def _create(
         cls,
         directory: DatabaseDirectory,
-        record: FileRecord,
+        record: DatabaseFileRecord,
         write: Callable[[Path], None],
         reset_reason: str,
-    ) -> Generation:
+    ) -> DatabaseGeneration:
         directory.invalidate()
-        folder = directory.next_folder()
-        _remove_all_but(directory, folder)
+        folder = directory.create_generation_folder()
+        _remove_other_generations(directory, folder)
         write(folder / DATABASE)
         directory.write_record(record)
         return cls(directory, folder, record, reset_reason)
@@ -157,7 +162,7 @@ class Generation:
         """The position up to which the file may contain partly applied entries, or None."""
         return self.record.goal
 
-    def set_goal(self, goal: Bookmark) -> None:
+    def set_goal_position(self, goal: Bookmark) -> None:
         """Record that the committed entries up to `goal` are about to be written. Call this before writing them.
 
         Raises `Corrupt` if the file may already contain parts of later entries.
@@ -169,32 +174,32 @@ class Generation:
                 f"the file may contain newer writes than the state to which it must be rebuilt ({goal})",
             )
         if goal != self.record.goal and goal.digest != self.record.applied.digest:
-            self._replace(msgspec.structs.replace(self.record, goal=goal))
+            self._replace_record(msgspec.structs.replace(self.record, goal=goal))
 
-    def set_applied(self, applied: Bookmark, keys: IdempotencyKeys | None = None) -> None:
+    def set_applied_position(self, applied: Bookmark, keys: IdempotencyKeys | None = None) -> None:
         """Record that the file contains every entry up to `applied`. Later entries up to the goal may be partial.
 
         `keys` are the idempotency keys as of that entry, if they are known.
         """
         if keys is not None:
-            self.directory.write_keys(applied, keys)
+            self.directory.write_idempotency_keys(applied, keys)
             self.keys = keys
         goal = self.record.goal
         if goal is not None and goal.sequence > applied.sequence:
-            self._replace(msgspec.structs.replace(self.record, applied=applied))
+            self._replace_record(msgspec.structs.replace(self.record, applied=applied))
             self._extend_to_header_size()
         elif goal or applied != self.record.applied:
-            self._replace(msgspec.structs.replace(self.record, applied=applied, goal=None))
+            self._replace_record(msgspec.structs.replace(self.record, applied=applied, goal=None))
 
     def invalidate(self) -> None:
         """Make the next generation start with an empty file. Any thread may call this."""
-        self._invalidated = True
+        self._is_invalidated = True
         self.directory.invalidate()
 
-    def _replace(self, record: FileRecord) -> None:
+    def _replace_record(self, record: DatabaseFileRecord) -> None:
         self.directory.write_record(record)
         self.record = record
-        if self._invalidated:  # another thread called `invalidate` in the meantime
+        if self._is_invalidated:  # another thread called `invalidate` in the meantime
             self.directory.invalidate()
 
     def _extend_to_header_size(self) -> None:
@@ -206,7 +211,9 @@ class Generation:
                 file.truncate(size)
 
 
-def _find_database_file(directory: DatabaseDirectory, database_id: str) -> tuple[FileRecord | None, Path]:
+def _find_database_file(
+    directory: DatabaseDirectory, database_id: str
+) -> tuple[DatabaseFileRecord | None, Path]:
     """Return the record and its database file, or raise `Corrupt`. Without a record, the path is meaningless."""
     record = directory.read_record()
     if record is None:
@@ -234,13 +241,13 @@ def _find_database_file(directory: DatabaseDirectory, database_id: str) -> tuple
     return record, found[0]
 
 
-def _remove_all_but(directory: DatabaseDirectory, kept: Path) -> None:
+def _remove_other_generations(directory: DatabaseDirectory, kept: Path) -> None:
     for folder in directory.folders():
         if folder != kept:
             remove_generation(folder)
 
 
-class FileReplay:
+class DatabaseFileReplay:
     """Applies log chunks directly to a database file, without a WAL, to bring a new primary's file up to date.
 
     SQLite must not have the file open. Entering this context sets the record's goal to the committed entry `position`.
@@ -248,20 +255,22 @@ class FileReplay:
     kept.
     """
 
-    def __init__(self, generation: Generation, position: Bookmark) -> None:
+    def __init__(self, generation: DatabaseGeneration, position: Bookmark) -> None:
         self.position, self.reached = position, generation.applied
         self._generation = generation
         goal = generation.goal
         # A goal of an earlier epoch cannot come after `position` in any log.
-        self._ends_early = bool(goal and goal.sequence > position.sequence and goal.epoch >= position.epoch)
-        self._old_goal = None if self._ends_early else goal
+        self._ends_before_old_goal = bool(
+            goal and goal.sequence > position.sequence and goal.epoch >= position.epoch
+        )
+        self._old_goal = None if self._ends_before_old_goal else goal
         self._keys = generation.keys.copy()
-        self._at_entry_end = True
+        self._is_at_entry_end = True
         self._fd = -1
 
     def __enter__(self) -> Self:
-        if not self._ends_early:
-            self._generation.set_goal(self.position)
+        if not self._ends_before_old_goal:
+            self._generation.set_goal_position(self.position)
         self._fd = os.open(self._generation.database, os.O_RDWR | os.O_CLOEXEC)
         return self
 
@@ -281,7 +290,7 @@ class FileReplay:
             write_all(self._fd, content, (number - 1) * PAGE_SIZE, str(self._generation.database))
         if header.last and header.database_pages:
             os.ftruncate(self._fd, header.database_pages * PAGE_SIZE)
-        self._keys.add(chunk.position.sequence, outcomes_of(header))
+        self._keys.add(chunk.position.sequence, encoded_outcomes_of(header))
         self._advance(chunk.position, whole=chunk.last)
         return chunk.position
 
@@ -289,15 +298,15 @@ class FileReplay:
         os.close(self._fd)
         if kind is not None:
             return
-        if self.reached.digest != self.position.digest or not self._at_entry_end or self._old_goal:
+        if self.reached.digest != self.position.digest or not self._is_at_entry_end or self._old_goal:
             raise Corrupt(
                 "the log that was being applied to a database copy",
                 f"last entry {self.reached}",
                 f"the log did not reach the target entry {self._old_goal or self.position}",
             )
-        self._generation.set_applied(self.position, self._keys)
+        self._generation.set_applied_position(self.position, self._keys)
 
     def _advance(self, position: Bookmark, *, whole: bool) -> None:
-        self.reached, self._at_entry_end = position, whole
+        self.reached, self._is_at_entry_end = position, whole
         if whole and self._old_goal and self._old_goal.digest == position.digest:
             self._old_goal = None

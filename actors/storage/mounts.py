@@ -8,14 +8,14 @@ from typing import Final
 
 import psutil
 
-_NETWORK_TYPES: Final = frozenset((
+_NETWORK_FILE_SYSTEM_TYPES: Final = frozenset((
     "afpfs", "afs", "beegfs", "blobfuse", "blobfuse2", "ceph", "ceph-fuse", "cifs", "davfs", "drvfs", "gcsfuse", "gfs2",
     "glusterfs", "gpfs", "juicefs", "lustre", "mountpoint-s3", "nfs", "nfs4", "ocfs2", "rclone", "s3fs", "smb3",
     "smbfs", "sshfs", "webdav", "wekafs",
 ))  # fmt: skip
 
 
-def network_file_system(path: Path) -> str:
+def network_file_system_type(path: Path) -> str:
     """Return the type of the network file system that holds a path, or "" if it is local or unknown.
 
     The path need not exist.
@@ -34,10 +34,10 @@ def network_file_system(path: Path) -> str:
         kind == "fuse"
     ):  # without a subtype, the program's name is the device: "mountpoint-s3", or "sshfs#host:"
         kind = mount.device.partition("#")[0]
-    return kind if kind in _NETWORK_TYPES else ""
+    return kind if kind in _NETWORK_FILE_SYSTEM_TYPES else ""
 
 
-def network_warning(directory: str, kind: str) -> str:
+def format_network_warning(directory: str, kind: str) -> str:
     """Return the warning for a data directory on a network file system of this type."""
     return (
         f"The data directory {directory} is on a network file system ({kind}). raylite needs the locks and shared "

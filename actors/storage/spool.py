@@ -9,7 +9,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from raylite.actors.platform.machine import token_hex
-from raylite.actors.platform.transfer_files import digest_of, translated
+from raylite.actors.platform.transfer_files import compute_file_digest, translate_file_errors
 from raylite.actors.storage.files import write_all
 from raylite.policies.errors import StorageFull
 
@@ -25,7 +25,7 @@ class Spool:
 
     def create(self, size: int) -> SpoolFile:
         """Create an empty file that will hold `size` bytes. Raise `StorageFull` if they do not fit. This blocks."""
-        with translated(self.folder):
+        with translate_file_errors(self.folder):
             self.folder.mkdir(exist_ok=True)
             free = shutil.disk_usage(self.folder).free
             if free < size:
@@ -49,18 +49,18 @@ class SpoolFile:
 
     def write(self, data: bytes, offset: int) -> None:
         """Write all of `data` at `offset`."""
-        with translated(self.path), self.path.open("r+b", buffering=0) as file:
+        with translate_file_errors(self.path), self.path.open("r+b", buffering=0) as file:
             write_all(file.fileno(), data, offset, str(self.path))
 
     def read(self, offset: int, length: int) -> bytes:
         """Read up to `length` bytes at `offset`."""
-        with translated(self.path), self.path.open("rb", buffering=0) as file:
+        with translate_file_errors(self.path), self.path.open("rb", buffering=0) as file:
             return os.pread(file.fileno(), length, offset)
 
     def digest(self, check: Callable[[], None]) -> str:
         """Return the digest of the file's contents. `check` is called between blocks and may raise."""
-        with translated(self.path):
-            return digest_of(self.path, check)
+        with translate_file_errors(self.path):
+            return compute_file_digest(self.path, check)
 
     def remove(self) -> None:
         """Delete the file and SQLite's files beside it. Errors are ignored, as the next process deletes leftovers."""

@@ -22,14 +22,14 @@ import numpy.typing as npt
 from raylite.policies.errors import Corrupt
 
 PAGE_SIZE: Final = 4096
-_VERSION_NUMBER: Final = 3_045_000
-_FIELDS = struct.Struct(">16sHBBBBBBIIIIIIIIIIII20xII")
-_BTREE = struct.Struct(">BHHHB")
-_LEAF_TABLE: Final = 13
+_SQLITE_VERSION_NUMBER: Final = 3_045_000
+_DATABASE_HEADER_STRUCT = struct.Struct(">16sHBBBBBBIIIIIIIIIIII20xII")
+_BTREE_HEADER_STRUCT = struct.Struct(">BHHHB")
+_TABLE_LEAF_PAGE_TYPE: Final = 13
 
 
 def _empty_database() -> bytes:
-    header = _FIELDS.pack(
+    header = _DATABASE_HEADER_STRUCT.pack(
         b"SQLite format 3\0",
         PAGE_SIZE,
         2, 2,  # write and read version: WAL
@@ -46,9 +46,9 @@ def _empty_database() -> bytes:
         0,  # incremental vacuum
         0,  # application id
         1,  # the change counter that the version below is valid for
-        _VERSION_NUMBER,
+        _SQLITE_VERSION_NUMBER,
     )  # fmt: skip
-    schema = _BTREE.pack(_LEAF_TABLE, 0, 0, PAGE_SIZE, 0)
+    schema = _BTREE_HEADER_STRUCT.pack(_TABLE_LEAF_PAGE_TYPE, 0, 0, PAGE_SIZE, 0)
     return (header + schema).ljust(PAGE_SIZE, b"\0")
 
 
@@ -63,22 +63,22 @@ offset 28. The SQLite version at offset 96 is a constant, not that of the build.
 
 ByteOrder = Literal["little", "big"]
 Checksum = tuple[int, int]
-Words = npt.NDArray[np.uint32]
+WordArray = npt.NDArray[np.uint32]
 
 HEADER_BYTES: Final = 32
 FRAME_HEADER_BYTES: Final = 24
 FRAME_BYTES: Final = FRAME_HEADER_BYTES + PAGE_SIZE
-CHUNK_FRAMES: Final = 256
+FRAMES_PER_BATCH: Final = 256
 """The number of WAL frames that are read or written at once, which is about one mebibyte."""
 
 _MAGIC: Final = 0x377F0682
 _VERSION: Final = 3_007_000
-_MASK: Final = 0xFFFFFFFF
+_UINT32_MASK: Final = 0xFFFFFFFF
 _HEADER = struct.Struct(">IIII8sII")
 FRAME_HEADER: Final = struct.Struct(">II8sII")
 """A WAL frame header: page number, database size in pages (0 unless the frame commits), salts and checksum."""
-_START = struct.Struct(">II8s")
-_SUM = struct.Struct(">II")
+_FRAME_PREFIX_STRUCT = struct.Struct(">II8s")
+_CHECKSUM_STRUCT = struct.Struct(">II")
 
 
 class WalHeader(msgspec.Struct, frozen=True):
@@ -99,7 +99,7 @@ class WalHeader(msgspec.Struct, frozen=True):
         magic = _MAGIC | (self.order == "big")
         head = _HEADER.pack(magic, _VERSION, PAGE_SIZE, self.checkpoint, self.salts, 0, 0)[:-8]
         total = checksum(head, (0, 0), self.order)
-        return head + _SUM.pack(*total), total
+        return head + _CHECKSUM_STRUCT.pack(*total), total
 
     @classmethod
     def decode(cls, encoded: bytes) -> WalHeader:
@@ -126,7 +126,7 @@ def frame_offset(frame: int) -> int:
     return HEADER_BYTES + (frame - 1) * FRAME_BYTES
 
 
-def native_order() -> ByteOrder:
+def native_byte_order() -> ByteOrder:
     """Return the byte order that SQLite uses for WAL checksums on this machine."""
     return "little" if sys.byteorder == "little" else "big"
 
@@ -136,30 +136,33 @@ def checksum(data: bytes | memoryview, start: Checksum, order: ByteOrder) -> Che
     s1, s2 = start
     words = struct.unpack(f"{'<' if order == 'little' else '>'}{len(data) // 4}I", data)
     for x0, x1 in zip(words[::2], words[1::2], strict=True):
-        s1 = (s1 + x0 + s2) & _MASK
-        s2 = (s2 + x1 + s1) & _MASK
+        s1 = (s1 + x0 + s2) & _UINT32_MASK
+        s2 = (s2 + x1 + s1) & _UINT32_MASK
     return s1, s2
 
 
-def start_frame(
+def write_frame_page(
     frames: bytearray, index: int, page: int, database_pages: int, content: bytes | memoryview
 ) -> None:
-    """Write a page into frame `index` (from 0) of a buffer. `seal_frames` adds the salts and the checksum."""
+    """Write a page into frame `index` (from 0) of a buffer. `fill_frame_checksums` adds the salts and the checksum."""
     offset = index * FRAME_BYTES
-    _START.pack_into(frames, offset, page, database_pages, b"")
+    _FRAME_PREFIX_STRUCT.pack_into(frames, offset, page, database_pages, b"")
     frames[offset + FRAME_HEADER_BYTES : offset + FRAME_BYTES] = content
 
 
-def seal_frames(frames: bytearray, salts: bytes, start: Checksum, order: ByteOrder) -> Checksum:
+def fill_frame_checksums(frames: bytearray, salts: bytes, start: Checksum, order: ByteOrder) -> Checksum:
     """Fill in the salts and checksums of a buffer of complete frames, and return the last frame's checksum."""
     words = np.frombuffer(frames, "<u4" if order == "little" else ">u4").reshape(-1, FRAME_BYTES // 4)
-    first, second = words.dot(_WEIGHTS[0]).tolist(), words.dot(_WEIGHTS[1]).tolist()
-    (a, b), (c, d) = _STEP
+    first, second = (
+        words.dot(_FRAME_CHECKSUM_WEIGHTS[0]).tolist(),
+        words.dot(_FRAME_CHECKSUM_WEIGHTS[1]).tolist(),
+    )
+    (a, b), (c, d) = _FRAME_CHECKSUM_MATRIX
     s1, s2 = start
     for index, (x, y) in enumerate(zip(first, second, strict=True)):
-        s1, s2 = (a * s1 + b * s2 + x) & _MASK, (c * s1 + d * s2 + y) & _MASK
+        s1, s2 = (a * s1 + b * s2 + x) & _UINT32_MASK, (c * s1 + d * s2 + y) & _UINT32_MASK
         frames[index * FRAME_BYTES + 8 : index * FRAME_BYTES + 16] = salts
-        _SUM.pack_into(frames, index * FRAME_BYTES + 16, s1, s2)
+        _CHECKSUM_STRUCT.pack_into(frames, index * FRAME_BYTES + 16, s1, s2)
     return s1, s2
 
 
@@ -169,13 +172,18 @@ def _checksum_weights(pairs: int) -> tuple[list[Checksum], list[Checksum], tuple
     second: list[Checksum] = []
     (a, b), (c, d) = (1, 0), (0, 1)
     for _ in range(pairs):
-        first.append(((a + b) & _MASK, b))
-        second.append(((c + d) & _MASK, d))
-        a, b, c, d = (a + b) & _MASK, (a + 2 * b) & _MASK, (c + d) & _MASK, (c + 2 * d) & _MASK
+        first.append(((a + b) & _UINT32_MASK, b))
+        second.append(((c + d) & _UINT32_MASK, d))
+        a, b, c, d = (
+            (a + b) & _UINT32_MASK,
+            (a + 2 * b) & _UINT32_MASK,
+            (c + d) & _UINT32_MASK,
+            (c + 2 * d) & _UINT32_MASK,
+        )
     return first[::-1], second[::-1], ((a, b), (c, d))
 
 
-def _frame_weights() -> tuple[tuple[Words, Words], tuple[Checksum, Checksum]]:
+def _frame_checksum_weights() -> tuple[tuple[WordArray, WordArray], tuple[Checksum, Checksum]]:
     """Return the checksum weights and matrix of a frame. Its salts and its checksum field have weight zero."""
     first, second, step = _checksum_weights(1 + PAGE_SIZE // 8)
     for weights in (first, second):
@@ -183,4 +191,4 @@ def _frame_weights() -> tuple[tuple[Words, Words], tuple[Checksum, Checksum]]:
     return (np.array(first, np.uint32).ravel(), np.array(second, np.uint32).ravel()), step
 
 
-_WEIGHTS, _STEP = _frame_weights()
+_FRAME_CHECKSUM_WEIGHTS, _FRAME_CHECKSUM_MATRIX = _frame_checksum_weights()

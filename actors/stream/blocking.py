@@ -15,10 +15,10 @@ from raylite.actors.stream.codec import (
     Frame,
     FrameParser,
     ProtocolViolation,
-    append_payload,
+    append_payload_frame,
     decode_payload,
 )
-from raylite.actors.stream.handshake import DiallerHandshake, Endpoint, Identity, Tls
+from raylite.actors.stream.handshake import DiallerHandshake, Endpoint, Identity, TlsContexts
 from raylite.actors.stream.server import RegionDelay, set_silence_timeout
 from raylite.policies import limits
 from raylite.policies.errors import LimitExceeded, NoReply, Unreachable
@@ -37,14 +37,14 @@ class BlockingConnection:
         self,
         identity: Identity,
         endpoint: Endpoint,
-        tls: Tls | None,
+        tls: TlsContexts | None,
         distance: RegionDelay | None,
         seconds: float,
     ) -> None:
         """Connect within `seconds`. Raise `Unauthorized` for a wrong key, and `Unreachable` for other failures."""
-        self._actor, self._pid, self._last_request = endpoint.actor, os.getpid(), 0
-        self._delay = distance(identity.region, endpoint.region) if distance else 0.0
-        self._frames = FrameParser(limits.HELLO_BYTES)
+        self._actor_name, self._creator_pid, self._last_request_number = endpoint.actor, os.getpid(), 0
+        self._simulated_delay_seconds = distance(identity.region, endpoint.region) if distance else 0.0
+        self._frame_parser = FrameParser(limits.HANDSHAKE_FRAME_BYTES)
         self._deadline = boottime() + seconds
         try:
             unix_socket = machine.here.connect_locally(endpoint.host, endpoint.port) if tls is None else None
@@ -67,30 +67,31 @@ class BlockingConnection:
             except (OSError, ProtocolViolation) as error:
                 raise Unreachable(str(endpoint), f"could not connect: {describe_cause(error)}") from error
             undo.pop_all()
-        self._frames.limit = limits.FRAME_BYTES
+        self._frame_parser.limit = limits.FRAME_BYTES
 
     def request(self, query: Query, seconds: float) -> Answer | Failure:
         """Send a query and return its response. Raise `NoReply` after `seconds`, or `ParameterError` for bad values."""
-        if os.getpid() != self._pid:
+        if os.getpid() != self._creator_pid:
             raise Unreachable(
-                self._actor, "the connection cannot be used, because it was opened before this process forked"
+                self._actor_name,
+                "the connection cannot be used, because it was opened before this process forked",
             )
-        self._last_request += 1
+        self._last_request_number += 1
         self._deadline = boottime() + seconds
         with contextlib.ExitStack() as undo:
             undo.callback(self.close)
             request = bytearray()
-            size = append_payload(request, REQUEST, self._last_request, query)
+            size = append_payload_frame(request, REQUEST, self._last_request_number, query)
             if size + HEADER.size > limits.FRAME_BYTES:
                 raise LimitExceeded("the encoded request", size, limits.FRAME_BYTES - HEADER.size, "bytes")
-            if self._delay:
-                machine.here.sleep(self._delay)
+            if self._simulated_delay_seconds:
+                machine.here.sleep(self._simulated_delay_seconds)
             try:
                 self._socket.settimeout(seconds)
                 self._socket.sendall(request)
                 frame = self._read_frame()
                 response = decode_payload(frame.payload)
-                if (frame.kind, frame.number) != (REPLY, self._last_request) or not isinstance(
+                if (frame.kind, frame.number) != (REPLY, self._last_request_number) or not isinstance(
                     response, Answer | Failure
                 ):
                     raise ProtocolViolation(
@@ -98,7 +99,7 @@ class BlockingConnection:
                     )
             except (OSError, ProtocolViolation) as error:
                 raise NoReply(
-                    self._actor, f"no reply to the query arrived ({describe_cause(error)})"
+                    self._actor_name, f"no reply to the query arrived ({describe_cause(error)})"
                 ) from error
             undo.pop_all()
         return response
@@ -109,10 +110,10 @@ class BlockingConnection:
 
     def _read_frame(self) -> Frame:
         """Read the next frame before the deadline."""
-        while (frame := self._frames.next()) is None:
+        while (frame := self._frame_parser.next()) is None:
             self._socket.settimeout(max(0.001, self._deadline - boottime()))
             data = self._socket.recv(_READ_BYTES)
             if not data:
                 raise ConnectionError("the peer closed the connection")
-            self._frames.feed(data)
+            self._frame_parser.feed(data)
         return frame

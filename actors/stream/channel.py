@@ -20,7 +20,7 @@ from raylite.policies import limits
 
 WINDOW_BYTES: Final = limits.PEER_INFLIGHT_BYTES
 """The bytes that a channel may send ahead of its reader. Fewer would slow replication between regions."""
-_CREDIT_BYTES: Final = WINDOW_BYTES // 8
+_CREDIT_STEP_BYTES: Final = WINDOW_BYTES // 8
 """The minimum flow control credit in one CREDIT frame, so that small messages do not each need such a frame."""
 
 
@@ -40,7 +40,7 @@ class Multiplexer(Protocol):
         """Queue a channel that has unsent data, so that a later flush sends its next frame."""
         ...
 
-    def add_buffered(self, size: int) -> None:
+    def add_buffered_bytes(self, size: int) -> None:
         """Add `size`, which may be negative, to the total of bytes buffered by all channels."""
         ...
 
@@ -100,7 +100,7 @@ class TrunkChannel(asyncio.Transport):
             self._backlog = deque()
         self._backlog.append(memoryview(data))
         trunk.schedule(self)
-        self._add_buffered(size)
+        self._add_buffered_bytes(size)
         if not self._is_full and self.get_write_buffer_size() > limits.WRITE_BUFFER_BYTES:
             self._is_full = True
             self.connection.pause_writing()
@@ -120,7 +120,7 @@ class TrunkChannel(asyncio.Transport):
         """Resume granting flow control credit to the peer."""
         if not self._is_ended:
             self._is_reading = True
-            self._add_buffered(-self._unread_bytes)
+            self._add_buffered_bytes(-self._unread_bytes)
             self._unread_bytes = 0
             self._return_credit()
 
@@ -151,7 +151,7 @@ class TrunkChannel(asyncio.Transport):
             self._return_credit()
         else:
             self._unread_bytes += len(data)
-            self._add_buffered(len(data))
+            self._add_buffered_bytes(len(data))
         self.connection.data_received(bytes(data))
 
     def add_credit(self, size: int) -> None:
@@ -174,7 +174,7 @@ class TrunkChannel(asyncio.Transport):
         if self._offset == len(first):
             self._backlog.popleft()
             self._offset = 0
-            self._add_buffered(-len(first))
+            self._add_buffered_bytes(-len(first))
         if self._backlog:
             self._trunk.schedule(self)
         else:
@@ -196,15 +196,15 @@ class TrunkChannel(asyncio.Transport):
         """End this side of the channel. The connection learns of it in the next turn of the loop."""
         if not self._is_ended:
             self._is_ended = self._is_closing = True
-            self._add_buffered(-self.buffered_bytes)
+            self._add_buffered_bytes(-self.buffered_bytes)
             self._backlog, self._offset, self._unread_bytes = None, 0, 0
             self._trunk.remove(self, reason)
 
-    def _add_buffered(self, size: int) -> None:
+    def _add_buffered_bytes(self, size: int) -> None:
         self.buffered_bytes += size
-        self._trunk.add_buffered(size)
+        self._trunk.add_buffered_bytes(size)
 
     def _return_credit(self) -> None:
-        if self._owed_credit >= _CREDIT_BYTES:
+        if self._owed_credit >= _CREDIT_STEP_BYTES:
             self._trunk.send(CREDIT, self.number, encode_credit(self._owed_credit))
             self._owed_credit = 0

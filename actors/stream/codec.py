@@ -24,7 +24,7 @@ Payload = ReplicationMessage | Query | Call | Answer | Failure | CallFailure | T
 
 REQUEST: Final = 1
 REPLY: Final = 2
-EMPTY: Final = 3
+EMPTY_REPLY: Final = 3
 """A reply without a payload, which only acknowledges the request."""
 PING: Final = 4
 PONG: Final = 5
@@ -36,7 +36,7 @@ PROOF: Final = 18
 REFUSAL: Final = 19
 
 HEADER: Final = struct.Struct(">IBQ")
-_LENGTH: Final = struct.Struct(">I")
+_LENGTH_STRUCT: Final = struct.Struct(">I")
 _LENGTH_BYTES: Final = 4
 _BLANK_HEADER: Final = bytes(HEADER.size)
 _MIN_FRAME_LENGTH: Final = HEADER.size - _LENGTH_BYTES
@@ -85,7 +85,7 @@ class FrameParser:
             if not available:
                 self._data, self._offset = b"", 0
             return None
-        (length,) = _LENGTH.unpack_from(data, at)
+        (length,) = _LENGTH_STRUCT.unpack_from(data, at)
         if not _MIN_FRAME_LENGTH <= length <= self.limit:
             raise ProtocolViolation(
                 f"invalid frame length: {length} bytes (allowed: {_MIN_FRAME_LENGTH} to {self.limit})"
@@ -105,7 +105,7 @@ def append_frame(
     buffer += payload
 
 
-def append_payload(buffer: bytearray, kind: int, number: int, payload: Payload) -> int:
+def append_payload_frame(buffer: bytearray, kind: int, number: int, payload: Payload) -> int:
     """Encode a payload as a frame at the end of `buffer`, and return the payload's size in bytes.
 
     Raises `ParameterError` for a query that cannot be encoded or has values that SQLite does not support.
@@ -132,9 +132,9 @@ def append_payload(buffer: bytearray, kind: int, number: int, payload: Payload) 
 
 
 def encode_payload(payload: Payload) -> bytes:
-    """Encode a payload without a frame header. Raises the same errors as `append_payload`."""
+    """Encode a payload without a frame header. Raises the same errors as `append_payload_frame`."""
     buffer = bytearray()
-    append_payload(buffer, REQUEST, 0, payload)
+    append_payload_frame(buffer, REQUEST, 0, payload)
     return bytes(memoryview(buffer)[HEADER.size :])
 
 

@@ -25,7 +25,7 @@ import msgspec
 
 from raylite.actors.platform.machine import boottime, describe_cause
 from raylite.actors.stream.codec import (
-    EMPTY,
+    EMPTY_REPLY,
     GOAWAY,
     HEADER,
     PING,
@@ -36,10 +36,10 @@ from raylite.actors.stream.codec import (
     Payload,
     ProtocolViolation,
     append_frame,
-    append_payload,
+    append_payload_frame,
     decode_payload,
 )
-from raylite.actors.stream.handshake import STOPPED, Peer
+from raylite.actors.stream.handshake import ACTOR_STOPPED_REASON, Peer
 from raylite.policies import limits
 from raylite.policies.errors import Error, LimitExceeded, NoReply, OutcomeUnknown, Overloaded, Unreachable
 from raylite.policies.query import Failure, from_failure, to_failure
@@ -56,61 +56,61 @@ OnReply = Callable[[Payload | Error | None], None]
 """A callback that receives a request's reply, its error, or None for an empty reply."""
 OnCrash = Callable[[BaseException], None]
 Buffer = bytes | bytearray | memoryview
-_TICK_SECONDS = 0.001
+_TIMER_RESOLUTION_SECONDS = 0.001
 """The resolution of uvloop's timers. A delayed write may be sent this much early, together with earlier ones."""
 
 
 class Flushable(Protocol):
-    """A buffer that a `Cork` flushes."""
+    """A buffer that a `WriteBatcher` flushes."""
 
     def flush(self) -> None:
         """Write the queued bytes."""
 
 
-class Cork:
+class WriteBatcher:
     """Batches writes, like TCP_CORK: each connection that shares the cork sends its queued frames in one write.
 
     The writes happen at the next `flush`, at the latest in the next turn of the event loop. Trunks are
     flushed last, because the connections on their channels write into them.
 
     Attributes:
-        holds_trunks: Set while a trunk handles a batch of frames. `flush` then leaves all trunks for later.
+        defers_trunk_flushes: Set while a trunk handles a batch of frames. `flush` then leaves all trunks for later.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        self.holds_trunks = False
-        self._trunks: deque[Flushable] = deque()
+        self.defers_trunk_flushes = False
+        self._trunks_to_flush: deque[Flushable] = deque()
         self._loop = loop
-        self._queued: list[SendBuffer] = []
+        self._buffers_to_flush: list[SendBuffer] = []
 
     def add(self, outgoing: SendBuffer) -> None:
         """Schedule a flush of a connection's send buffer."""
-        if not self._queued:
+        if not self._buffers_to_flush:
             self._loop.call_soon(self.flush)
-        self._queued.append(outgoing)
+        self._buffers_to_flush.append(outgoing)
 
     def add_trunk(self, trunk: Flushable) -> None:
         """Flush this trunk after the connections."""
-        if not self._trunks:
+        if not self._trunks_to_flush:
             self._loop.call_soon(self.flush)
-        self._trunks.append(trunk)
+        self._trunks_to_flush.append(trunk)
 
     def flush(self) -> None:
         """Write all queued frames. If one connection raises, the others are flushed in the next turn of the loop."""
-        if self._queued:
-            queued, self._queued = deque(self._queued), []
+        if self._buffers_to_flush:
+            queued, self._buffers_to_flush = deque(self._buffers_to_flush), []
             try:
                 while queued:
                     queued.popleft().flush()
             finally:
                 for outgoing in queued:
                     self.add(outgoing)
-        if self._trunks and not self.holds_trunks:
+        if self._trunks_to_flush and not self.defers_trunk_flushes:
             try:
-                while self._trunks:
-                    self._trunks.popleft().flush()
+                while self._trunks_to_flush:
+                    self._trunks_to_flush.popleft().flush()
             finally:
-                if self._trunks:
+                if self._trunks_to_flush:
                     self._loop.call_soon(self.flush)
 
 
@@ -120,20 +120,24 @@ class SendBuffer:
     Attributes:
         delayed_bytes: The bytes that are waiting out the simulated delay.
         paused: Whether the transport holds more than WRITE_BUFFER_BYTES that the peer has not read.
-        last_sent: The highest number of this side's requests that was handed to the transport.
+        last_sent_request_number: The highest number of this side's requests that was handed to the transport.
     """
 
     def __init__(
-        self, loop: asyncio.AbstractEventLoop, transport: asyncio.Transport, cork: Cork, delay: float = 0.0
+        self,
+        loop: asyncio.AbstractEventLoop,
+        transport: asyncio.Transport,
+        cork: WriteBatcher,
+        delay: float = 0.0,
     ) -> None:
         self.paused = False
-        self.last_sent = 0
-        self._loop, self._transport, self._cork, self._delay = loop, transport, cork, delay
+        self.last_sent_request_number = 0
+        self._loop, self._transport, self._cork, self._simulated_delay_seconds = loop, transport, cork, delay
         self._buffer = bytearray()
-        self._last_queued = 0
-        self._delayed: deque[tuple[float, int, bytearray]] = deque()
+        self._last_queued_request_number = 0
+        self._delayed_writes: deque[tuple[float, int, bytearray]] = deque()
         self.delayed_bytes = 0
-        self._timer: asyncio.TimerHandle | None = None
+        self._delay_timer: asyncio.TimerHandle | None = None
         transport.set_write_buffer_limits(high=limits.WRITE_BUFFER_BYTES)
 
     @property
@@ -144,9 +148,11 @@ class SendBuffer:
     def queue(
         self, kind: int, number: int, payload: Payload | None = None, *, is_request: bool = False
     ) -> None:
-        """Queue a frame for the cork's next flush. `is_request` makes its number count towards `last_sent`.
+        """Queue a frame for the cork's next flush.
 
-        Raises as `append_payload`, and `LimitExceeded` above FRAME_BYTES. After an error nothing is queued.
+        `is_request` makes its number count towards `last_sent_request_number`.
+
+        Raises as `append_payload_frame`, and `LimitExceeded` above FRAME_BYTES. After an error nothing is queued.
         """
         if not self._buffer:
             self._cork.add(self)
@@ -154,16 +160,16 @@ class SendBuffer:
             append_frame(self._buffer, kind, number)
         else:
             start = len(self._buffer)
-            size = append_payload(self._buffer, kind, number, payload)
+            size = append_payload_frame(self._buffer, kind, number, payload)
             if size + HEADER.size > limits.FRAME_BYTES:
                 del self._buffer[start:]
                 raise LimitExceeded("the encoded request", size, limits.FRAME_BYTES - HEADER.size, "bytes")
         if is_request:
-            self._last_queued = number
+            self._last_queued_request_number = number
         if len(self._buffer) > limits.WRITE_BUFFER_BYTES:
             self.flush()
 
-    def queue_bytes(self, kind: int, number: int, payload: Buffer) -> None:
+    def queue_encoded_frame(self, kind: int, number: int, payload: Buffer) -> None:
         """Queue a trunk's frame, whose payload is already encoded. The trunk must call `flush`."""
         append_frame(self._buffer, kind, number, payload)
         if len(self._buffer) > limits.WRITE_BUFFER_BYTES:
@@ -174,44 +180,46 @@ class SendBuffer:
         if not self._buffer:
             return
         data, self._buffer = self._buffer, bytearray()
-        if self._delay:
-            self._delayed.append((self._loop.time() + self._delay, self._last_queued, data))
+        if self._simulated_delay_seconds:
+            self._delayed_writes.append(
+                (self._loop.time() + self._simulated_delay_seconds, self._last_queued_request_number, data)
+            )
             self.delayed_bytes += len(data)
             self._start_timer()
         else:
-            self.last_sent = self._last_queued
+            self.last_sent_request_number = self._last_queued_request_number
             try:
                 self._transport.write(data)
             except RuntimeError:  # uvloop raises this on a closed transport, and `connection_lost` follows
                 return
 
-    def flush_now(self) -> None:
+    def flush_without_delay(self) -> None:
         """Hand all queued and delayed frames to the transport at once."""
-        self._buffer = bytearray().join([*(data for _, _, data in self._delayed), self._buffer])
-        self._delayed.clear()
-        self._delay, self.delayed_bytes = 0.0, 0
+        self._buffer = bytearray().join([*(data for _, _, data in self._delayed_writes), self._buffer])
+        self._delayed_writes.clear()
+        self._simulated_delay_seconds, self.delayed_bytes = 0.0, 0
         self.flush()
 
     def stop(self) -> None:
         """Discard all queued and delayed frames."""
         self._buffer.clear()
-        self._delayed.clear()
+        self._delayed_writes.clear()
         self.delayed_bytes = 0
-        if self._timer is not None:
-            self._timer.cancel()
+        if self._delay_timer is not None:
+            self._delay_timer.cancel()
 
     def _start_timer(self) -> None:
-        if self._timer is None:
-            self._timer = self._loop.call_at(self._delayed[0][0], self._send_due)
+        if self._delay_timer is None:
+            self._delay_timer = self._loop.call_at(self._delayed_writes[0][0], self._send_due_writes)
 
-    def _send_due(self) -> None:
-        self._timer = None
-        now = self._loop.time() + _TICK_SECONDS
-        while self._delayed and self._delayed[0][0] <= now:
-            _, self.last_sent, data = self._delayed.popleft()
+    def _send_due_writes(self) -> None:
+        self._delay_timer = None
+        now = self._loop.time() + _TIMER_RESOLUTION_SECONDS
+        while self._delayed_writes and self._delayed_writes[0][0] <= now:
+            _, self.last_sent_request_number, data = self._delayed_writes.popleft()
             self.delayed_bytes -= len(data)
             self._transport.write(data)
-        if self._delayed:
+        if self._delayed_writes:
             self._start_timer()
 
 
@@ -244,29 +252,34 @@ class Connection(asyncio.Protocol):
     after the connection has ended.
 
     Attributes:
-        unanswered_requests: The number of the peer's requests whose replies have not been sent yet.
-        lingers: Whether `shut_down` waits for the peer to close first. A socket that closes while requests
+        unanswered_request_count: The number of the peer's requests whose replies have not been sent yet.
+        waits_for_peer_close: Whether `shut_down` waits for the peer to close first. A socket that closes while requests
             still arrive is reset, and the peer may then lose the last replies and the GOAWAY.
     """
 
     def __init__(
         self, transport: asyncio.Transport, frames: FrameParser, peer: Peer, handler: Handler, on_crash: OnCrash,
-        *, cork: Cork, delay: float = 0.0,
+        *, cork: WriteBatcher, delay: float = 0.0,
     ) -> None:  # fmt: skip
-        self.peer, self.unanswered_requests, self.lingers = peer, 0, False
+        self.peer, self.unanswered_request_count, self.waits_for_peer_close = peer, 0, False
         loop = self._loop = asyncio.get_running_loop()
-        self._transport, self._frames, self._handler, self._on_crash = transport, frames, handler, on_crash
-        self._cork, self._outgoing = cork, SendBuffer(loop, transport, cork, delay)
-        self._last_request = self._last_handled = 0
-        self._replies: dict[int, _ReplyReceiver] = {}
-        self._pongs: dict[int, asyncio.Future[None]] = {}
+        self._transport, self._frame_parser, self._handler, self._on_crash = (
+            transport,
+            frames,
+            handler,
+            on_crash,
+        )
+        self._cork, self._send_buffer = cork, SendBuffer(loop, transport, cork, delay)
+        self._last_request_number = self._last_handled_request_number = 0
+        self._reply_receivers: dict[int, _ReplyReceiver] = {}
+        self._pong_futures: dict[int, asyncio.Future[None]] = {}
         self._held_replies: deque[tuple[int, Payload | None, int]] = deque()
         self._tasks: dict[asyncio.Future[Payload | None], None] = {}
         self._is_reading, self._is_fenced = True, False
         self._close_reason: str | None = None
-        self._closed: asyncio.Future[str] = loop.create_future()
-        self._transport_closed = asyncio.Event()
-        self._linger: asyncio.TimerHandle | None = None
+        self._closed_future: asyncio.Future[str] = loop.create_future()
+        self._transport_closed_event = asyncio.Event()
+        self._close_timeout_timer: asyncio.TimerHandle | None = None
 
     def __repr__(self) -> str:
         return f"<connection to {self.peer.actor}{'' if self.is_open else f', {self._close_reason}'}>"
@@ -275,15 +288,15 @@ class Connection(asyncio.Protocol):
 
     def post(self, message: Payload, on_reply: _ReplyReceiver) -> None:
         """Send a request. `on_reply` gets the reply, an error or None exactly once, and never during this call."""
-        refusal = self._send_error()
+        refusal = self._error_preventing_send()
         if refusal is None:
             try:
-                self._outgoing.queue(REQUEST, self._last_request + 1, message, is_request=True)
+                self._send_buffer.queue(REQUEST, self._last_request_number + 1, message, is_request=True)
             except Error as error:
                 refusal = error
             else:
-                self._last_request += 1
-                self._replies[self._last_request] = on_reply
+                self._last_request_number += 1
+                self._reply_receivers[self._last_request_number] = on_reply
                 return
         self._loop.call_soon(self._deliver_error, on_reply, refusal)
 
@@ -306,21 +319,21 @@ class Connection(asyncio.Protocol):
 
     async def ping(self, seconds: float = limits.CALL_SECONDS) -> float:
         """Return the round-trip time to the peer's event loop, in seconds. Raise `NoReply` after `seconds`."""
-        if (refusal := self._send_error()) is not None:
+        if (refusal := self._error_preventing_send()) is not None:
             raise refusal
         waiting: asyncio.Future[None] = self._loop.create_future()
-        self._last_request += 1
-        self._pongs[self._last_request] = waiting
+        self._last_request_number += 1
+        self._pong_futures[self._last_request_number] = waiting
         begin = boottime()  # uvloop's own clock counts in milliseconds
-        self._outgoing.queue(PING, self._last_request, is_request=True)
-        self._outgoing.flush()
+        self._send_buffer.queue(PING, self._last_request_number, is_request=True)
+        self._send_buffer.flush()
         await self._wait_with_timeout(waiting, seconds)
         return boottime() - begin
 
     @property
     def waiting(self) -> int:
         """The number of this side's requests that have no reply yet, including those whose caller gave up."""
-        return len(self._replies) + len(self._pongs)
+        return len(self._reply_receivers) + len(self._pong_futures)
 
     # Closing
 
@@ -332,11 +345,11 @@ class Connection(asyncio.Protocol):
     @property
     def closed(self) -> asyncio.Future[str]:
         """A future of the reason for which the connection ended. Cancelling it does not affect other waiters."""
-        return asyncio.shield(self._closed)
+        return asyncio.shield(self._closed_future)
 
     def on_closed(self, callback: Callable[[str], None]) -> None:
         """Call `callback` with the reason soon after the connection has ended."""
-        self._closed.add_done_callback(lambda closed: callback(closed.result()))
+        self._closed_future.add_done_callback(lambda closed: callback(closed.result()))
 
     def on_finished(self, callback: Callable[[], object]) -> None:
         """Call `callback` soon after the connection has ended and the coroutines of its handlers have returned."""
@@ -347,7 +360,7 @@ class Connection(asyncio.Protocol):
             else:
                 asyncio.gather(*self._tasks, return_exceptions=True).add_done_callback(check)
 
-        self._closed.add_done_callback(check)
+        self._closed_future.add_done_callback(check)
 
     def fence(self, actor: str, reason: str) -> None:
         """Reject all further requests with `Unreachable`, and send only errors in response to earlier ones.
@@ -363,18 +376,18 @@ class Connection(asyncio.Protocol):
                 self._send_reply(*self._held_replies.popleft())
         self._handler, self._is_fenced = reject, True
 
-    def abort_refused(self, reason: str) -> None:
+    def abort_as_refused(self, reason: str) -> None:
         """End a connection whose peer has received nothing. Pending requests fail with `Unreachable`."""
-        self._outgoing.last_sent = 0
+        self._send_buffer.last_sent_request_number = 0
         self.abort(reason)
 
     def close(self, reason: str = "the connection was closed by the calling process") -> None:
         """Close the connection and fail pending requests. Queued bytes may still be sent, and handlers keep running."""
         if self._close_reason is None:
-            self._outgoing.flush()
+            self._send_buffer.flush()
             self._end(reason)
             self._transport.close()
-            self._linger = self._loop.call_later(limits.CLOSE_SECONDS, self._transport.abort)
+            self._close_timeout_timer = self._loop.call_later(limits.CLOSE_SECONDS, self._transport.abort)
 
     def abort(self, reason: str) -> None:
         """Close the connection at once, and discard its queued bytes."""
@@ -390,47 +403,47 @@ class Connection(asyncio.Protocol):
     def shut_down(self) -> None:
         """Send GOAWAY, close the connection, and cancel the coroutines of its handlers except the calling one."""
         if self._close_reason is None:
-            self._outgoing.queue(GOAWAY, self._last_handled)
-            self._outgoing.flush_now()
+            self._send_buffer.queue(GOAWAY, self._last_handled_request_number)
+            self._send_buffer.flush_without_delay()
             self._end("the connection was closed for a shutdown")
-            if not self.lingers:
+            if not self.waits_for_peer_close:
                 self._transport.close()
             elif not self._is_reading:
                 self._transport.resume_reading()
-            self._linger = self._loop.call_later(limits.CLOSE_SECONDS, self._transport.abort)
-        for task in self._other_tasks():
+            self._close_timeout_timer = self._loop.call_later(limits.CLOSE_SECONDS, self._transport.abort)
+        for task in self._other_handler_tasks():
             task.cancel()
 
     async def wait_stopped(self) -> None:
         """Wait until the transport has closed and the handlers that `shut_down` cancelled have ended."""
-        await asyncio.gather(*self._other_tasks(), return_exceptions=True)
-        await self._transport_closed.wait()
+        await asyncio.gather(*self._other_handler_tasks(), return_exceptions=True)
+        await self._transport_closed_event.wait()
 
     # Called by the transport
 
     def data_received(self, data: bytes) -> None:
         """Handle the frames that these bytes complete."""
         if self._close_reason is None:
-            self._frames.feed(data)
+            self._frame_parser.feed(data)
             self.read()
 
     def pause_writing(self) -> None:
         """Hold back replies, because the transport's buffer is full."""
-        self._outgoing.paused = True
+        self._send_buffer.paused = True
 
     def resume_writing(self) -> None:
         """Send the replies that were held back, because the transport's buffer has drained."""
-        self._outgoing.paused = False
-        while self._held_replies and not self._outgoing.paused:
+        self._send_buffer.paused = False
+        while self._held_replies and not self._send_buffer.paused:
             self._reply(*self._held_replies.popleft())
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Fail pending requests, because the transport has closed."""
         if self._close_reason is None:
             self._end(f"connection lost: {describe_cause(exc)}" if exc else "the peer closed the connection")
-        if self._linger is not None:
-            self._linger.cancel()
-        self._transport_closed.set()
+        if self._close_timeout_timer is not None:
+            self._close_timeout_timer.cancel()
+        self._transport_closed_event.set()
 
     # Internals
 
@@ -438,27 +451,31 @@ class Connection(asyncio.Protocol):
         """Handle the frames that have arrived, within the limit on unanswered requests, and flush the replies."""
         try:
             while (
-                self._is_reading and self._close_reason is None and (frame := self._frames.next()) is not None
+                self._is_reading
+                and self._close_reason is None
+                and (frame := self._frame_parser.next()) is not None
             ):
                 kind, number, payload = frame
                 if kind == REPLY:
-                    self._deliver(self._replies.pop(number, None), decode_payload(payload))
+                    self._deliver(self._reply_receivers.pop(number, None), decode_payload(payload))
                 elif kind == REQUEST:
                     self._handle_request(number, decode_payload(payload))
-                elif kind == EMPTY:
-                    self._deliver(self._replies.pop(number, None), None)
+                elif kind == EMPTY_REPLY:
+                    self._deliver(self._reply_receivers.pop(number, None), None)
                 elif kind == PONG:
-                    self._deliver(self._pongs.pop(number, None), None)
+                    self._deliver(self._pong_futures.pop(number, None), None)
                 elif kind == PING:
-                    self.unanswered_requests += 1
+                    self.unanswered_request_count += 1
                     self._reply(number, None, PONG)
                 elif kind == GOAWAY:
-                    self._outgoing.last_sent = min(self._outgoing.last_sent, number)
-                    self.abort(STOPPED)
+                    self._send_buffer.last_sent_request_number = min(
+                        self._send_buffer.last_sent_request_number, number
+                    )
+                    self.abort(ACTOR_STOPPED_REASON)
                     break
                 else:
                     raise ProtocolViolation(f"unexpected frame kind {kind}")
-                if self.unanswered_requests > limits.CONNECTION_REQUESTS:
+                if self.unanswered_request_count > limits.CONNECTION_REQUESTS:
                     self._is_reading = False
                     self._transport.pause_reading()
         except ProtocolViolation as violation:
@@ -468,21 +485,21 @@ class Connection(asyncio.Protocol):
         else:
             self._cork.flush()
 
-    def _other_tasks(self) -> list[asyncio.Future[Payload | None]]:
+    def _other_handler_tasks(self) -> list[asyncio.Future[Payload | None]]:
         return [task for task in self._tasks if task is not asyncio.current_task()]
 
-    def _send_error(self) -> Error | None:
+    def _error_preventing_send(self) -> Error | None:
         """Return the error that prevents sending a request now, or None. The byte limit applies only to a backlog."""
         if self._close_reason is not None:
             return Unreachable(self.peer.actor, self._close_reason)
-        if len(self._replies) + len(self._pongs) >= limits.CONNECTION_REQUESTS:
+        if len(self._reply_receivers) + len(self._pong_futures) >= limits.CONNECTION_REQUESTS:
             return Overloaded(
                 f"the connection to {self.peer.actor} has reached its limit of "
                 f"{limits.CONNECTION_REQUESTS:,} requests in flight",
                 limits.CONNECTION_REQUESTS,
             )
-        has_backlog = self._outgoing.paused or self._outgoing.delayed_bytes
-        if has_backlog and self._outgoing.unsent_bytes > limits.OUTGOING_BYTES:
+        has_backlog = self._send_buffer.paused or self._send_buffer.delayed_bytes
+        if has_backlog and self._send_buffer.unsent_bytes > limits.OUTGOING_BYTES:
             return Overloaded(
                 f"the send buffer of the connection to {self.peer.actor} is full ({limits.OUTGOING_BYTES:,} "
                 "bytes)",
@@ -513,16 +530,16 @@ class Connection(asyncio.Protocol):
 
     async def _wait_with_timeout(self, waiting: asyncio.Future[_T], seconds: float) -> _T:
         timeout_error = NoReply(self.peer.actor, f"no reply within {seconds:g} s")
-        timer = self._loop.call_later(seconds, _expire, waiting, timeout_error)
+        timer = self._loop.call_later(seconds, _fail_if_pending, waiting, timeout_error)
         try:
             return await waiting
         finally:
             timer.cancel()
 
     def _handle_request(self, number: int, message: Payload) -> None:
-        self.unanswered_requests += 1
+        self.unanswered_request_count += 1
         if not self._is_fenced:
-            self._last_handled = number
+            self._last_handled_request_number = number
         try:
             reply = self._handler(self, message)
         except Error as error:
@@ -537,9 +554,9 @@ class Connection(asyncio.Protocol):
         if future is not reply:
             self._tasks[future] = None
             future.add_done_callback(self._tasks.pop)
-        future.add_done_callback(partial(self._handler_finished, number))
+        future.add_done_callback(partial(self._on_handler_finished, number))
 
-    def _handler_finished(self, number: int, future: asyncio.Future[Payload | None]) -> None:
+    def _on_handler_finished(self, number: int, future: asyncio.Future[Payload | None]) -> None:
         """Send the reply of an asynchronous handler that has finished."""
         if future.cancelled():
             reply: Payload | None = to_failure(
@@ -558,28 +575,28 @@ class Connection(asyncio.Protocol):
         """Send a reply, or hold it back while the peer does not read."""
         if self._close_reason is not None:
             return
-        if self._outgoing.paused:
+        if self._send_buffer.paused:
             self._held_replies.append((number, reply, kind))
         else:
             self._send_reply(number, reply, kind)
 
     def _send_reply(self, number: int, reply: Payload | None, kind: int) -> None:
         if self._is_fenced and kind == REPLY and not isinstance(reply, Failure):
-            reply = to_failure(stopped_before_reply())
+            reply = to_failure(stopped_before_reply_error())
         if reply is None and kind == REPLY:
-            kind = EMPTY
+            kind = EMPTY_REPLY
         try:
-            self._outgoing.queue(kind, number, reply)
+            self._send_buffer.queue(kind, number, reply)
         except LimitExceeded as error:
             sizes = f"{error.size:,} bytes (limit: {error.limit:,})"
-            self._outgoing.queue(
+            self._send_buffer.queue(
                 kind, number, to_failure(OutcomeUnknown("the response is too large to send", sizes))
             )
         except (ValueError, TypeError, OverflowError) as error:
             self._crash(error)
             return
-        self.unanswered_requests -= 1
-        if not self._is_reading and self.unanswered_requests == limits.CONNECTION_REQUESTS // 2:
+        self.unanswered_request_count -= 1
+        if not self._is_reading and self.unanswered_request_count == limits.CONNECTION_REQUESTS // 2:
             self._loop.call_soon(self._resume_reading)
 
     def _resume_reading(self) -> None:
@@ -594,24 +611,27 @@ class Connection(asyncio.Protocol):
 
     def _end(self, reason: str) -> None:
         """Fail every pending request: with `Unreachable` if the peer cannot have run it, and otherwise `NoReply`."""
-        self._close_reason, last_sent = reason, self._outgoing.last_sent
-        self._frames = FrameParser(0)
-        self._outgoing.stop()
+        self._close_reason, last_sent = reason, self._send_buffer.last_sent_request_number
+        self._frame_parser = FrameParser(0)
+        self._send_buffer.stop()
         self._held_replies.clear()
-        lost: dict[int, _ReplyReceiver | asyncio.Future[None]] = {**self._replies, **self._pongs}
-        self._replies.clear()
-        self._pongs.clear()
+        lost: dict[int, _ReplyReceiver | asyncio.Future[None]] = {
+            **self._reply_receivers,
+            **self._pong_futures,
+        }
+        self._reply_receivers.clear()
+        self._pong_futures.clear()
         for number, waiting in lost.items():
             kind = NoReply if number <= last_sent else Unreachable
             self._loop.call_soon(self._deliver_error, waiting, kind(self.peer.actor, reason))
-        self._closed.set_result(reason)
+        self._closed_future.set_result(reason)
 
 
-def stopped_before_reply() -> NoReply:
+def stopped_before_reply_error() -> NoReply:
     """Return the error that a fenced actor sends instead of a result."""
     return NoReply("the actor stopped before it responded", "it had already started to run the request")
 
 
-def _expire(waiting: asyncio.Future[_T], error: Error) -> None:
+def _fail_if_pending(waiting: asyncio.Future[_T], error: Error) -> None:
     if not waiting.done():
         waiting.set_exception(error)

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from raylite.actors.stream.connection import Connection, Handler, OnCrash
-from raylite.actors.stream.handshake import STOPPED, Identity
+from raylite.actors.stream.handshake import ACTOR_STOPPED_REASON, Identity
 
 
 class ConnectionGroup:
@@ -14,7 +14,7 @@ class ConnectionGroup:
 
     def __init__(self) -> None:
         self.is_fenced = False
-        self._actor = ""
+        self._actor_name = ""
         self._connections: dict[Connection, None] = {}
 
     def __iter__(self) -> Iterator[Connection]:
@@ -25,13 +25,13 @@ class ConnectionGroup:
         self._connections[connection] = None
         connection.on_finished(lambda: self._connections.pop(connection))
         if self.is_fenced:
-            connection.fence(self._actor, STOPPED)
+            connection.fence(self._actor_name, ACTOR_STOPPED_REASON)
 
     def fence(self, actor: str) -> None:
         """Make all present and future connections reject requests. See `Connection.fence`."""
-        self.is_fenced, self._actor = True, actor
+        self.is_fenced, self._actor_name = True, actor
         for connection in self._connections:
-            connection.fence(actor, STOPPED)
+            connection.fence(actor, ACTOR_STOPPED_REASON)
 
     async def stop(self) -> None:
         """Close all connections, cancel their handlers and wait for them. A handler may call this."""

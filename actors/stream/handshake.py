@@ -33,7 +33,7 @@ _MAGIC: Final = int.from_bytes(b"raylite", "big")
 _PROTOCOL_NUMBER: Final = _MAGIC << 8 | PROTOCOL
 _MAC_BYTES: Final = 32
 _NONCE_BYTES: Final = 32
-STOPPED: Final = "the actor has stopped"
+ACTOR_STOPPED_REASON: Final = "the actor has stopped"
 """The reason of the `Unreachable` error with which a fenced actor rejects a connection or a request."""
 
 
@@ -84,7 +84,7 @@ class Endpoint(msgspec.Struct, frozen=True):
     region: str
     host_actor: str = ""
 
-    def of_process(self) -> Endpoint:
+    def process_endpoint(self) -> Endpoint:
         """Return the endpoint of the actor that owns the listener."""
         return Endpoint(self.host, self.port, self.host_actor, self.region) if self.host_actor else self
 
@@ -106,7 +106,7 @@ class _Greeting(msgspec.Struct, frozen=True, array_like=True):
         return Peer(self.actor, self.region, self.process)
 
 
-_GREETING: Final = msgspec.msgpack.Decoder(_Greeting)
+_GREETING_DECODER: Final = msgspec.msgpack.Decoder(_Greeting)
 
 
 def _encode_greeting(identity: Identity, expects: str = "", *, is_trunk: bool = False) -> bytes:
@@ -118,7 +118,7 @@ def _encode_greeting(identity: Identity, expects: str = "", *, is_trunk: bool = 
 
 def _decode_greeting(encoded: bytes) -> _Greeting:
     try:
-        greeting = _GREETING.decode(encoded)
+        greeting = _GREETING_DECODER.decode(encoded)
     except (ValueError, RecursionError) as error:
         raise ProtocolViolation(f"invalid handshake message: {error}") from error
     if len(greeting.nonce) != _NONCE_BYTES:
@@ -126,25 +126,25 @@ def _decode_greeting(encoded: bytes) -> _Greeting:
     return greeting
 
 
-def _mac(key: bytes, role: bytes, hello: bytes, welcome: bytes) -> bytes:
+def _compute_mac(key: bytes, role: bytes, hello: bytes, welcome: bytes) -> bytes:
     sizes = struct.pack(">QII", _PROTOCOL_NUMBER, len(hello), len(welcome))
     return hmac.digest(key, b"".join((b"raylite ", role, sizes, hello, welcome)), "sha256")
 
 
-def _frame(kind: int, payload: bytes) -> bytes:
+def _encode_handshake_frame(kind: int, payload: bytes) -> bytes:
     buffer = bytearray()
     append_frame(buffer, kind, _PROTOCOL_NUMBER, payload)
     return bytes(buffer)
 
 
-def _version(frame: Frame) -> int:
+def _parse_protocol_version(frame: Frame) -> int:
     protocol, version = divmod(frame.number, 256)
     if protocol != _MAGIC:
         raise ProtocolViolation("the peer does not use the raylite protocol")
     return version
 
 
-def _version_mismatch(listener: int, dialler: int) -> str:
+def _describe_version_mismatch(listener: int, dialler: int) -> str:
     """Describe the mismatch for the dialler, which is the side that reports it."""
     return f"the peer uses protocol version {listener}, but this process uses version {dialler}"
 
@@ -154,11 +154,11 @@ class DiallerHandshake:
 
     def __init__(self, identity: Identity, endpoint: Endpoint, *, is_trunk: bool = False) -> None:
         self._identity, self._endpoint = identity, endpoint
-        self._hello = _encode_greeting(identity, endpoint.actor, is_trunk=is_trunk)
+        self._hello_payload = _encode_greeting(identity, endpoint.actor, is_trunk=is_trunk)
 
     def hello(self) -> bytes:
         """Return the HELLO frame, which starts the handshake."""
-        return _frame(HELLO, self._hello)
+        return _encode_handshake_frame(HELLO, self._hello_payload)
 
     def receive(self, frame: Frame) -> tuple[Peer, bytes]:
         """Check the listener's first frame, and return the authenticated peer and the PROOF frame to send.
@@ -166,24 +166,26 @@ class DiallerHandshake:
         Raises `Unauthorized` for a wrong key, `Unreachable` for a refusal or a wrong actor or version, and
         `ProtocolViolation`.
         """
-        version = _version(frame)
+        version = _parse_protocol_version(frame)
         advice = "" if version == PROTOCOL else "Use the same raylite release on every node and client."
         if frame.kind == REFUSAL:
-            raise self._unreachable(bytes(frame.payload).decode(errors="replace"), advice)
+            raise self._unreachable_error(bytes(frame.payload).decode(errors="replace"), advice)
         if version != PROTOCOL:
-            raise self._unreachable(_version_mismatch(version, PROTOCOL), advice)
+            raise self._unreachable_error(_describe_version_mismatch(version, PROTOCOL), advice)
         if frame.kind != WELCOME:
             raise ProtocolViolation(f"handshake failed: expected WELCOME, received frame kind {frame.kind}")
         mac, welcome = bytes(frame.payload[:_MAC_BYTES]), bytes(frame.payload[_MAC_BYTES:])
         greeting = _decode_greeting(welcome)
         key = self._identity.key
-        if not hmac.compare_digest(mac, _mac(key, b"listener", self._hello, welcome)):
+        if not hmac.compare_digest(mac, _compute_mac(key, b"listener", self._hello_payload, welcome)):
             raise Unauthorized(str(self._endpoint))
         if greeting.actor != self._endpoint.actor:
-            raise self._unreachable(f"the address now belongs to {greeting.actor}")
-        return greeting.peer(), _frame(PROOF, _mac(key, b"dialler", self._hello, welcome))
+            raise self._unreachable_error(f"the address now belongs to {greeting.actor}")
+        return greeting.peer(), _encode_handshake_frame(
+            PROOF, _compute_mac(key, b"dialler", self._hello_payload, welcome)
+        )
 
-    def _unreachable(self, reason: str, advice: str = "") -> Error:
+    def _unreachable_error(self, reason: str, advice: str = "") -> Error:
         return Unreachable(str(self._endpoint), reason, advice)
 
 
@@ -206,8 +208,8 @@ class ListenerHandshake:
     def __init__(self, identity: Identity, find: Callable[[str], Identity | None] | None = None) -> None:
         self.expected, self.is_trunk = "", False
         self._identity, self._find = identity, find or {identity.actor: identity}.get
-        self._hello = b""
-        self._welcome = b""
+        self._hello_payload = b""
+        self._welcome_payload = b""
         self._peer = Peer("", "", "")
 
     def receive(self, frame: Frame) -> bytes | Peer:
@@ -215,12 +217,12 @@ class ListenerHandshake:
 
         Raises `HandshakeRefused` or `ProtocolViolation`.
         """
-        return self._handle_proof(frame) if self._hello else self._handle_hello(frame)
+        return self._handle_proof(frame) if self._hello_payload else self._handle_hello(frame)
 
     def _handle_hello(self, frame: Frame) -> bytes:
-        version = _version(frame)
+        version = _parse_protocol_version(frame)
         if version != PROTOCOL:
-            raise _refusal(_version_mismatch(PROTOCOL, version))
+            raise _refusal_error(_describe_version_mismatch(PROTOCOL, version))
         if frame.kind != HELLO:
             raise ProtocolViolation(f"handshake failed: expected HELLO, received frame kind {frame.kind}")
         hello = bytes(frame.payload)
@@ -228,35 +230,39 @@ class ListenerHandshake:
         self.expected, self.is_trunk = greeting.expects, greeting.is_trunk
         identity = self._find(self.expected)
         if identity is None and self.expected == self._identity.actor:
-            raise _refusal(STOPPED)
+            raise _refusal_error(ACTOR_STOPPED_REASON)
         if identity is None:
-            raise _refusal(f"the address now belongs to {self._identity.actor}")
-        self._hello, self._welcome, self._peer = hello, _encode_greeting(identity), greeting.peer()
-        return _frame(WELCOME, self._own_mac(b"listener") + self._welcome)
+            raise _refusal_error(f"the address now belongs to {self._identity.actor}")
+        self._hello_payload, self._welcome_payload, self._peer = (
+            hello,
+            _encode_greeting(identity),
+            greeting.peer(),
+        )
+        return _encode_handshake_frame(WELCOME, self._mac_for_role(b"listener") + self._welcome_payload)
 
     def _handle_proof(self, frame: Frame) -> Peer:
         if frame.kind != PROOF or frame.number != _PROTOCOL_NUMBER:
             raise ProtocolViolation(f"handshake failed: expected PROOF, received frame kind {frame.kind}")
-        if not hmac.compare_digest(bytes(frame.payload), self._own_mac(b"dialler")):
+        if not hmac.compare_digest(bytes(frame.payload), self._mac_for_role(b"dialler")):
             raise HandshakeRefused(f"{self._peer.actor} failed authentication")
         return self._peer
 
-    def _own_mac(self, role: bytes) -> bytes:
-        return _mac(self._identity.key, role, self._hello, self._welcome)
+    def _mac_for_role(self, role: bytes) -> bytes:
+        return _compute_mac(self._identity.key, role, self._hello_payload, self._welcome_payload)
 
 
-def _refusal(reason: str) -> HandshakeRefused:
-    return HandshakeRefused(reason, _frame(REFUSAL, reason.encode()))
+def _refusal_error(reason: str) -> HandshakeRefused:
+    return HandshakeRefused(reason, _encode_handshake_frame(REFUSAL, reason.encode()))
 
 
-class Tls(NamedTuple):
+class TlsContexts(NamedTuple):
     """The TLS contexts for accepting and for dialling. Each side presents a certificate and verifies the other's."""
 
     server: ssl.SSLContext
     client: ssl.SSLContext
 
 
-def tls_from_environment(environment: Mapping[str, str]) -> Tls | None:
+def tls_from_environment(environment: Mapping[str, str]) -> TlsContexts | None:
     """Build TLS contexts from Ray's environment variables. Return None unless RAY_USE_TLS is set to 1 or true.
 
     RAY_TLS_SERVER_CERT, RAY_TLS_SERVER_KEY and RAY_TLS_CA_CERT are paths of PEM files. As in Ray, a
@@ -275,4 +281,4 @@ def tls_from_environment(environment: Mapping[str, str]) -> Tls | None:
         # Python 3.13 sets this flag, which rejects the CA of Ray's TLS guide. Ray's own connections accept that CA.
         context.verify_flags &= ~ssl.VERIFY_X509_STRICT
         context.load_cert_chain(certificate, key)
-    return Tls(server, client)
+    return TlsContexts(server, client)

@@ -10,7 +10,9 @@ from raylite.actors.platform import machine
 from raylite.actors.platform.machine import describe_cause
 from raylite.policies.errors import Unreachable
 
-_ADVICE = "Free some of these ports, or restart raylite with another range: `--set actor_ports=FIRST-LAST`."
+_NO_FREE_PORT_ADVICE = (
+    "Free some of these ports, or restart raylite with another range: `--set actor_ports=FIRST-LAST`."
+)
 
 
 def listen(host: str, ports: range) -> socket.socket:
@@ -29,20 +31,20 @@ def listen(host: str, ports: range) -> socket.socket:
             if error.errno not in (errno.EADDRINUSE, errno.EACCES):
                 reason = f"cannot listen in {_describe(ports)}: {describe_cause(error)}"
                 raise Unreachable(f"node {host}", reason) from error
-    raise Unreachable(f"node {host}", f"no port is free in {_describe(ports)}", _ADVICE)
+    raise Unreachable(f"node {host}", f"no port is free in {_describe(ports)}", _NO_FREE_PORT_ADVICE)
 
 
-def check_free(host: str, ports: range, count: int) -> None:
+def check_free_ports(host: str, ports: range, count: int) -> None:
     """Raise `Unreachable` unless `count` ports of the range are free."""
     with ExitStack() as taken:
         for free in range(count):
             try:
                 taken.enter_context(listen(host, ports))
             except Unreachable as error:
-                if error.advice != _ADVICE:
+                if error.advice != _NO_FREE_PORT_ADVICE:
                     raise
                 reason = f"raylite needs {count} free ports to start, and found {free} in {_describe(ports)}"
-                raise Unreachable(f"node {host}", reason, _ADVICE) from None
+                raise Unreachable(f"node {host}", reason, _NO_FREE_PORT_ADVICE) from None
 
 
 def _describe(ports: range) -> str:

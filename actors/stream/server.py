@@ -20,7 +20,7 @@ from typing import Any, Generic, TypeVar, cast
 from raylite.actors.platform import machine
 from raylite.actors.platform.machine import describe_cause
 from raylite.actors.stream.codec import Frame, FrameParser, Payload, ProtocolViolation
-from raylite.actors.stream.connection import Connection, Cork, Handler, OnCrash
+from raylite.actors.stream.connection import Connection, Handler, OnCrash, WriteBatcher
 from raylite.actors.stream.group import ConnectionGroup, LocalActor
 from raylite.actors.stream.handshake import (
     DiallerHandshake,
@@ -29,7 +29,7 @@ from raylite.actors.stream.handshake import (
     Identity,
     ListenerHandshake,
     Peer,
-    Tls,
+    TlsContexts,
 )
 from raylite.actors.stream.ports import listen
 from raylite.actors.stream.trunk import FindActor, Trunk
@@ -38,19 +38,19 @@ from raylite.policies.backoff import Backoff
 from raylite.policies.errors import Error, Unreachable
 from raylite.policies.system import Settings
 
-_PORT_RETRY = Backoff(0.1, 5.0)
+_PORT_RETRY_BACKOFF = Backoff(0.1, 5.0)
 _ProtocolT = TypeVar("_ProtocolT", Connection, Trunk)
 RegionDelay = Callable[[str, str], float]
 """Returns the simulated one-way delay between two regions, in seconds. Each write of a connection is delayed by it."""
 
 
-def distance_of(settings: Settings) -> RegionDelay | None:
+def simulated_region_delay(settings: Settings) -> RegionDelay | None:
     """Return a function for the one-way delay between two regions in seconds, or None if none is simulated."""
     regions = settings.regions
     return (lambda one, other: (regions.round_trip_ms(one, other) or 0.0) / 2000) if settings.wan else None
 
 
-def answers_nothing(connection: Connection, payload: Payload) -> None:
+def reject_request(connection: Connection, payload: Payload) -> None:
     """Reject a request. This is the handler of the client side of a connection."""
     raise Unreachable("the connecting process", "the client side of this connection does not accept requests")
 
@@ -68,7 +68,7 @@ class _ConnectionFactory:
 
     region: str
     distance: RegionDelay | None
-    cork: Cork
+    cork: WriteBatcher
 
     def open(
         self, local_actor: LocalActor, transport: asyncio.Transport, frames: FrameParser, peer: Peer
@@ -81,7 +81,7 @@ class _ConnectionFactory:
             local_actor.handler,
             local_actor.on_crash,
             cork=self.cork,
-            delay=self._delay(peer),
+            delay=self._simulated_delay_seconds(peer),
         )
         frames.limit = limits.FRAME_BYTES
         local_actor.connections.add(connection)
@@ -93,28 +93,34 @@ class _ConnectionFactory:
         self, find: FindActor | None, transport: asyncio.Transport, frames: FrameParser, peer: Peer
     ) -> Trunk:
         """Create a trunk. Once it has an owner, the caller must `read` any bytes that followed the handshake."""
-        trunk = Trunk(transport, frames, peer, cork=self.cork, delay=self._delay(peer), find=find)
+        trunk = Trunk(
+            transport, frames, peer, cork=self.cork, delay=self._simulated_delay_seconds(peer), find=find
+        )
         set_silence_timeout(transport.get_extra_info("socket"))
         transport.set_protocol(trunk)
         return trunk
 
-    def _delay(self, peer: Peer) -> float:
+    def _simulated_delay_seconds(self, peer: Peer) -> float:
         return 0.0 if self.distance is None else self.distance(self.region, peer.region)
 
 
 class Server:
     """Accepts connections for one actor and any primaries and replicas that it hosts, and routes each to its actor.
 
-    `failed_handshakes` counts the sockets that closed before they were authenticated.
+    `failed_handshake_count` counts the sockets that closed before they were authenticated.
     """
 
     def __init__(self, local_actor: LocalActor, factory: _ConnectionFactory, find_guest: FindActor) -> None:
         self._endpoint = Endpoint("", 0, local_actor.identity.actor, local_actor.identity.region)
         self._port_error: Unreachable | None = None
-        self._port_wait: asyncio.Task[None] | None = None
-        self.failed_handshakes = 0
-        self._local_actor, self._factory, self._find_guest = local_actor, factory, find_guest
-        self._handshakes: dict[_AcceptedSocket, None] = {}
+        self._port_wait_task: asyncio.Task[None] | None = None
+        self.failed_handshake_count = 0
+        self._local_actor, self._connection_factory, self._find_hosted_actor = (
+            local_actor,
+            factory,
+            find_guest,
+        )
+        self._sockets_in_handshake: dict[_AcceptedSocket, None] = {}
         self._trunks: dict[Trunk, None] = {}
         self._listener: asyncio.Server | None = None
         self._unix_listener: asyncio.Server | None = None
@@ -122,7 +128,7 @@ class Server:
     @classmethod
     async def start(
         cls, identity: Identity, handler: Handler, host: str, port: int = 0, *, on_crash: OnCrash = report_crash,
-        tls: Tls | None = None, distance: RegionDelay | None = None, cork: Cork | None = None,
+        tls: TlsContexts | None = None, distance: RegionDelay | None = None, cork: WriteBatcher | None = None,
         connections: ConnectionGroup | None = None, find_guest: FindActor = lambda name: None,
         ports: range | None = None,
     ) -> Server:  # fmt: skip
@@ -137,15 +143,15 @@ class Server:
         loop = asyncio.get_running_loop()
         local_actor = LocalActor(identity, handler, on_crash, connections or ConnectionGroup())
         server = cls(
-            local_actor, _ConnectionFactory(identity.region, distance, cork or Cork(loop)), find_guest
+            local_actor, _ConnectionFactory(identity.region, distance, cork or WriteBatcher(loop)), find_guest
         )
         if ports is None:
             await server._listen(host, tls, host, port)
-        elif not await server._try_ports(host, tls, ports):
-            server._port_wait = loop.create_task(server._wait_for_port(host, tls, ports))
+        elif not await server._try_listen_in_range(host, tls, ports):
+            server._port_wait_task = loop.create_task(server._wait_for_port(host, tls, ports))
         return server
 
-    async def _listen(self, host: str, tls: Tls | None, *address: Any, **options: Any) -> None:
+    async def _listen(self, host: str, tls: TlsContexts | None, *address: Any, **options: Any) -> None:
         """Start to accept connections. `address` and `options` are those of `create_server`."""
         loop, identity = asyncio.get_running_loop(), self._local_actor.identity
         accepted = partial(_AcceptedSocket, self, identity)
@@ -158,7 +164,7 @@ class Server:
             self._unix_listener = await loop.create_unix_server(accepted, sock=unix_socket)
         self._endpoint, self._port_error = Endpoint(host, bound, identity.actor, identity.region), None
 
-    async def _try_ports(self, host: str, tls: Tls | None, ports: range) -> bool:
+    async def _try_listen_in_range(self, host: str, tls: TlsContexts | None, ports: range) -> bool:
         try:
             listener = listen(host, ports)
         except Unreachable as error:
@@ -167,11 +173,11 @@ class Server:
         await self._listen(host, tls, sock=listener)
         return True
 
-    async def _wait_for_port(self, host: str, tls: Tls | None, ports: range) -> None:
+    async def _wait_for_port(self, host: str, tls: TlsContexts | None, ports: range) -> None:
         try:
             for attempt in count():
-                await asyncio.sleep(_PORT_RETRY.delay(attempt, machine.here.random()))
-                if await self._try_ports(host, tls, ports):
+                await asyncio.sleep(_PORT_RETRY_BACKOFF.delay(attempt, machine.here.random()))
+                if await self._try_listen_in_range(host, tls, ports):
                     return
         except Exception as error:  # noqa: BLE001 - no caller awaits this task
             self._local_actor.on_crash(error)
@@ -200,19 +206,19 @@ class Server:
         return tuple(trunk for trunk in self._trunks if trunk.is_open)
 
     @property
-    def pending_handshakes(self) -> int:
+    def pending_handshake_count(self) -> int:
         """The number of sockets whose handshake is still in progress."""
-        return len(self._handshakes)
+        return len(self._sockets_in_handshake)
 
     async def stop(self) -> None:
         """Stop listening, close every connection, cancel the running handlers, and wait for them."""
-        if self._port_wait is not None:
-            self._port_wait.cancel()
-            await asyncio.wait([self._port_wait])
+        if self._port_wait_task is not None:
+            self._port_wait_task.cancel()
+            await asyncio.wait([self._port_wait_task])
         listeners = [one for one in (self._listener, self._unix_listener) if one is not None]
         for one in listeners:
             one.close()
-        for accepted in list(self._handshakes):
+        for accepted in list(self._sockets_in_handshake):
             accepted.close()
         self._local_actor.connections.fence(self._local_actor.identity.actor)
         trunks = [*self._trunks]
@@ -224,18 +230,18 @@ class Server:
         for one in listeners:
             await one.wait_closed()
 
-    def handshake_started(self, accepted: _AcceptedSocket) -> None:
+    def on_handshake_started(self, accepted: _AcceptedSocket) -> None:
         """Track a socket's handshake. If too many are in progress, drop the oldest."""
-        self._handshakes[accepted] = None
-        if len(self._handshakes) > limits.WAITING_HELLOS:
-            next(iter(self._handshakes)).close()
+        self._sockets_in_handshake[accepted] = None
+        if len(self._sockets_in_handshake) > limits.WAITING_HELLOS:
+            next(iter(self._sockets_in_handshake)).close()
 
-    def handshake_failed(self, accepted: _AcceptedSocket) -> None:
+    def on_handshake_failed(self, accepted: _AcceptedSocket) -> None:
         """Forget a socket that closed before its handshake was complete."""
-        self._handshakes.pop(accepted, None)
-        self.failed_handshakes += 1
+        self._sockets_in_handshake.pop(accepted, None)
+        self.failed_handshake_count += 1
 
-    def handshake_completed(
+    def on_handshake_completed(
         self,
         accepted: _AcceptedSocket,
         handshake: ListenerHandshake,
@@ -248,15 +254,15 @@ class Server:
         if local_actor is None:  # the actor stopped during the handshake
             transport.abort()
             return
-        self._handshakes.pop(accepted, None)
+        self._sockets_in_handshake.pop(accepted, None)
         if handshake.is_trunk:
-            trunk = self._factory.open_trunk(self.find, transport, frames, peer)
+            trunk = self._connection_factory.open_trunk(self.find, transport, frames, peer)
             self._trunks[trunk] = None
             trunk.on_closed(lambda: self._trunks.pop(trunk))
             trunk.read()
         else:
-            connection = self._factory.open(local_actor, transport, frames, peer)
-            connection.lingers = True
+            connection = self._connection_factory.open(local_actor, transport, frames, peer)
+            connection.waits_for_peer_close = True
             connection.read()
 
     def find(self, actor: str) -> LocalActor | None:
@@ -265,7 +271,7 @@ class Server:
         if own.connections.is_fenced:
             return None
         try:
-            local_actor = own if actor == own.identity.actor else self._find_guest(actor)
+            local_actor = own if actor == own.identity.actor else self._find_hosted_actor(actor)
         except Exception as error:  # noqa: BLE001 - a host's bug goes to on_crash, not into the event loop
             own.on_crash(error)
             return None
@@ -285,18 +291,20 @@ class _AcceptedSocket(asyncio.Protocol):
 
     def __init__(self, server: Server, identity: Identity) -> None:
         self._server = server
-        self._frames = FrameParser(limits.HELLO_BYTES)
+        self._frame_parser = FrameParser(limits.HANDSHAKE_FRAME_BYTES)
         self._handshake = ListenerHandshake(identity, server.identity_of)
         self._transport: asyncio.Transport | None = None
-        self._timer: asyncio.TimerHandle | None = None
+        self._handshake_timeout_timer: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)  # uvloop's transports are not subclasses
-        self._timer = asyncio.get_running_loop().call_later(limits.HELLO_SECONDS, self.close)
-        self._server.handshake_started(self)
+        self._handshake_timeout_timer = asyncio.get_running_loop().call_later(
+            limits.HELLO_SECONDS, self.close
+        )
+        self._server.on_handshake_started(self)
 
     def data_received(self, data: bytes) -> None:
-        self._frames.feed(data)
+        self._frame_parser.feed(data)
         try:
             self._handle_frames()
         except (ProtocolViolation, HandshakeRefused) as refusal:
@@ -304,7 +312,7 @@ class _AcceptedSocket(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._cancel_timer()
-        self._server.handshake_failed(self)
+        self._server.on_handshake_failed(self)
 
     def close(self, response: bytes = b"") -> None:
         """Close the socket, after sending `response` if there is one."""
@@ -318,24 +326,26 @@ class _AcceptedSocket(asyncio.Protocol):
 
     def _handle_frames(self) -> None:
         while self._transport is not None and not self._transport.is_closing():
-            frame = self._frames.next()
+            frame = self._frame_parser.next()
             if frame is None:
                 return
             result = self._handshake.receive(frame)
             if isinstance(result, Peer):
                 self._cancel_timer()
-                self._server.handshake_completed(self, self._handshake, self._transport, self._frames, result)
+                self._server.on_handshake_completed(
+                    self, self._handshake, self._transport, self._frame_parser, result
+                )
                 return
             self._transport.write(result)
 
     def _cancel_timer(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
+        if self._handshake_timeout_timer is not None:
+            self._handshake_timeout_timer.cancel()
 
 
 async def connect(
     identity: Identity, endpoint: Endpoint, handler: Handler, *, on_crash: OnCrash = report_crash,
-    tls: Tls | None = None, distance: RegionDelay | None = None, cork: Cork | None = None,
+    tls: TlsContexts | None = None, distance: RegionDelay | None = None, cork: WriteBatcher | None = None,
     seconds: float = limits.CONNECT_SECONDS, connections: ConnectionGroup | None = None,
 ) -> Connection:  # fmt: skip
     """Return an authenticated connection to the endpoint's actor within `seconds`. It joins `connections`.
@@ -343,7 +353,7 @@ async def connect(
     Raises `Unauthorized` if the peer has another key. Raises `Unreachable` if nothing responds at the
     address, another actor listens there, or the peer uses another protocol version.
     """
-    factory = _ConnectionFactory(identity.region, distance, cork or Cork(asyncio.get_running_loop()))
+    factory = _ConnectionFactory(identity.region, distance, cork or WriteBatcher(asyncio.get_running_loop()))
     local_actor = LocalActor(identity, handler, on_crash, connections or ConnectionGroup())
     return await _dial(
         DiallerHandshake(identity, endpoint), endpoint, partial(factory.open, local_actor), tls, seconds
@@ -354,8 +364,8 @@ async def connect_trunk(
     identity: Identity,
     endpoint: Endpoint,
     *,
-    cork: Cork,
-    tls: Tls | None = None,
+    cork: WriteBatcher,
+    tls: TlsContexts | None = None,
     distance: RegionDelay | None = None,
 ) -> Trunk:
     """Return an authenticated trunk to the process that listens at an endpoint. Raise as `connect`."""
@@ -367,7 +377,7 @@ async def connect_trunk(
 async def _dial(
     handshake: DiallerHandshake, endpoint: Endpoint,
     opened: Callable[[asyncio.Transport, FrameParser, Peer], _ProtocolT],
-    tls: Tls | None, seconds: float,
+    tls: TlsContexts | None, seconds: float,
 ) -> _ProtocolT:  # fmt: skip
     loop = asyncio.get_running_loop()
     ready: asyncio.Future[_ProtocolT] = loop.create_future()
@@ -403,8 +413,8 @@ class _DialledSocket(asyncio.Protocol, Generic[_ProtocolT]):
     ) -> None:  # fmt: skip
         self._handshake, self._endpoint = handshake, endpoint
         self._opened: Callable[[asyncio.Transport, FrameParser, Peer], _ProtocolT] = opened
-        self._ready: asyncio.Future[_ProtocolT] = ready
-        self._frames = FrameParser(limits.HELLO_BYTES)
+        self._ready_future: asyncio.Future[_ProtocolT] = ready
+        self._frame_parser = FrameParser(limits.HANDSHAKE_FRAME_BYTES)
         self._transport: asyncio.Transport | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -412,9 +422,9 @@ class _DialledSocket(asyncio.Protocol, Generic[_ProtocolT]):
         self._transport.write(self._handshake.hello())
 
     def data_received(self, data: bytes) -> None:
-        self._frames.feed(data)
+        self._frame_parser.feed(data)
         try:
-            frame = self._frames.next()
+            frame = self._frame_parser.next()
             if frame is not None:
                 self._handle_frame(frame)
         except ProtocolViolation as violation:
@@ -437,17 +447,17 @@ class _DialledSocket(asyncio.Protocol, Generic[_ProtocolT]):
 
     def _handle_frame(self, frame: Frame) -> None:
         transport = self._transport
-        if transport is None or self._ready.done():
+        if transport is None or self._ready_future.done():
             return
         peer, proof = self._handshake.receive(frame)
         transport.write(proof)
-        connection = self._opened(transport, self._frames, peer)
-        self._ready.set_result(connection)
+        connection = self._opened(transport, self._frame_parser, peer)
+        self._ready_future.set_result(connection)
         connection.read()
 
     def _fail(self, error: Error) -> None:
-        if not self._ready.done():
-            self._ready.set_exception(error)
+        if not self._ready_future.done():
+            self._ready_future.set_exception(error)
 
 
 def set_silence_timeout(connected: socket.socket) -> None:

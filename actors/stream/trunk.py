@@ -17,7 +17,7 @@ from raylite.actors.platform.machine import boottime, describe_cause
 from raylite.actors.stream import trunk_codec as wire
 from raylite.actors.stream.channel import TrunkChannel
 from raylite.actors.stream.codec import PING, PONG, FrameParser, ProtocolViolation
-from raylite.actors.stream.connection import Buffer, Connection, Cork, SendBuffer
+from raylite.actors.stream.connection import Buffer, Connection, SendBuffer, WriteBatcher
 from raylite.actors.stream.group import LocalActor
 from raylite.actors.stream.handshake import Peer
 from raylite.policies import limits
@@ -31,9 +31,9 @@ TRUNK_CHANNELS: Final = 16_384
 """Limit on the open channels of one trunk. Each hosted primary or replica needs one, as do some single requests."""
 TRUNK_BYTES: Final = 2 * limits.FRAME_BYTES
 """Limit on the bytes that a trunk's channels buffer in total. Above it, the largest buffer's channel is reset."""
-NO_SUCH_ACTOR: Final = "the actor does not run in the process that was dialled"
+NO_SUCH_ACTOR_REASON: Final = "the actor does not run in the process that was dialled"
 """The reason of the `Unreachable` error for a hosted primary or replica that is not in its last known host."""
-_TURN_BYTES: Final = limits.WRITE_BUFFER_BYTES
+_MAX_BYTES_PER_FLUSH: Final = limits.WRITE_BUFFER_BYTES
 """The maximum bytes of channel backlog that one flush sends, so that a large message does not occupy the event loop."""
 _FIRST_PING_SECONDS: Final = 0.1
 """The first pause between pings, which then doubles. It is short because startup often inflates a round trip."""
@@ -43,21 +43,21 @@ class Trunk(asyncio.Protocol):
     """One end of a socket that carries many connections. The dialler opens channels, and the listener accepts them."""
 
     def __init__(
-        self, transport: asyncio.Transport, frames: FrameParser, peer: Peer, *, cork: Cork, delay: float = 0.0,
+        self, transport: asyncio.Transport, frames: FrameParser, peer: Peer, *, cork: WriteBatcher, delay: float = 0.0,
         find: FindActor | None = None,
     ) -> None:  # fmt: skip
         self.peer = peer
         loop = self._loop = asyncio.get_running_loop()
-        self._transport, self._frames, self._cork, self._find = transport, frames, cork, find
-        frames.limit = wire.TRUNK_FRAME_BYTES
-        self._outgoing = SendBuffer(loop, transport, cork, delay)
+        self._transport, self._frame_parser, self._cork, self._find = transport, frames, cork, find
+        frames.limit = wire.MAX_TRUNK_FRAME_BYTES
+        self._send_buffer = SendBuffer(loop, transport, cork, delay)
         self._channels: dict[int, TrunkChannel] = {}
-        self._opening: dict[int, asyncio.Future[str]] = {}
-        self._scheduled: OrderedDict[int, TrunkChannel] = OrderedDict()
-        self._last_channel = self._buffered_bytes = 0
-        self._is_corked = False
+        self._pending_opens: dict[int, asyncio.Future[str]] = {}
+        self._scheduled_channels: OrderedDict[int, TrunkChannel] = OrderedDict()
+        self._last_channel_number = self._buffered_bytes = 0
+        self._is_flush_scheduled = False
         self._close_reason: str | None = None
-        self._transport_closed: asyncio.Future[None] = loop.create_future()
+        self._transport_closed_future: asyncio.Future[None] = loop.create_future()
         self._timer: asyncio.TimerHandle | None = None
         self._pinged_at: float | None = None
         self._silent_seconds: float | None = None
@@ -72,7 +72,7 @@ class Trunk(asyncio.Protocol):
         return self._close_reason is None
 
     @property
-    def channels(self) -> int:
+    def channel_count(self) -> int:
         """The number of open channels."""
         return len(self._channels)
 
@@ -84,16 +84,18 @@ class Trunk(asyncio.Protocol):
         if self._close_reason is not None:
             raise Unreachable(actor, self._close_reason)
         if len(self._channels) >= TRUNK_CHANNELS:
-            raise Unreachable(actor, _too_many_channels())
-        number = self._last_channel = self._last_channel + 1
+            raise Unreachable(actor, _too_many_channels_reason())
+        number = self._last_channel_number = self._last_channel_number + 1
         request = wire.OpenChannel(actor, caller.identity.actor, caller.identity.region)
         self.send(wire.OPEN, number, wire.encode_open(request))
-        connection = self._attach(number, caller, Peer(actor, self.peer.region, self.peer.process), kind)
+        connection = self._attach_connection(
+            number, caller, Peer(actor, self.peer.region, self.peer.process), kind
+        )
         if actor == self.peer.actor:
             return connection
-        response = self._opening[number] = self._loop.create_future()
+        response = self._pending_opens[number] = self._loop.create_future()
         refusal = f"could not connect: no response within {limits.CONNECT_SECONDS:g} s"
-        timer = self._loop.call_later(limits.CONNECT_SECONDS, self._finish_open, number, refusal)
+        timer = self._loop.call_later(limits.CONNECT_SECONDS, self._resolve_pending_open, number, refusal)
         try:
             refusal = await response
         finally:
@@ -112,7 +114,7 @@ class Trunk(asyncio.Protocol):
 
     def on_closed(self, callback: Callable[[], object]) -> None:
         """Call `callback` soon after the socket has closed."""
-        self._transport_closed.add_done_callback(lambda _: callback())
+        self._transport_closed_future.add_done_callback(lambda _: callback())
 
     def close(self) -> None:
         """Close all channels and then the socket. Queued bytes may still leave."""
@@ -132,27 +134,27 @@ class Trunk(asyncio.Protocol):
 
     async def wait_closed(self) -> None:
         """Return when the socket has closed."""
-        await asyncio.shield(self._transport_closed)
+        await asyncio.shield(self._transport_closed_future)
 
     # Called by channels and the cork
 
     @property
     def is_full(self) -> bool:
         """Whether the socket takes no more data for now."""
-        return self._outgoing.paused
+        return self._send_buffer.paused
 
     def send(self, kind: int, number: int, payload: Buffer = b"") -> None:
         """Queue a frame for the next flush."""
         if self._close_reason is None:
-            self._outgoing.queue_bytes(kind, number, payload)
+            self._send_buffer.queue_encoded_frame(kind, number, payload)
             self._flush_soon()
 
     def schedule(self, channel: TrunkChannel) -> None:
         """Queue a channel that has unsent data, so that a later flush sends its next frame."""
-        self._scheduled[channel.number] = channel
+        self._scheduled_channels[channel.number] = channel
         self._flush_soon()
 
-    def add_buffered(self, size: int) -> None:
+    def add_buffered_bytes(self, size: int) -> None:
         """Add `size` to the total of buffered bytes. Above `TRUNK_BYTES`, reset the channel with the largest buffer."""
         self._buffered_bytes += size
         if size > 0 and self._buffered_bytes > TRUNK_BYTES:
@@ -162,20 +164,22 @@ class Trunk(asyncio.Protocol):
     def remove(self, channel: TrunkChannel, reason: str) -> None:
         """Forget a channel that has ended, and tell its connection."""
         del self._channels[channel.number]
-        self._scheduled.pop(channel.number, None)
-        self._finish_open(channel.number, reason or "the connection was closed before it was accepted")
+        self._scheduled_channels.pop(channel.number, None)
+        self._resolve_pending_open(
+            channel.number, reason or "the connection was closed before it was accepted"
+        )
         self._loop.call_soon(channel.connection.connection_lost, ConnectionError(reason) if reason else None)
 
     def flush(self) -> None:
         """Write the queued frames and a share of the backlogs to the socket."""
-        self._is_corked, budget = True, _TURN_BYTES
+        self._is_flush_scheduled, budget = True, _MAX_BYTES_PER_FLUSH
         try:
-            while self._scheduled and budget > 0 and not self._outgoing.paused:
-                budget -= self._scheduled.popitem(last=False)[1].send_data_frame()
+            while self._scheduled_channels and budget > 0 and not self._send_buffer.paused:
+                budget -= self._scheduled_channels.popitem(last=False)[1].send_data_frame()
         finally:
-            self._is_corked = False
-        self._outgoing.flush()
-        if self._scheduled and not self._outgoing.paused:
+            self._is_flush_scheduled = False
+        self._send_buffer.flush()
+        if self._scheduled_channels and not self._send_buffer.paused:
             self._loop.call_soon(self._flush_soon)
 
     # Called by the transport
@@ -183,16 +187,16 @@ class Trunk(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         """Handle the frames that these bytes complete."""
         self._silent_seconds = None
-        self._frames.feed(data)
+        self._frame_parser.feed(data)
         self.read()
 
     def pause_writing(self) -> None:
         """Make the channels buffer their data, because the socket is full."""
-        self._outgoing.paused = True
+        self._send_buffer.paused = True
 
     def resume_writing(self) -> None:
         """Resume sending the channels' backlogs."""
-        self._outgoing.paused = False
+        self._send_buffer.paused = False
         self._flush_soon()
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -200,21 +204,21 @@ class Trunk(asyncio.Protocol):
         self._end(describe_cause(exc) if exc else "the peer closed the connection")
         if self._timer is not None:
             self._timer.cancel()
-        if not self._transport_closed.done():
-            self._transport_closed.set_result(None)
+        if not self._transport_closed_future.done():
+            self._transport_closed_future.set_result(None)
 
     def read(self) -> None:
         """Handle the frames that have arrived. The responses of all channels leave in one write."""
-        self._cork.holds_trunks = True
+        self._cork.defers_trunk_flushes = True
         try:
-            while self._close_reason is None and (frame := self._frames.next()) is not None:
+            while self._close_reason is None and (frame := self._frame_parser.next()) is not None:
                 self._handle_frame(*frame)
-            if self._outgoing.paused and self._outgoing.unsent_bytes > TRUNK_BYTES:
+            if self._send_buffer.paused and self._send_buffer.unsent_bytes > TRUNK_BYTES:
                 raise ProtocolViolation("the peer keeps sending, but does not read")
         except ProtocolViolation as violation:
             self.abort(f"protocol violation: {violation}")
         finally:
-            self._cork.holds_trunks = False
+            self._cork.defers_trunk_flushes = False
             self._cork.flush()
 
     # Internals
@@ -226,9 +230,9 @@ class Trunk(asyncio.Protocol):
                     self._handle_channel_frame(channel, kind, payload)
                 except ProtocolViolation as violation:
                     channel.reset(f"protocol violation: {violation}")
-        elif kind == wire.OPEN and self._find is not None and number > self._last_channel:
-            self._last_channel = number
-            self._accept(number, payload, self._find)
+        elif kind == wire.OPEN and self._find is not None and number > self._last_channel_number:
+            self._last_channel_number = number
+            self._accept_channel(number, payload, self._find)
         elif kind == PING:
             self.send(PONG, number)
         elif kind == PONG and self._pinged_at is not None:
@@ -248,27 +252,29 @@ class Trunk(asyncio.Protocol):
         elif self._find is not None:
             raise ProtocolViolation("only the listener accepts or refuses a channel")
         elif kind == wire.ACCEPT:
-            self._finish_open(channel.number, "")
+            self._resolve_pending_open(channel.number, "")
         else:
-            reason = wire.decode_reason(payload) or NO_SUCH_ACTOR
+            reason = wire.decode_reason(payload) or NO_SUCH_ACTOR_REASON
             channel.end(reason)
-            channel.connection.abort_refused(reason)
+            channel.connection.abort_as_refused(reason)
 
-    def _accept(self, number: int, payload: memoryview, find: FindActor) -> None:
+    def _accept_channel(self, number: int, payload: memoryview, find: FindActor) -> None:
         try:
             request = wire.decode_open(payload)
         except ProtocolViolation as violation:
             self.send(wire.REFUSE, number, wire.encode_reason(f"protocol violation: {violation}"))
             return
         if len(self._channels) >= TRUNK_CHANNELS:
-            self.send(wire.REFUSE, number, wire.encode_reason(_too_many_channels()))
+            self.send(wire.REFUSE, number, wire.encode_reason(_too_many_channels_reason()))
         elif (target := find(request.target)) is None:
-            self.send(wire.REFUSE, number, wire.encode_reason(NO_SUCH_ACTOR))
+            self.send(wire.REFUSE, number, wire.encode_reason(NO_SUCH_ACTOR_REASON))
         elif self._close_reason is None:
-            self._attach(number, target, Peer(request.caller, request.region, self.peer.process), Connection)
+            self._attach_connection(
+                number, target, Peer(request.caller, request.region, self.peer.process), Connection
+            )
             self.send(wire.ACCEPT, number)
 
-    def _attach(self, number: int, local_actor: LocalActor, peer: Peer, kind: type[C]) -> C:
+    def _attach_connection(self, number: int, local_actor: LocalActor, peer: Peer, kind: type[C]) -> C:
         channel = self._channels[number] = TrunkChannel(self, number)
         frames = FrameParser(limits.FRAME_BYTES)
         connection = kind(channel, frames, peer, local_actor.handler, local_actor.on_crash, cork=self._cork)
@@ -276,14 +282,14 @@ class Trunk(asyncio.Protocol):
         local_actor.connections.add(connection)
         return connection
 
-    def _finish_open(self, number: int, refusal: str) -> None:
-        response = self._opening.pop(number, None)
+    def _resolve_pending_open(self, number: int, refusal: str) -> None:
+        response = self._pending_opens.pop(number, None)
         if response is not None and not response.done():
             response.set_result(refusal)
 
     def _flush_soon(self) -> None:
-        if not self._is_corked:
-            self._is_corked = True
+        if not self._is_flush_scheduled:
+            self._is_flush_scheduled = True
             self._cork.add_trunk(self)
 
     def _ping(self, paused_seconds: float) -> None:
@@ -304,13 +310,13 @@ class Trunk(asyncio.Protocol):
     def _end(self, reason: str) -> None:
         if self._close_reason is None:
             self._close_reason = reason
-            self._frames = FrameParser(0)
-            self._outgoing.stop()
+            self._frame_parser = FrameParser(0)
+            self._send_buffer.stop()
             if self._timer is not None:
                 self._timer.cancel()
             for channel in [*self._channels.values()]:
                 channel.end(reason)
 
 
-def _too_many_channels() -> str:
+def _too_many_channels_reason() -> str:
     return f"the limit of {TRUNK_CHANNELS:,} connections between two processes is reached"

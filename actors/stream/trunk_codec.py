@@ -28,9 +28,9 @@ CLOSE: Final = 37
 
 MAX_DATA_BYTES: Final = 64 << 10
 """The largest payload of a DATA frame, which is what one channel may send before the next has its turn."""
-TRUNK_FRAME_BYTES: Final = MAX_DATA_BYTES + HEADER.size
-_REASON_BYTES: Final = 1024
-_CREDIT: Final = struct.Struct(">I")
+MAX_TRUNK_FRAME_BYTES: Final = MAX_DATA_BYTES + HEADER.size
+_MAX_REASON_BYTES: Final = 1024
+_CREDIT_STRUCT: Final = struct.Struct(">I")
 
 
 class OpenChannel(msgspec.Struct, frozen=True, array_like=True):
@@ -41,7 +41,7 @@ class OpenChannel(msgspec.Struct, frozen=True, array_like=True):
     region: str
 
 
-_OPEN: Final = msgspec.msgpack.Decoder(OpenChannel)
+_OPEN_DECODER: Final = msgspec.msgpack.Decoder(OpenChannel)
 
 
 def encode_open(request: OpenChannel) -> bytes:
@@ -52,28 +52,28 @@ def encode_open(request: OpenChannel) -> bytes:
 def decode_open(payload: bytes | memoryview) -> OpenChannel:
     """Decode the payload of OPEN, or raise `ProtocolViolation`."""
     try:
-        return _OPEN.decode(payload)
+        return _OPEN_DECODER.decode(payload)
     except (ValueError, RecursionError) as error:
         raise ProtocolViolation(f"invalid request to open a channel: {error}") from error
 
 
 def encode_credit(size: int) -> bytes:
     """Return the payload of CREDIT."""
-    return _CREDIT.pack(size)
+    return _CREDIT_STRUCT.pack(size)
 
 
 def decode_credit(payload: bytes | memoryview) -> int:
     """Decode the payload of CREDIT, or raise `ProtocolViolation`."""
-    if len(payload) != _CREDIT.size:
-        raise ProtocolViolation(f"a credit has {len(payload)} bytes, expected {_CREDIT.size}")
-    return int(_CREDIT.unpack(payload)[0])
+    if len(payload) != _CREDIT_STRUCT.size:
+        raise ProtocolViolation(f"a credit has {len(payload)} bytes, expected {_CREDIT_STRUCT.size}")
+    return int(_CREDIT_STRUCT.unpack(payload)[0])
 
 
 def encode_reason(reason: str) -> bytes:
     """Return the payload of REFUSE or CLOSE."""
-    return reason.encode(errors="replace")[:_REASON_BYTES]
+    return reason.encode(errors="replace")[:_MAX_REASON_BYTES]
 
 
 def decode_reason(payload: bytes | memoryview) -> str:
     """Decode the payload of REFUSE or CLOSE."""
-    return bytes(payload[:_REASON_BYTES]).decode(errors="replace")
+    return bytes(payload[:_MAX_REASON_BYTES]).decode(errors="replace")

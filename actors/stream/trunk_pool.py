@@ -8,15 +8,15 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final, Protocol
 
-from raylite.actors.stream.connection import Cork
-from raylite.actors.stream.handshake import Endpoint, Identity, Tls
+from raylite.actors.stream.connection import WriteBatcher
+from raylite.actors.stream.handshake import Endpoint, Identity, TlsContexts
 from raylite.actors.stream.server import RegionDelay, connect_trunk
 from raylite.actors.stream.trunk import Trunk
 from raylite.policies.errors import Error, Unreachable
 
 FAILED_DIAL_SECONDS: Final = 0.25
 """How long the error of a failed dial is cached, so that many links to a dead process cause few lookups."""
-_CALLER_STOPPED: Final = "the calling process is shutting down"
+_SHUTTING_DOWN_REASON: Final = "the calling process is shutting down"
 
 
 class RoundTripLog(Protocol):
@@ -42,31 +42,31 @@ class TrunkPool:
     """
 
     def __init__(
-        self, identity: Identity, locate: Callable[[str], Awaitable[Endpoint]], cork: Cork, *,
-        tls: Tls | None = None, distance: RegionDelay | None = None, round_trips: RoundTripLog | None = None,
+        self, identity: Identity, locate: Callable[[str], Awaitable[Endpoint]], cork: WriteBatcher, *,
+        tls: TlsContexts | None = None, distance: RegionDelay | None = None, round_trips: RoundTripLog | None = None,
     ) -> None:  # fmt: skip
-        self._locate, self._round_trips = locate, round_trips
+        self._locate_process, self._round_trips = locate, round_trips
         self._connect = partial(connect_trunk, identity, tls=tls, distance=distance, cork=cork)
-        self._by_endpoint: dict[Endpoint, Trunk] = {}
-        self._by_name: dict[str, Trunk] = {}
-        self._dials: dict[str | Endpoint, asyncio.Task[Trunk | Error]] = {}
+        self._trunks_by_endpoint: dict[Endpoint, Trunk] = {}
+        self._trunks_by_name: dict[str, Trunk] = {}
+        self._dial_tasks: dict[str | Endpoint, asyncio.Task[Trunk | Error]] = {}
         self._is_stopped = False
 
-    async def to_process(self, name: str) -> Trunk:
+    async def trunk_to_process(self, name: str) -> Trunk:
         """Return the trunk to the named follower or host, locating and dialling it if needed. Raise as `connect`."""
-        trunk = self._by_name.get(name)
-        return trunk if trunk is not None and trunk.is_open else await self._share_dial(name)
+        trunk = self._trunks_by_name.get(name)
+        return trunk if trunk is not None and trunk.is_open else await self._await_shared_dial(name)
 
-    async def to_endpoint(self, endpoint: Endpoint) -> Trunk:
+    async def trunk_to_endpoint(self, endpoint: Endpoint) -> Trunk:
         """Return the trunk to the process that serves an endpoint. Raise as `connect`."""
-        process = endpoint.of_process()
-        trunk = self._by_endpoint.get(process)
-        return trunk if trunk is not None and trunk.is_open else await self._share_dial(process)
+        process = endpoint.process_endpoint()
+        trunk = self._trunks_by_endpoint.get(process)
+        return trunk if trunk is not None and trunk.is_open else await self._await_shared_dial(process)
 
     async def stop(self) -> None:
         """Close all trunks, and dial no more."""
         self._is_stopped = True
-        dials, trunks = [*self._dials.values()], [*self._by_endpoint.values()]
+        dials, trunks = [*self._dial_tasks.values()], [*self._trunks_by_endpoint.values()]
         for dial in dials:
             dial.cancel()
         for trunk in trunks:
@@ -75,16 +75,16 @@ class TrunkPool:
         for trunk in trunks:
             await trunk.wait_closed()
 
-    async def _share_dial(self, process: str | Endpoint) -> Trunk:
+    async def _await_shared_dial(self, process: str | Endpoint) -> Trunk:
         if self._is_stopped:
-            raise Unreachable(str(process), _CALLER_STOPPED)
-        dial = self._dials.get(process)
+            raise Unreachable(str(process), _SHUTTING_DOWN_REASON)
+        dial = self._dial_tasks.get(process)
         if dial is None:
-            dial = self._dials[process] = asyncio.create_task(self._dial(process))
+            dial = self._dial_tasks[process] = asyncio.create_task(self._dial(process))
             dial.add_done_callback(partial(self._dialled, process))
         if not dial.done():
             await asyncio.wait([dial])
-        result = Unreachable(str(process), _CALLER_STOPPED) if dial.cancelled() else dial.result()
+        result = Unreachable(str(process), _SHUTTING_DOWN_REASON) if dial.cancelled() else dial.result()
         if isinstance(result, Error):
             raise copy.copy(result)  # a shared exception would collect the tracebacks of all callers
         return result
@@ -92,25 +92,25 @@ class TrunkPool:
     async def _dial(self, process: str | Endpoint) -> Trunk | Error:
         try:
             if isinstance(process, str):
-                return await self.to_endpoint(await self._locate(process))
+                return await self.trunk_to_endpoint(await self._locate_process(process))
             trunk = await self._connect(process)
         except Error as error:
             return error
-        self._by_endpoint[process] = self._by_name[process.actor] = trunk
-        trunk.on_closed(partial(self._closed, process, trunk))
+        self._trunks_by_endpoint[process] = self._trunks_by_name[process.actor] = trunk
+        trunk.on_closed(partial(self._on_trunk_closed, process, trunk))
         trunk.start_pinging(partial(self._round_trips.record, process.actor) if self._round_trips else None)
         return trunk
 
     def _dialled(self, process: str | Endpoint, dial: asyncio.Task[Trunk | Error]) -> None:
         if not dial.cancelled() and dial.exception() is None and isinstance(dial.result(), Error):
-            asyncio.get_running_loop().call_later(FAILED_DIAL_SECONDS, self._dials.pop, process)
+            asyncio.get_running_loop().call_later(FAILED_DIAL_SECONDS, self._dial_tasks.pop, process)
         else:
-            del self._dials[process]
+            del self._dial_tasks[process]
 
-    def _closed(self, process: Endpoint, trunk: Trunk) -> None:
-        if self._by_endpoint.get(process) is trunk:
-            del self._by_endpoint[process]
-        if self._by_name.get(process.actor) is trunk:
-            del self._by_name[process.actor]
+    def _on_trunk_closed(self, process: Endpoint, trunk: Trunk) -> None:
+        if self._trunks_by_endpoint.get(process) is trunk:
+            del self._trunks_by_endpoint[process]
+        if self._trunks_by_name.get(process.actor) is trunk:
+            del self._trunks_by_name[process.actor]
             if self._round_trips is not None:
                 self._round_trips.forget(process.actor)

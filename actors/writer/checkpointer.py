@@ -7,7 +7,7 @@ from functools import partial
 
 from raylite.actors.core.leader import Leader
 from raylite.actors.scheduler.read_pool import ReadPool
-from raylite.actors.service.service import Spawn
+from raylite.actors.service.service import SpawnTask
 from raylite.actors.writer.file import PrimaryFile
 from raylite.actors.writer.writer import Writer, WriterState
 from raylite.policies import limits
@@ -23,10 +23,10 @@ class Checkpointer:
     """
 
     def __init__(
-        self, name: str, file: PrimaryFile, writer: Writer, reads: ReadPool, leader: Leader, spawn: Spawn
+        self, name: str, file: PrimaryFile, writer: Writer, reads: ReadPool, leader: Leader, spawn: SpawnTask
     ) -> None:
         self.full: StorageFull | None = None
-        self._name, self._file, self._writer, self._reads = name, file, writer, reads
+        self._name, self._file, self._writer, self._read_pool = name, file, writer, reads
         self._leader, self._spawn = leader, spawn
         self._is_running = False
 
@@ -35,7 +35,7 @@ class Checkpointer:
         size = self._file.wal_bytes
         if size < limits.WAL_PAUSE_BYTES:
             return None
-        bound = limits.WAL_SNAPSHOT_BYTES if self._reads.pins_wal else self._file.wal_limit_bytes
+        bound = limits.WAL_SNAPSHOT_BYTES if self._read_pool.pins_wal else self._file.wal_limit_bytes
         if size < bound:
             return None
         what = (
@@ -52,7 +52,7 @@ class Checkpointer:
             self._is_running, committed = True, self._leader.committed
             self._spawn(
                 self._await_checkpoint(
-                    self._writer.maintain(partial(self._file.checkpoint, committed)), committed
+                    self._writer.run_maintenance(partial(self._file.checkpoint, committed)), committed
                 )
             )
 
@@ -65,7 +65,7 @@ class Checkpointer:
             if size >= limits.WAL_CHECKPOINT_BYTES and self._leader.committed == committed:
                 pause = limits.RETRY_SECONDS
         except StorageFull as error:
-            self.full, pause = error, limits.FULL_RETRY_SECONDS
+            self.full, pause = error, limits.DISK_FULL_RETRY_SECONDS
         except Unreachable:
             if self._writer.state is WriterState.CLOSED:
                 return

@@ -22,11 +22,11 @@ from raylite.actors.platform import machine
 from raylite.actors.platform.machine import boottime
 from raylite.actors.scheduler.cursors import Cursor
 from raylite.actors.scheduler.memory import MemoryBudget
-from raylite.actors.sqlite.connection import CACHED_STATEMENTS
-from raylite.actors.sqlite.engine import Engine, Extensions
+from raylite.actors.sqlite.connection import STATEMENT_CACHE_SIZE
+from raylite.actors.sqlite.engine import Engine, ExtensionFactories
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.sqlite.snapshot import Snapshot, Snapshots, check_file
-from raylite.actors.storage.generation import Generation
+from raylite.actors.storage.generation import DatabaseGeneration
 from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.actors.writer.idempotency import decode_outcome, encode_outcome, is_final_outcome
 from raylite.actors.writer.wal_reader import WalReader
@@ -44,8 +44,8 @@ from raylite.policies.query import Query
 from raylite.policies.quorum import Members
 from raylite.policies.status import FileCheck
 
-_FIRST_PAUSE: Final = 0.0002
-_LONGEST_PAUSE: Final = 0.02
+_FIRST_COMMIT_POLL_SECONDS: Final = 0.0002
+_MAX_COMMIT_POLL_SECONDS: Final = 0.02
 """The longest pause while a read waits for a commit to become a log entry, which usually takes less than 1 ms."""
 
 
@@ -73,20 +73,20 @@ class PrimaryFile:
 
     def __init__(
         self,
-        generation: Generation,
+        generation: DatabaseGeneration,
         writer: EntryWriter,
         deliver: Callable[[Sequence[NewChunk]], None],
         config: Config = DEFAULT_CONFIG,
         *,
-        extensions: Extensions,
-        cached_statements: int = CACHED_STATEMENTS,
+        extensions: ExtensionFactories,
+        cached_statements: int = STATEMENT_CACHE_SIZE,
     ) -> None:
         """Open the file. `deliver` gets every new chunk in log order, even if its client no longer waits."""
         self.database = generation.database
         self._generation, self._entry_writer, self._deliver = generation, writer, deliver
         self._keys = generation.keys
         self._running_queries: Sequence[Query] = ()
-        self._given_outcomes: Sequence[Execution] = ()
+        self._outcomes_to_store: Sequence[Execution] = ()
         self._snapshots = Snapshots()
         self.memory = MemoryBudget()
         path = generation.database
@@ -100,7 +100,7 @@ class PrimaryFile:
         except Error:
             os.close(self._descriptor)
             raise
-        self._wal = WalReader(Path(f"{path}-wal"))
+        self._wal_reader = WalReader(Path(f"{path}-wal"))
 
     def run(
         self, query: Query, seconds: float, refusal: Error | None = None, cursor: Cursor | None = None
@@ -124,7 +124,7 @@ class PrimaryFile:
             # The retry changed nothing, but an earlier attempt may still be in flight, and must not run later.
             self.store_outcome(query, execution)
         self._running_queries = ()
-        return self.result_of(execution, before)
+        return self.build_result(execution, before)
 
     def resolve_key(self, query: Query) -> JobResult:
         """Return the outcome of the write with the query's idempotency key, without using SQLite.
@@ -138,11 +138,11 @@ class PrimaryFile:
             [], False, StatementError("the write was abandoned after its response was lost")
         )
         self.store_outcome(query, abandoned)
-        return self.result_of(abandoned, before)
+        return self.build_result(abandoned, before)
 
     def skip(self, error: Error | None = None) -> JobResult:
         """Return the result for a query that does not run, with the error that says why."""
-        return self.result_of(Execution([], False, error), self._entry_writer.tail)
+        return self.build_result(Execution([], False, error), self._entry_writer.tail)
 
     def commit_group(self, queries: Sequence[Query], seconds: float) -> list[JobResult]:
         """Run queries in one transaction, which becomes one log entry. Raises as `Engine.execute_group` does.
@@ -152,7 +152,7 @@ class PrimaryFile:
         before, stored = self._entry_writer.tail, list(map(self.stored_result, queries))
         self._running_queries = [query for query, one in zip(queries, stored, strict=True) if one is None]
         try:
-            with self.memory.metered(self.engine):
+            with self.memory.track_usage(self.engine):
                 executions = (
                     self.engine.execute_group(self._running_queries, seconds) if self._running_queries else []
                 )
@@ -162,25 +162,25 @@ class PrimaryFile:
         new_results = iter([JobResult(one, position, one.wrote and position != before) for one in executions])
         return [one or next(new_results) for one in stored]
 
-    def run_step(self, query: Query, refusal: Error | None = None) -> Execution:
+    def run_transaction_step(self, query: Query, refusal: Error | None = None) -> Execution:
         """Run one query inside a transaction that the calling job controls. Its idempotency key is ignored."""
         return self.memory.execute(self.engine, query, query.seconds, refusal)
 
     @contextlib.contextmanager
     def storing_outcomes(self, queries: Sequence[Query], outcomes: Sequence[Execution]) -> Generator[None]:
         """Make a commit within the block store these outcomes under the queries' idempotency keys."""
-        self._running_queries, self._given_outcomes = queries, outcomes
+        self._running_queries, self._outcomes_to_store = queries, outcomes
         try:
             yield
         finally:
-            self._running_queries = self._given_outcomes = ()
+            self._running_queries = self._outcomes_to_store = ()
 
     def store_outcome(self, query: Query, outcome: Execution) -> None:
         """Create a log entry that holds only the query's outcome, so that no other attempt at the query can run."""
         with self.storing_outcomes((query,), (outcome,)):
             self._deliver([self._entry_writer.empty(self._encode_outcomes([outcome]))])
 
-    def result_of(self, execution: Execution, before: Bookmark) -> JobResult:
+    def build_result(self, execution: Execution, before: Bookmark) -> JobResult:
         """Wrap an execution in a `JobResult`. `before` was the newest log entry when the execution began."""
         position = self._entry_writer.tail
         return JobResult(execution, position, position != before)
@@ -193,8 +193,8 @@ class PrimaryFile:
     def apply(self, write: Callable[[Engine], Execution]) -> JobResult:
         """Call `write` with the SQLite engine, within the memory budget, and return its result."""
         before = self._entry_writer.tail
-        with self.memory.metered(self.engine):
-            return self.result_of(write(self.engine), before)
+        with self.memory.track_usage(self.engine):
+            return self.build_result(write(self.engine), before)
 
     def replace(self, source: apsw.Connection) -> tuple[Bookmark, JobResult]:
         """Replace the content with that of `source`, as one log entry. Return the previous bookmark and the result."""
@@ -205,11 +205,11 @@ class PrimaryFile:
 
     def snapshot(self) -> tuple[Snapshot, JobResult]:
         """Return a snapshot of the current state, and a result that has the snapshot's position."""
-        first_page = self._wal.first_page() or os.pread(self._descriptor, PAGE_SIZE, 0)
+        first_page = self._wal_reader.first_page() or os.pread(self._descriptor, PAGE_SIZE, 0)
         result = JobResult(Execution([], False), self._entry_writer.tail, False)
-        return self._snapshots.add(Snapshot(self.database, first_page, lambda: self._wal.size)), result
+        return self._snapshots.add(Snapshot(self.database, first_page, lambda: self._wal_reader.size)), result
 
-    def read_position(self, deadline: float) -> Bookmark:
+    def wait_for_read_position(self, deadline: float) -> Bookmark:
         """Return a log position at or after the newest commit that any read connection has seen.
 
         Do not call this on the writer's thread.
@@ -217,7 +217,7 @@ class PrimaryFile:
         A reader can see a commit before it has become a log entry, so this waits for any commit in progress.
         """
         commits = self.engine.commits
-        begun, pause = commits.begun, _FIRST_PAUSE
+        begun, pause = commits.begun, _FIRST_COMMIT_POLL_SECONDS
         while commits.ended < begun:
             if boottime() > deadline:
                 raise Unreachable(
@@ -225,13 +225,13 @@ class PrimaryFile:
                     "the read timed out waiting for a concurrent write to be added to the log",
                 )
             machine.here.sleep(pause)
-            pause = min(2 * pause, _LONGEST_PAUSE)
-        return self._entry_writer.last_complete
+            pause = min(2 * pause, _MAX_COMMIT_POLL_SECONDS)
+        return self._entry_writer.last_entry_position
 
     @property
     def wal_bytes(self) -> int:
         """The size of the used part of the WAL, as of the last commit or checkpoint. Any thread may read it."""
-        return self._wal.size
+        return self._wal_reader.size
 
     @property
     def wal_limit_bytes(self) -> int:
@@ -243,21 +243,21 @@ class PrimaryFile:
         """Whether SQLite committed a transaction that did not become a log entry. No write may follow it."""
         return self.engine.lost_commit
 
-    def log_members(self, members: Members) -> None:
+    def log_membership_change(self, members: Members) -> None:
         """Create and deliver a log entry that changes the membership."""
         self._deliver([self._entry_writer.members(members)])
 
     def checkpoint(self, committed: Bookmark) -> int:
         """Copy the WAL into the database file if all of it is committed. Return the WAL's used size afterwards."""
         if committed.digest != self._entry_writer.tail.digest:
-            return self._wal.size
-        self._generation.set_goal(committed)
+            return self._wal_reader.size
+        self._generation.set_goal_position(committed)
         frames, copied = self.engine.checkpoint_passive()
         if frames != copied:
-            return self._wal.size
-        self._generation.set_applied(committed, self._keys)
-        self._wal.checkpointed()
-        return self._wal.size
+            return self._wal_reader.size
+        self._generation.set_applied_position(committed, self._keys)
+        self._wal_reader.on_checkpoint()
+        return self._wal_reader.size
 
     def check(self, actor: str, region: str) -> FileCheck:
         """Check the whole database file in one read transaction."""
@@ -266,12 +266,12 @@ class PrimaryFile:
     def release_memory(self) -> None:
         """Free the caches and descriptors that an idle database does not need."""
         self.engine.release_memory()
-        self._wal.release_memory()
+        self._wal_reader.release_memory()
 
     def close(self) -> None:
         """Close the file and its snapshots, without a checkpoint."""
         self._snapshots.close()
-        self._wal.close()
+        self._wal_reader.close()
         self.engine.close()
         pages, self._descriptor = self._descriptor, -1
         if pages >= 0:
@@ -290,8 +290,8 @@ class PrimaryFile:
         with contextlib.suppress(BookmarkError):
             since = Bookmark.parse(query.since)
             sequence = since.sequence if since.history == tail.history else 0
-        if self._keys.may_have_forgotten(sequence):
-            return self.result_of(
+        if self._keys.may_have_evicted_since(sequence):
+            return self.build_result(
                 Execution([], False, KeyForgotten(f"the database with id {query.database}")), tail
             )
         return None
@@ -307,12 +307,12 @@ class PrimaryFile:
         return encode_outcomes(notes)
 
     def _log_commit(self, frames: int, executions: Sequence[Execution]) -> None:
-        commit = self._wal.commit(frames)
-        pages, notes = commit.pages, self._encode_outcomes(self._given_outcomes or executions)
+        commit = self._wal_reader.commit(frames)
+        pages, notes = commit.pages, self._encode_outcomes(self._outcomes_to_store or executions)
         chunks: list[NewChunk] = []
         chunk_bytes = 0
         for one in self._entry_writer.write(
-            commit.page_size, commit.database_pages, pages, self._wal.read, notes
+            commit.page_size, commit.database_pages, pages, self._wal_reader.read, notes
         ):
             chunks.append(one)
             chunk_bytes += one.size

@@ -20,21 +20,21 @@ class ChunkHandoff:
     def __init__(self, deliver: Callable[[Sequence[NewChunk]], None]) -> None:
         self._deliver, self._is_closed = deliver, False
         self._pending: deque[Sequence[NewChunk]] = deque()
-        self._may_put = machine.here.event()
-        self._may_put.set()
+        self._put_allowed_event = machine.here.event()
+        self._put_allowed_event.set()
 
     @property
     def would_block(self) -> bool:
         """Whether `put` would wait for the followers."""
-        return not self._may_put.is_set()
+        return not self._put_allowed_event.is_set()
 
     def put(self, chunks: Sequence[NewChunk]) -> None:
         """Add new chunks, from the writer's thread. Blocks while too much of the log is uncommitted."""
         if not self._is_closed:
             self._pending.append(chunks)
-            self._may_put.wait(limits.CONFIRM_SECONDS)
+            self._put_allowed_event.wait(limits.CONFIRM_SECONDS)
 
-    def regulate(self, leader: Leader | None) -> None:
+    def update_backpressure(self, leader: Leader | None) -> None:
         """Make `put` block while too many chunks await a quorum, and unblock it otherwise.
 
         A script or a large transaction can create chunks faster than they commit.
@@ -44,9 +44,9 @@ class ChunkHandoff:
             and not self._is_closed
             and leader.window.end - leader.commit_index.quorum_ordinal > limits.UNCOMMITTED_ENTRIES
         ):
-            self._may_put.clear()
+            self._put_allowed_event.clear()
         else:
-            self._may_put.set()
+            self._put_allowed_event.set()
 
     def flush(self) -> None:
         """Pass the queued chunks to the `deliver` callback, on the event loop.
@@ -56,10 +56,10 @@ class ChunkHandoff:
         chunks: list[NewChunk] = []
         while self._pending:
             chunks += self._pending.popleft()
-        if (chunks or not self._may_put.is_set()) and not self._is_closed:
+        if (chunks or not self._put_allowed_event.is_set()) and not self._is_closed:
             self._deliver(chunks)
 
     def close(self) -> None:
         """Discard all chunks from now on, because clients were told that their writes were not applied."""
         self._is_closed = True
-        self._may_put.set()  # nothing more will be committed, and `stop` waits for the thread
+        self._put_allowed_event.set()  # nothing more will be committed, and `stop` waits for the thread

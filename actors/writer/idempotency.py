@@ -19,11 +19,11 @@ from raylite.policies.errors import (
 from raylite.policies.limits import OUTCOME_BYTES
 from raylite.policies.query import Rows, check_values
 
-_PRIMARY_ERRORS: Final = (Corrupt, Unavailable)
+_PRIMARY_SPECIFIC_ERRORS: Final = (Corrupt, Unavailable)
 """Errors that are due to this primary and not to the query, so that another primary may still run the query."""
 
 
-_STATEMENT_BYTES: Final = 64
+_EMPTY_RESULT_BYTES: Final = 64
 """The approximate encoded size of a result without rows."""
 
 
@@ -34,10 +34,12 @@ def is_final_outcome(execution: Execution) -> bool:
     """
     if execution.error is None:
         return execution.wrote
-    return isinstance(execution.error, TransactionLost) or not isinstance(execution.error, _PRIMARY_ERRORS)
+    return isinstance(execution.error, TransactionLost) or not isinstance(
+        execution.error, _PRIMARY_SPECIFIC_ERRORS
+    )
 
 
-class _Outcome(msgspec.Struct, frozen=True, array_like=True):
+class _StoredWriteOutcome(msgspec.Struct, frozen=True, array_like=True):
     results: list[Rows]
     wrote: bool
     error: tuple[str, tuple[str | int | float, ...]] | None
@@ -46,20 +48,22 @@ class _Outcome(msgspec.Struct, frozen=True, array_like=True):
 def encode_outcome(execution: Execution) -> bytes:
     """Encode an outcome for the log. Results above `OUTCOME_BYTES` are replaced by the error `OutcomeNotKept`."""
     results, error = execution.results, execution.error
-    size = sum([_STATEMENT_BYTES + sum(map(len, one.columns)) for one in results])
+    size = sum([_EMPTY_RESULT_BYTES + sum(map(len, one.columns)) for one in results])
     for row in chain.from_iterable([one.rows for one in results]):
         size += row_bytes(row)
         if size > OUTCOME_BYTES:
             break
     if size > OUTCOME_BYTES:
         results, error = [], OutcomeNotKept(OUTCOME_BYTES)
-    return msgspec.msgpack.encode(_Outcome(results, execution.wrote, errors.encode(error) if error else None))
+    return msgspec.msgpack.encode(
+        _StoredWriteOutcome(results, execution.wrote, errors.encode(error) if error else None)
+    )
 
 
 def decode_outcome(encoded: bytes) -> Execution:
     """Decode a stored outcome. Raises `Corrupt`."""
     try:
-        outcome = msgspec.msgpack.decode(encoded, type=_Outcome)
+        outcome = msgspec.msgpack.decode(encoded, type=_StoredWriteOutcome)
         for one in outcome.results:
             check_values(one.rows)
         return Execution(

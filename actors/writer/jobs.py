@@ -19,7 +19,7 @@ from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Error
 from raylite.policies.query import Failure, Mode, Query
 
-Wake = Callable[[Error | None], None]
+RequeueCallback = Callable[[Error | None], None]
 """A callback for jobs that wait for a resource. It requeues them at the front, or fails them with the given error."""
 
 
@@ -41,8 +41,8 @@ class InteractiveTransaction:
         first: The first query, as `raylite queries` shows it.
         job: The newest step.
         ends_at: When the transaction times out. The clock starts when the transaction gets the writer.
-        idle_until: When the transaction times out unless its next query has arrived.
-        timer: Fires no later than the timeout of an idle transaction. It is kept between steps.
+        idle_deadline: When the transaction times out unless its next query has arrived.
+        timeout_timer: Fires no later than the timeout of an idle transaction. It is kept between steps.
         is_small: Whether the transaction has run only a few point statements, so that its commit is short too.
         reason: Why the transaction ended or must end, or "".
     """
@@ -50,8 +50,8 @@ class InteractiveTransaction:
     def __init__(self, name: str, caller: Connection | None, first: Query, job: WriteJob) -> None:
         self.name, self.caller, self.first, self.job = name, caller, first, job
         self.state = TransactionState.BUSY
-        self.ends_at = self.idle_until = math.inf
-        self.timer: asyncio.TimerHandle | None = None
+        self.ends_at = self.idle_deadline = math.inf
+        self.timeout_timer: asyncio.TimerHandle | None = None
         self.reason = ""
         self.is_small = True
 
@@ -62,19 +62,19 @@ class WriteJob(Request):
     Attributes:
         group_kind: Jobs share a group only with jobs of the same kind, and overtake other kinds to join it.
         needs_group: Whether the job runs in a `JobGroup` even when it is alone, so that `run` is never called.
-        may_group: Whether the job may share a SQLite transaction with other jobs.
-        gather_until: Until when the job may wait for others to join its group.
+        may_join_group: Whether the job may share a SQLite transaction with other jobs.
+        group_wait_deadline: Until when the job may wait for others to join its group.
         transaction: The interactive transaction of which the job is a step.
     """
 
-    __slots__ = ("gather_until", "may_group", "transaction")
+    __slots__ = ("group_wait_deadline", "may_join_group", "transaction")
 
     group_kind: ClassVar[str] = "sql"
     needs_group: ClassVar[bool] = False
 
     def __init__(self, query: Query, arrived: float, seconds: float, may_group: bool = False) -> None:
         super().__init__(query, arrived, seconds)
-        self.may_group, self.gather_until = may_group, 0.0
+        self.may_join_group, self.group_wait_deadline = may_group, 0.0
         self.transaction: InteractiveTransaction | None = None
 
     def run(self, file: PrimaryFile, seconds: float, refusal: Error | None) -> JobResult:
@@ -86,7 +86,7 @@ class WriteJob(Request):
         return False
 
     def create_group(
-        self, jobs: Sequence[WriteJob], file: PrimaryFile, refusal: Error | None, wake: Wake
+        self, jobs: Sequence[WriteJob], file: PrimaryFile, refusal: Error | None, wake: RequeueCallback
     ) -> JobGroup | None:
         """Return the group that runs `jobs`, of which this job is the first.
 
@@ -94,11 +94,11 @@ class WriteJob(Request):
         """
         raise NotImplementedError
 
-    def describe_wait(self) -> str:
+    def describe_wait_timeout(self) -> str:
         """Return the error text for a job that timed out while its group waited for a resource."""
         raise NotImplementedError
 
-    def add_details(self, failure: Failure, execution: Execution) -> Failure:
+    def add_failure_details(self, failure: Failure, execution: Execution) -> Failure:
         """Return the failure response of a job that has run. Subclasses can add details to it."""
         return failure
 
@@ -112,21 +112,21 @@ class JobGroup(abc.ABC):
 
     Attributes:
         finished: The jobs that have a result. The writer requeues all others, so they must have applied nothing.
-        must_run_alone: The requeued jobs that may not join another group.
-        rolled_back_by: The exception that rolled back the whole group, if `run` caught one.
+        jobs_to_run_alone: The requeued jobs that may not join another group.
+        rollback_cause: The exception that rolled back the whole group, if `run` caught one.
     """
 
     def __init__(self, jobs: Sequence[WriteJob]) -> None:
         self.jobs = jobs
         self.finished: list[tuple[WriteJob, JobResult]] = []
-        self.must_run_alone: list[WriteJob] = []
-        self.rolled_back_by: Exception | None = None
+        self.jobs_to_run_alone: list[WriteJob] = []
+        self.rollback_cause: Exception | None = None
 
     @abc.abstractmethod
     def run(self) -> None:
         """Run and commit the jobs. If this raises an `Error`, their outcomes are unknown."""
 
-    def give_back(self) -> Sequence[WriteJob]:
+    def take_unstarted_jobs(self) -> Sequence[WriteJob]:
         """Remove and return the unstarted jobs that should go back to the writer's queue, in reverse order.
 
         The writer polls this while `run` is in progress.
@@ -155,7 +155,8 @@ class FileJob(WriteJob):
 class JobRunner(Protocol):
     """The interface through which a feature, such as import, runs a `FileJob` on a primary.
 
-    `run` and `admitted_once_open` raise `NotPrimary` unless the primary is open and has the database with that id.
+    `run` and `count_as_query_once_open` raise `NotPrimary` unless the primary is open and has the database with that
+    id.
     """
 
     async def wait(self, seconds: float) -> None:
@@ -165,6 +166,6 @@ class JobRunner(Protocol):
         """Queue a job. Return its result and its bookmark, once everything that it saw is committed."""
         ...
 
-    def admitted_once_open(self, database_id: str) -> AbstractAsyncContextManager[None]:
+    def count_as_query_once_open(self, database_id: str) -> AbstractAsyncContextManager[None]:
         """Wait while the primary is opening, then count the block as a query in flight, for which a drain waits."""
         ...

@@ -8,28 +8,28 @@ from typing import Final
 from raylite.actors.sqlite.authorizer import is_cacheable
 from raylite.actors.sqlite.execution import GroupRolledBack
 from raylite.actors.writer.file import JobResult, PrimaryFile
-from raylite.actors.writer.jobs import JobGroup, Wake, WriteJob
+from raylite.actors.writer.jobs import JobGroup, RequeueCallback, WriteJob
 from raylite.policies import limits
 from raylite.policies.errors import Error
 from raylite.policies.query import Mode, Query
 
-_GROUP_MODES: Final = (Mode.RUN, Mode.BATCH)
+_GROUP_COMMIT_MODES: Final = (Mode.RUN, Mode.BATCH)
 
 
 class QueryJob(WriteJob):
     """A query that may write, a step of an interactive transaction, or a check of an idempotency key."""
 
-    __slots__ = ("_learns_plan",)
+    __slots__ = ("_should_record_plan",)
 
     def __init__(self, query: Query, arrived: float, seconds: float) -> None:
         # A retry runs alone, so that two attempts at one write are never in the same group.
         may_group = (
-            query.mode in _GROUP_MODES
+            query.mode in _GROUP_COMMIT_MODES
             and not (query.transaction or query.repeated)
             and all(is_cacheable(one.sql) for one in query.statements)
         )
         super().__init__(query, arrived, seconds, may_group)
-        self._learns_plan = False
+        self._should_record_plan = False
 
     def run(self, file: PrimaryFile, seconds: float, refusal: Error | None) -> JobResult:
         """Run the query, or check its idempotency key."""
@@ -37,8 +37,8 @@ class QueryJob(WriteJob):
         if query.mode is Mode.SETTLE:
             return file.resolve_key(query)
         result = file.run(query, seconds, refusal, self.cursor)
-        if self._learns_plan and result.execution.error is None:
-            file.engine.learn_plan(query)
+        if self._should_record_plan and result.execution.error is None:
+            file.engine.record_query_plan(query)
         return result
 
     def may_run_inline(self, file: PrimaryFile) -> bool:
@@ -50,13 +50,13 @@ class QueryJob(WriteJob):
         if transaction is not None and query.mode is Mode.COMMIT:
             return transaction.is_small
         is_point = file.engine.is_point_query(query)
-        self._learns_plan = not is_point
+        self._should_record_plan = not is_point
         if transaction is not None and not (is_point and query.step < limits.GROUP_COMMIT_QUERIES):
             transaction.is_small = False
         return is_point
 
     def create_group(
-        self, jobs: Sequence[WriteJob], file: PrimaryFile, refusal: Error | None, wake: Wake
+        self, jobs: Sequence[WriteJob], file: PrimaryFile, refusal: Error | None, wake: RequeueCallback
     ) -> JobGroup:
         """Return the group commit of the queries."""
         return QueryGroup(jobs, file)
@@ -77,8 +77,8 @@ class QueryGroup(JobGroup):
         try:
             results = self._file.commit_group([job.query for job in self.jobs], limits.SLOW_SECONDS)
         except GroupRolledBack as error:
-            self.rolled_back_by = error
-            self.must_run_alone = [
+            self.rollback_cause = error
+            self.jobs_to_run_alone = [
                 job for job in self.jobs if error.query is None or error.query is job.query
             ]
         else:

@@ -17,23 +17,23 @@ from raylite.policies.errors import Error, TransactionLost
 from raylite.policies.lru import SqlCache
 from raylite.policies.query import Mode, Query, Statement
 
-_NOT_OPEN = "the current primary has no record of the transaction, probably because of a failover"
-_ROLLED_BACK = "the client requested a rollback"
+_NOT_OPEN_REASON = "the current primary has no record of the transaction, probably because of a failover"
+_ROLLED_BACK_REASON = "the client requested a rollback"
 
 
-class Transactions:
+class TransactionManager:
     """Tracks a primary's interactive transactions, running or queued. Call all methods on the event loop.
 
     Each query of a transaction has a step number and runs at most once.
     """
 
     def __init__(self, name: str, writer: Writer, idleness: IdleTimer, config: Config) -> None:
-        self._name, self._writer, self._idleness, self._config = name, writer, idleness, config
+        self._name, self._writer, self._idle_timer, self._config = name, writer, idleness, config
         self._open: dict[str, InteractiveTransaction] = {}
         self._ended: SqlCache[str] = SqlCache(limits.WAITING_QUERIES)
-        self._callers: set[Connection] = set()
+        self._watched_connections: set[Connection] = set()
 
-    def attach(self, job: WriteJob, caller: Connection | None) -> None:
+    def attach_step(self, job: WriteJob, caller: Connection | None) -> None:
         """Make the job its transaction's next step. Raises `TransactionLost` if the step cannot run.
 
         A retried COMMIT stays unattached. It runs outside any transaction, where its idempotency key gives its outcome.
@@ -50,9 +50,9 @@ class Transactions:
             job.query = msgspec.structs.replace(query, key=b"", repeated=False)
         if query.mode is Mode.ROLLBACK and not is_idle:
             if transaction is not None:
-                self._abort(transaction, _ROLLED_BACK)
+                self._abort(transaction, _ROLLED_BACK_REASON)
             elif name not in self._ended:  # the first query may still be in flight
-                self._ended.put(name, _ROLLED_BACK)
+                self._ended.put(name, _ROLLED_BACK_REASON)
             raise self.lost(query)
         if transaction is None:
             if query.step or name in self._ended:
@@ -66,7 +66,7 @@ class Transactions:
         transaction.state, transaction.job = TransactionState.BUSY, job
         job.transaction = transaction
 
-    def step_ended(self, transaction: InteractiveTransaction, error: Error | None) -> None:
+    def on_step_ended(self, transaction: InteractiveTransaction, error: Error | None) -> None:
         """Wait for the client's next query, or close the transaction if its last step ended it."""
         if transaction.state is TransactionState.ENDED:
             return
@@ -75,14 +75,16 @@ class Transactions:
             self._close(transaction, reason)
             return
         transaction.state = TransactionState.IDLE
-        transaction.idle_until = min(transaction.ends_at, boottime() + self._config.transaction_idle_seconds)
-        if transaction.timer is None:
+        transaction.idle_deadline = min(
+            transaction.ends_at, boottime() + self._config.transaction_idle_seconds
+        )
+        if transaction.timeout_timer is None:
             self._set_timer(transaction)
 
     def keep_alive(self, transaction: InteractiveTransaction) -> None:
         """Restart the idle timeout, because the client is reading a cursor of the transaction."""
         if transaction.state is TransactionState.IDLE:
-            transaction.idle_until = min(
+            transaction.idle_deadline = min(
                 transaction.ends_at, boottime() + self._config.transaction_idle_seconds
             )
 
@@ -91,7 +93,7 @@ class Transactions:
         name = query.transaction.hex()
         transaction = self._open.get(name)
         return TransactionLost(
-            self._name, (transaction.reason if transaction else self._ended.get(name)) or _NOT_OPEN
+            self._name, (transaction.reason if transaction else self._ended.get(name)) or _NOT_OPEN_REASON
         )
 
     @property
@@ -118,23 +120,23 @@ class Transactions:
         sql = f"(idle in a transaction that began with) {statements[0].sql if statements else ''}"
         first = msgspec.structs.replace(job.query, statements=(Statement(sql),))
         transaction = self._open[name] = InteractiveTransaction(name, caller, first, job)
-        self._idleness.add(1)
-        if caller is not None and caller not in self._callers:
-            self._callers.add(caller)
+        self._idle_timer.add(1)
+        if caller is not None and caller not in self._watched_connections:
+            self._watched_connections.add(caller)
             caller.on_closed(lambda _: self._disconnected(caller))
         return transaction
 
     def _set_timer(self, transaction: InteractiveTransaction) -> None:
-        seconds = max(0.0, transaction.idle_until - boottime())
-        transaction.timer = asyncio.get_running_loop().call_later(
-            seconds, self._time_out, transaction, transaction.idle_until
+        seconds = max(0.0, transaction.idle_deadline - boottime())
+        transaction.timeout_timer = asyncio.get_running_loop().call_later(
+            seconds, self._time_out, transaction, transaction.idle_deadline
         )
 
     def _time_out(self, transaction: InteractiveTransaction, due: float) -> None:
-        transaction.timer = None
+        transaction.timeout_timer = None
         if transaction.state is not TransactionState.IDLE:  # the end of the step sets the next timer
             return
-        if transaction.idle_until > due:
+        if transaction.idle_deadline > due:
             self._set_timer(transaction)
             return
         reason = f"the transaction reached the time limit of {self._config.transaction_seconds:g} s"
@@ -143,7 +145,7 @@ class Transactions:
         self._abort(transaction, reason)
 
     def _disconnected(self, caller: Connection) -> None:
-        self._callers.discard(caller)
+        self._watched_connections.discard(caller)
         for transaction in [one for one in self._open.values() if one.caller is caller]:
             self._abort(transaction, "the client's connection to the primary was closed")
 
@@ -154,9 +156,9 @@ class Transactions:
             self._close(transaction, reason)
 
     def _close(self, transaction: InteractiveTransaction, reason: str) -> None:
-        if transaction.timer is not None:
-            transaction.timer.cancel()
+        if transaction.timeout_timer is not None:
+            transaction.timeout_timer.cancel()
         transaction.state, transaction.reason = TransactionState.ENDED, transaction.reason or reason
         del self._open[transaction.name]
         self._ended.put(transaction.name, transaction.reason)
-        self._idleness.add(-1)
+        self._idle_timer.add(-1)

@@ -15,10 +15,10 @@ from pathlib import Path
 import msgspec
 
 from raylite.actors.storage.wal_format import (
-    CHUNK_FRAMES,
     FRAME_BYTES,
     FRAME_HEADER,
     FRAME_HEADER_BYTES,
+    FRAMES_PER_BATCH,
     HEADER_BYTES,
     PAGE_SIZE,
     WalHeader,
@@ -59,11 +59,11 @@ class WalReader:
         """Create the reader. The file need not exist before the first commit."""
         self._path = path
         self._fd = -1
-        self._raw: bytes = b""
+        self._header_bytes: bytes = b""
         self._header = WalHeader("little", 0, b"")
-        self._frames, self._end = 0, HEADER_BYTES
-        self._first_page = 0
-        self._recent = _RecentFrames(1, b"")
+        self._committed_frame_count, self._end = 0, HEADER_BYTES
+        self._first_page_frame = 0
+        self._recent_frames = _RecentFrames(1, b"")
         self.size = 0
 
     @property
@@ -80,15 +80,15 @@ class WalReader:
         self._load_header()
         latest: dict[int, int] = {}
         database_pages, end = 0, self._end
-        for first in range(self._frames + 1, frames + 1, CHUNK_FRAMES):
-            count = min(CHUNK_FRAMES, frames + 1 - first)
+        for first in range(self._committed_frame_count + 1, frames + 1, FRAMES_PER_BATCH):
+            count = min(FRAMES_PER_BATCH, frames + 1 - first)
             data = os.pread(self._fd, count * FRAME_BYTES, end)
             if len(data) != count * FRAME_BYTES:
                 raise Corrupt(
                     "the primary's SQLite WAL file", f"frame {first}", f"the file ends before frame {frames}"
                 )
             end += len(data)
-            self._recent = _RecentFrames(first, data)
+            self._recent_frames = _RecentFrames(first, data)
             for frame in range(first, first + count):
                 ends_before = database_pages
                 page, database_pages, salts, *_ = FRAME_HEADER.unpack_from(
@@ -106,10 +106,10 @@ class WalReader:
                 "the primary's SQLite WAL file",
                 f"frame {frames}",
                 "SQLite reported a commit at this frame, but the frame does not end a new transaction "
-                f"(the previous commit is at frame {self._frames})",
+                f"(the previous commit is at frame {self._committed_frame_count})",
             )
-        self._frames = frames
-        self._first_page = latest.get(1, self._first_page)
+        self._committed_frame_count = frames
+        self._first_page_frame = latest.get(1, self._first_page_frame)
         self.size = self._end = end
         pages = sorted((page, frame) for page, frame in latest.items() if page <= database_pages)
         return WalCommit(PAGE_SIZE, database_pages, pages, self._header.salts)
@@ -119,7 +119,7 @@ class WalReader:
 
         Raises `Corrupt` if the file is too short, and `OSError` after `close`.
         """
-        recent = self._recent
+        recent = self._recent_frames
         offset = (frame - recent.first) * FRAME_BYTES + FRAME_HEADER_BYTES
         if 0 <= offset < len(recent.data):
             return recent.data[offset : offset + PAGE_SIZE]
@@ -132,22 +132,22 @@ class WalReader:
 
     def first_page(self) -> bytes | None:
         """Return the last committed page 1, or None if it is in the database file. For the connection's thread."""
-        if self._first_page and os.pread(self._fd, HEADER_BYTES, 0) == self._raw:
-            return self.read(self._first_page)
+        if self._first_page_frame and os.pread(self._fd, HEADER_BYTES, 0) == self._header_bytes:
+            return self.read(self._first_page_frame)
         return None
 
-    def checkpointed(self) -> None:
+    def on_checkpoint(self) -> None:
         """Reset `size` after a complete checkpoint. The next commit sets it to its own end in the file."""
         self.size = 0
 
     def release_memory(self) -> None:
         """Drop the cached frames. The descriptor stays open, because other threads may call `read` at any time."""
-        self._recent = _RecentFrames(1, b"")
+        self._recent_frames = _RecentFrames(1, b"")
 
     def close(self) -> None:
         """Close the reader's own descriptor."""
         fd, self._fd = self._fd, -1
-        self._recent = _RecentFrames(1, b"")
+        self._recent_frames = _RecentFrames(1, b"")
         if fd >= 0:
             os.close(fd)
 
@@ -155,8 +155,8 @@ class WalReader:
         if self._fd < 0:
             self._fd = os.open(self._path, os.O_RDONLY | os.O_CLOEXEC)
         raw = os.pread(self._fd, HEADER_BYTES, 0)
-        if raw != self._raw:
+        if raw != self._header_bytes:
             self._header = WalHeader.decode(raw)
-            self._raw, self._recent = raw, _RecentFrames(1, b"")
-            self._frames, self._end = 0, HEADER_BYTES
-            self._first_page = 0
+            self._header_bytes, self._recent_frames = raw, _RecentFrames(1, b"")
+            self._committed_frame_count, self._end = 0, HEADER_BYTES
+            self._first_page_frame = 0

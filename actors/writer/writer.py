@@ -16,9 +16,15 @@ from typing import Any, Final, Protocol, TypeVar
 
 from raylite.actors.platform.machine import boottime
 from raylite.actors.scheduler.job import Job, wait_until
-from raylite.actors.scheduler.request import SEE_QUERIES, Request, RequestQueue, RequestState, Transition
+from raylite.actors.scheduler.request import (
+    SEE_QUERIES_ADVICE,
+    Request,
+    RequestQueue,
+    RequestState,
+    Transition,
+)
 from raylite.actors.scheduler.watchdog import check_overrun
-from raylite.actors.scheduler.workers import Workers, resolve
+from raylite.actors.scheduler.workers import DatabaseWorkers, resolve
 from raylite.actors.writer.file import JobResult, PrimaryFile
 from raylite.actors.writer.handoff import ChunkHandoff
 from raylite.actors.writer.jobs import InteractiveTransaction, JobGroup, WriteJob
@@ -62,20 +68,20 @@ WRITER_TRANSITIONS: Final = {
 class WriterOwner(Protocol):
     """What the writer needs from the rest of the primary."""
 
-    def write_finished(self, job: WriteJob, result: JobResult) -> None:
+    def on_write_finished(self, job: WriteJob, result: JobResult) -> None:
         """Respond to a job that has run, once its log entry has a quorum."""
 
     def fail(self, request: Request, error: Error) -> None:
         """Respond with an error."""
 
-    def awaits_quorum(self) -> bool:
+    def is_awaiting_quorum(self) -> bool:
         """Return whether log entries are waiting for a quorum."""
         ...
 
     def refusal(self) -> Error | None:
         """Return the error that rejects writes now, for example because the followers' disks are full, or None."""
 
-    def wal_refusal(self) -> Error | None:
+    def wal_limit_rejection(self) -> Error | None:
         """Return the error for writes while the WAL is too large and awaits a checkpoint, or None."""
 
     def report_corruption(self, error: Exception) -> None:
@@ -108,28 +114,28 @@ class Writer:
         self,
         name: str,
         file: PrimaryFile,
-        workers: Workers,
+        workers: DatabaseWorkers,
         handoff: ChunkHandoff,
         owner: WriterOwner,
         transaction_seconds: float,
     ) -> None:
         self._name, self._file, self._workers, self._owner = name, file, workers, owner
-        self._handoff, self._transaction_seconds = handoff, transaction_seconds
+        self._chunk_handoff, self._transaction_seconds = handoff, transaction_seconds
         self._loop = asyncio.get_running_loop()
         self.state = WriterState.IDLE
         self.open_transaction: InteractiveTransaction | None = None
         self.has_lost_commit = False
-        self._queue = RequestQueue[WriteJob](self._expired)
-        self._overtaking = RequestQueue[WriteJob](self._expired)
-        self._paused = RequestQueue[WriteJob](self._expired_in_pause)
-        self._aside = RequestQueue[WriteJob](self._expired_aside)
-        self._group: JobGroup | None = None
-        self._maintenance: deque[tuple[Callable[[], Any], asyncio.Future[Any]]] = deque()
+        self._queue = RequestQueue[WriteJob](self._on_queue_timeout)
+        self._priority_queue = RequestQueue[WriteJob](self._on_queue_timeout)
+        self._paused = RequestQueue[WriteJob](self._on_checkpoint_wait_timeout)
+        self._awaiting_resource_queue = RequestQueue[WriteJob](self._on_resource_wait_timeout)
+        self._running_group: JobGroup | None = None
+        self._maintenance_queue: deque[tuple[Callable[[], Any], asyncio.Future[Any]]] = deque()
         self._running: Sequence[WriteJob] | None = None
-        self._gathering: asyncio.TimerHandle | None = None
+        self._group_wait_timer: asyncio.TimerHandle | None = None
         self._is_scheduling = False
-        file.memory, self._allows_inline = workers.resources.memory, workers.resources.allows_inline
-        workers.on_idle(self._release_memory)
+        file.memory, self._allows_inline_jobs = workers.resources.memory, workers.resources.allows_inline
+        workers.add_idle_callback(self._release_memory)
         workers.record_activity()
 
     @property
@@ -145,14 +151,17 @@ class Writer:
         elif query.mode is Mode.SETTLE or (
             self.open_transaction is not None and job.transaction is self.open_transaction
         ):
-            self._overtaking.push(job)
+            self._priority_queue.push(job)
             self._schedule()
-        elif len(self._queue) + len(self._paused) + len(self._aside) >= limit and not query.repeated:
+        elif (
+            len(self._queue) + len(self._paused) + len(self._awaiting_resource_queue) >= limit
+            and not query.repeated
+        ):
             # A retry is exempt, because only the writer can tell its client the outcome of the write.
             what = f"the write queue of database {self._name!r} is full ({limit:,} writes)"
-            self._owner.fail(job, Overloaded(what, limit, SEE_QUERIES))
-        elif job.may_group:
-            job.gather_until = boottime() + limits.GROUP_COMMIT_WAIT_SECONDS
+            self._owner.fail(job, Overloaded(what, limit, SEE_QUERIES_ADVICE))
+        elif job.may_join_group:
+            job.group_wait_deadline = boottime() + limits.GROUP_COMMIT_WAIT_SECONDS
             self._queue.push(job)
             if len(self._queue) == 1:  # jobs that arrived together join the group first
                 self.schedule_soon()
@@ -160,13 +169,13 @@ class Writer:
             self._queue.push(job)
             self._schedule()
 
-    def withdraw(self, job: WriteJob, error: Error) -> None:
+    def reject_if_queued(self, job: WriteJob, error: Error) -> None:
         """Reject a job if it is still queued."""
-        if self._queue.remove(job) or self._overtaking.remove(job) or self._paused.remove(job):
+        if self._queue.remove(job) or self._priority_queue.remove(job) or self._paused.remove(job):
             self._owner.fail(job, error)
             self.schedule_soon()
 
-    def maintain(self, function: Callable[[], T]) -> asyncio.Future[T]:
+    def run_maintenance(self, function: Callable[[], T]) -> asyncio.Future[T]:
         """Queue maintenance, such as a checkpoint, ahead of clients' jobs, and return a future of its result.
 
         Maintenance is never rejected because of load.
@@ -175,14 +184,14 @@ class Writer:
         if self.state is WriterState.CLOSED:
             future.set_exception(self._closed_error())
         else:
-            self._maintenance.append((function, future))
+            self._maintenance_queue.append((function, future))
             self._loop.call_soon(self._schedule)
         return future
 
     def abort(self, transaction: InteractiveTransaction) -> None:
         """Stop the current query of a transaction whose `reason` is set. The writer then rolls the transaction back."""
         job = transaction.job
-        self.withdraw(job, TransactionLost(self._name, transaction.reason))
+        self.reject_if_queued(job, TransactionLost(self._name, transaction.reason))
         if job.state is RequestState.RUNNING and job.query.mode is not Mode.COMMIT:
             self._file.engine.interrupt()
         self._loop.call_soon(self._schedule)
@@ -201,15 +210,15 @@ class Writer:
     def stop(self) -> None:
         """Reject everything that is queued, and interrupt a running group. A job that runs alone continues."""
         self._apply(WriterEvent.CLOSE)
-        if self._gathering is not None:
-            self._gathering.cancel()
-        for queue in (self._overtaking, self._paused, self._aside, self._queue):
+        if self._group_wait_timer is not None:
+            self._group_wait_timer.cancel()
+        for queue in (self._priority_queue, self._paused, self._awaiting_resource_queue, self._queue):
             for job in queue.drain():
                 self._owner.fail(job, self._closed_error())
-        if self._group is not None:
-            self._group.interrupt()
-        while self._maintenance:
-            future = self._maintenance.popleft()[1]
+        if self._running_group is not None:
+            self._running_group.interrupt()
+        while self._maintenance_queue:
+            future = self._maintenance_queue.popleft()[1]
             if not future.done():
                 future.set_exception(self._closed_error())
 
@@ -234,23 +243,23 @@ class Writer:
             return
         self._is_scheduling = True
         try:
-            while self.state in (WriterState.IDLE, WriterState.IN_TRANSACTION) and self._start_next():
+            while self.state in (WriterState.IDLE, WriterState.IN_TRANSACTION) and self._start_next_job():
                 pass
         except Exception as error:  # noqa: BLE001 - the loop would only log it, and jobs would wait for ever
             self._owner.crash(error)
         finally:
             self._is_scheduling = False
 
-    def _start_next(self) -> bool:
-        if (job := self._overtaking.first()) is not None:
-            self._overtaking.remove(job)
-            self._start_alone(job, None)
+    def _start_next_job(self) -> bool:
+        if (job := self._priority_queue.first()) is not None:
+            self._priority_queue.remove(job)
+            self._start_single_job(job, None)
         elif self.open_transaction is not None:
             if not self.open_transaction.reason:
                 return False
-            self._start((), self._file.engine.roll_back, self._rolled_back)
-        elif self._maintenance:
-            function, future = self._maintenance.popleft()
+            self._start((), self._file.engine.roll_back, self._on_rollback_ended)
+        elif self._maintenance_queue:
+            function, future = self._maintenance_queue.popleft()
             if not future.cancelled():
                 self._start((), function, partial(resolve, future))
         elif (job := self._queue.first()) is not None:
@@ -260,10 +269,10 @@ class Writer:
         return True
 
     def _start_queued(self, head: WriteJob) -> bool:
-        now, wal_refusal = boottime(), self._owner.wal_refusal()
+        now, wal_refusal = boottime(), self._owner.wal_limit_rejection()
         if now >= head.deadline:  # the queue's timer is late
             self._queue.remove(head)
-            self._expired(head)
+            self._on_queue_timeout(head)
             return True
         if wal_refusal is not None and (head.transaction is not None or head.needs_group):
             # A transaction or a group cannot pause once it has begun.
@@ -271,36 +280,36 @@ class Writer:
             self._paused.push(head)
             return True
         group = [head]
-        if head.may_group and wal_refusal is None and self._owner.refusal() is None:
-            if now < head.gather_until and self._owner.awaits_quorum():
-                if self._gathering is None:
-                    self._gathering = self._loop.call_later(
-                        head.gather_until - now, self._end_gathering, head
+        if head.may_join_group and wal_refusal is None and self._owner.refusal() is None:
+            if now < head.group_wait_deadline and self._owner.is_awaiting_quorum():
+                if self._group_wait_timer is None:
+                    self._group_wait_timer = self._loop.call_later(
+                        head.group_wait_deadline - now, self._end_group_wait, head
                     )
                 return False
             kind = head.group_kind
             candidates = [
                 one for one in islice(self._queue, limits.GROUP_COMMIT_QUERIES) if one.group_kind == kind
             ]
-            group = [*takewhile(lambda one: one.may_group and now < one.deadline, candidates)]
-        if self._gathering is not None:
-            self._gathering.cancel()
-            self._gathering = None
+            group = [*takewhile(lambda one: one.may_join_group and now < one.deadline, candidates)]
+        if self._group_wait_timer is not None:
+            self._group_wait_timer.cancel()
+            self._group_wait_timer = None
         for job in group:
             self._queue.remove(job)
         if len(group) > 1 or head.needs_group:
             self._start_group(group)
         else:
-            self._start_alone(head, wal_refusal)
+            self._start_single_job(head, wal_refusal)
         return True
 
-    def _end_gathering(self, head: WriteJob) -> None:
-        self._gathering, head.gather_until = None, 0.0
+    def _end_group_wait(self, head: WriteJob) -> None:
+        self._group_wait_timer, head.group_wait_deadline = None, 0.0
         self._schedule()
 
     # Running a job
 
-    def _start_alone(self, job: WriteJob, wal_refusal: Error | None) -> None:
+    def _start_single_job(self, job: WriteJob, wal_refusal: Error | None) -> None:
         file, deadline = self._file, job.deadline
         refusal = self._owner.refusal() or wal_refusal
         if (transaction := job.transaction) is not None:
@@ -314,20 +323,22 @@ class Writer:
                 return file.skip(TransactionLost(self._name, transaction.reason))
             return job.run(file, deadline - boottime(), refusal)
 
-        is_short = self._allows_inline and job.may_run_inline(file)
-        inline = is_short and self._workers.may_block_loop and not self._handoff.would_block
-        self._start((job,), run, partial(self._job_ended, job, wal_refusal), inline=inline)
+        is_short = self._allows_inline_jobs and job.may_run_inline(file)
+        inline = is_short and self._workers.may_block_loop and not self._chunk_handoff.would_block
+        self._start((job,), run, partial(self._on_job_ended, job, wal_refusal), inline=inline)
 
     def _start_group(self, jobs: Sequence[WriteJob]) -> None:
-        group = self._group = jobs[0].create_group(jobs, self._file, self._owner.refusal(), self._wake)
+        group = self._running_group = jobs[0].create_group(
+            jobs, self._file, self._owner.refusal(), self._on_resource_ready
+        )
         if group is None:
             for job in jobs:
-                self._aside.push(job)
+                self._awaiting_resource_queue.push(job)
         else:
-            self._start(jobs, group.run, partial(self._group_ended, group))
+            self._start(jobs, group.run, partial(self._on_group_ended, group))
 
-    def _wake(self, error: Error | None) -> None:
-        waiting = self._aside.drain()
+    def _on_resource_ready(self, error: Error | None) -> None:
+        waiting = self._awaiting_resource_queue.drain()
         if error is not None:
             for job in waiting:
                 self._owner.fail(job, error)
@@ -346,7 +357,7 @@ class Writer:
     ) -> None:
         def done(work: Job[T]) -> None:
             self._running = None
-            self._handoff.flush()  # new log entries reach the core before the responses that wait for them
+            self._chunk_handoff.flush()  # new log entries reach the core before the responses that wait for them
             if not self._file.engine.in_transaction:
                 self.open_transaction = None
             self._apply(WriterEvent.END if self.open_transaction is None else WriterEvent.HOLD)
@@ -362,40 +373,40 @@ class Writer:
         else:
             self._workers.start(function, done, self._watch, wait=True)
 
-    def _job_ended(self, job: WriteJob, wal_refusal: Error | None, work: Job[JobResult]) -> None:
+    def _on_job_ended(self, job: WriteJob, wal_refusal: Error | None, work: Job[JobResult]) -> None:
         try:
             result = work.result()
         except Exception as error:  # noqa: BLE001 - `_check_error` raises what is not a raylite error
             self._owner.fail(job, self._check_error(error))
             return
         if wal_refusal is None or result.execution.error is not wal_refusal:
-            self._owner.write_finished(job, result)
+            self._owner.on_write_finished(job, result)
         elif self._requeue(job):
             self._paused.push(job)
 
-    def _group_ended(self, group: JobGroup, work: Job[None]) -> None:
-        self._group = None
+    def _on_group_ended(self, group: JobGroup, work: Job[None]) -> None:
+        self._running_group = None
         group.close()
         try:
             work.result()
-        except Exception as error:  # noqa: BLE001 - as in `_job_ended`
+        except Exception as error:  # noqa: BLE001 - as in `_on_job_ended`
             cause = self._check_error(error)
             for job in group.jobs:
                 self._owner.fail(job, OutcomeUnknown(self._name, cause.summary))
             return
-        if group.rolled_back_by is not None:
-            self._stop_if_commit_lost(group.rolled_back_by)
+        if group.rollback_cause is not None:
+            self._stop_if_commit_lost(group.rollback_cause)
         for job, result in group.finished:
-            self._owner.write_finished(job, result)
+            self._owner.on_write_finished(job, result)
         if len(group.finished) < len(group.jobs):
-            for job in group.must_run_alone:
-                job.may_group = False
+            for job in group.jobs_to_run_alone:
+                job.may_join_group = False
             self._requeue_at_front([job for job in reversed(group.jobs) if job.state is RequestState.RUNNING])
 
     def _requeue_at_front(self, last_first: Sequence[WriteJob]) -> None:
         for job in last_first:
             if self._requeue(job):
-                job.gather_until = 0.0
+                job.group_wait_deadline = 0.0
                 self._queue.push(job, front=True)
 
     def _requeue(self, job: WriteJob) -> bool:
@@ -406,7 +417,7 @@ class Writer:
             self._owner.fail(job, self._closed_error())
         return not job.is_final
 
-    def _rolled_back(self, work: Job[None]) -> None:
+    def _on_rollback_ended(self, work: Job[None]) -> None:
         try:
             work.result()
         except Exception as error:  # noqa: BLE001 - the connection may still hold uncommitted changes
@@ -427,9 +438,9 @@ class Writer:
             self._owner.report_corruption(error)
 
     def _watch(self) -> None:
-        self._handoff.flush()  # a script or a large transaction produces log entries while it runs
-        if self._group is not None:
-            self._requeue_at_front(self._group.give_back())
+        self._chunk_handoff.flush()  # a script or a large transaction produces log entries while it runs
+        if self._running_group is not None:
+            self._requeue_at_front(self._running_group.take_unstarted_jobs())
         error = check_overrun(self._file.engine)
         if error is None:
             return
@@ -453,20 +464,23 @@ class Writer:
 
     # Errors
 
-    def _expired(self, job: WriteJob) -> None:
+    def _on_queue_timeout(self, job: WriteJob) -> None:
         blocker = "earlier queries" if self.open_transaction is None else "an open transaction"
         what = f"the query timed out waiting for {blocker} on database {self._name!r}"
-        self._owner.fail(job, Overloaded(what, len(self._queue), SEE_QUERIES))
+        self._owner.fail(job, Overloaded(what, len(self._queue), SEE_QUERIES_ADVICE))
 
-    def _expired_in_pause(self, job: WriteJob) -> None:
-        refusal = self._owner.wal_refusal()
+    def _on_checkpoint_wait_timeout(self, job: WriteJob) -> None:
+        refusal = self._owner.wal_limit_rejection()
         if refusal is None:
-            self._expired(job)
+            self._on_queue_timeout(job)
         else:
             self._owner.fail(job, refusal)
 
-    def _expired_aside(self, job: WriteJob) -> None:
-        self._owner.fail(job, Overloaded(job.describe_wait(), len(self._aside), SEE_QUERIES))
+    def _on_resource_wait_timeout(self, job: WriteJob) -> None:
+        self._owner.fail(
+            job,
+            Overloaded(job.describe_wait_timeout(), len(self._awaiting_resource_queue), SEE_QUERIES_ADVICE),
+        )
 
     def _closed_error(self) -> Unreachable:
         return Unreachable(f"database {self._name!r}", "the primary stopped before the query ran")

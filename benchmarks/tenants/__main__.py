@@ -34,7 +34,7 @@ from benchmarks.tenants.fleet import (
 )
 from raylite.actors.cluster import ray_calls
 from raylite.policies.config import DEFAULT_CONFIG
-from raylite.router.client.admin import statuses_of
+from raylite.router.client.admin import fetch_actor_statuses
 from raylite.router.execution.background import background
 
 REGIONS = ("enam", "weur", "apac")
@@ -60,7 +60,7 @@ async def operator_ms() -> dict[str, float]:
     """Time the requests of `raylite status` and of the first page of `raylite list`."""
 
     async def status() -> None:
-        await statuses_of((await registry.overview()).actors, ray_calls.call)
+        await fetch_actor_statuses((await registry.overview()).actors, ray_calls.call)
 
     return {
         "status": median([await timed_ms(status()) for _ in range(9)]),

@@ -13,16 +13,16 @@ import msgspec
 
 from raylite.policies.query import Failure, Query, Rows, StatementMeta
 
-PYTHON: Final = f"{sys.implementation.name} {sys.version_info.major}.{sys.version_info.minor}"
+PYTHON_VERSION: Final = f"{sys.implementation.name} {sys.version_info.major}.{sys.version_info.minor}"
 """This interpreter's name and minor version. Only the same version can run the bytecode of a pickled function."""
 FUNCTION_PROCESS_VARIABLE: Final = "RAYLITE_FUNCTION_PROCESS"
 """An environment variable that is set in the processes that run functions."""
-CONNECTING_IN_FUNCTION: Final = (
+CONNECT_IN_FUNCTION_ERROR_ARGS: Final = (
     "using a raylite connection inside a function that `call` runs",
     "Use the function's `tx` argument. The function holds the database's writer, so it would wait for itself.",
 )
 """The message and advice of the `NotAllowed` error for a function that opens its own raylite connection."""
-_LABEL: Final = "CALL "
+_CALL_LABEL_PREFIX: Final = "CALL "
 
 
 class Call(Query, frozen=True):
@@ -34,7 +34,7 @@ class Call(Query, frozen=True):
         code: The pickled function.
         digest: The digest of `code`, under which the function's process caches it.
         arguments: The pickled tuple of arguments.
-        python: The client's `PYTHON`.
+        python: The client's `PYTHON_VERSION`.
     """
 
     code: bytes = b""
@@ -45,12 +45,12 @@ class Call(Query, frozen=True):
     @property
     def function(self) -> str:
         """The function's name."""
-        return self.statements[0].sql.removeprefix(_LABEL)
+        return self.statements[0].sql.removeprefix(_CALL_LABEL_PREFIX)
 
 
 def call_label(function: str) -> str:
     """Return the pseudo-SQL that names a call's function in statistics and traces."""
-    return _LABEL + function
+    return _CALL_LABEL_PREFIX + function
 
 
 class CallOutput(msgspec.Struct, frozen=True, array_like=True):

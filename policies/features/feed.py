@@ -15,10 +15,10 @@ from raylite.policies import limits
 from raylite.policies.errors import ChangeCursorError
 from raylite.policies.query import Value
 
-PREFIX: Final = "sqlite_raylite_"
-CHANGES_TABLE: Final = f"{PREFIX}changes"
-SETTINGS_TABLE: Final = f"{PREFIX}feed"
-ALTER_FEED: Final = "ALTER CHANGE FEED ?"
+FEED_TABLE_PREFIX: Final = "sqlite_raylite_"
+CHANGES_TABLE: Final = f"{FEED_TABLE_PREFIX}changes"
+SETTINGS_TABLE: Final = f"{FEED_TABLE_PREFIX}feed"
+ALTER_FEED_SQL: Final = "ALTER CHANGE FEED ?"
 """The statement that changes the settings. The writer runs it instead of SQLite. Its parameter is an `Alteration`."""
 
 TRANSACTION_BYTES: Final = 8
@@ -27,10 +27,10 @@ ROW_OVERHEAD_BYTES: Final = 32
 
 A row advances the feed's position by this plus the size of its body.
 """
-WHOLE_RECORD: Final = 0xFFFFFFFF
+WHOLE_RECORD_COUNT: Final = 0xFFFFFFFF
 """The value of `FeedCursor.count` that places the cursor after all changes of its record."""
 
-_CURSOR: Final = re.compile(r"([0-9a-f]{8})-([0-7][0-9a-f]{15})-([0-9a-f]{8})-([0-9a-f]{16})")
+_CURSOR_PATTERN: Final = re.compile(r"([0-9a-f]{8})-([0-7][0-9a-f]{15})-([0-9a-f]{8})-([0-9a-f]{16})")
 
 
 class FeedTable(msgspec.Struct, frozen=True):
@@ -106,7 +106,7 @@ class FeedCursor(msgspec.Struct, frozen=True):
     Attributes:
         history: Identifies the database, as in its bookmarks.
         position: The position of a record's last row.
-        count: How many changes of that record precede the cursor, or `WHOLE_RECORD`.
+        count: How many changes of that record precede the cursor, or `WHOLE_RECORD_COUNT`.
         transaction: The random id of the record's transaction. A restore reuses positions, but never these ids.
     """
 
@@ -118,7 +118,7 @@ class FeedCursor(msgspec.Struct, frozen=True):
     @classmethod
     def parse(cls, text: object) -> FeedCursor:
         """Return the cursor with this text. Raise `ChangeCursorError` if it is not a cursor."""
-        match = _CURSOR.fullmatch(text) if isinstance(text, str) else None
+        match = _CURSOR_PATTERN.fullmatch(text) if isinstance(text, str) else None
         if match is None:
             raise ChangeCursorError(
                 str(text)[:80], "is malformed", "Pass the `cursor` of a change or a snapshot, unchanged."
@@ -130,6 +130,6 @@ class FeedCursor(msgspec.Struct, frozen=True):
         return f"{self.history.hex()}-{self.position:016x}-{self.count:08x}-{self.transaction.hex()}"
 
 
-def folded(name: str) -> bytes:
+def fold_table_name(name: str) -> bytes:
     """Return a key under which two table names are equal if SQLite treats them as equal."""
     return name.encode().lower()

@@ -14,13 +14,13 @@ import msgspec
 
 from raylite.policies.query import Value
 
-LENGTH_BYTES: Final = 4
+LENGTH_FIELD_BYTES: Final = 4
 STAGING_PREFIX: Final = "_raylite_staging_"
 STAGING_COLUMNS: Final = (
     "(attempt TEXT NOT NULL, number INTEGER NOT NULL, written_at INTEGER NOT NULL DEFAULT (unixepoch()), "
     "chunk BLOB, PRIMARY KEY (attempt, number))"
 )
-COMMITTED: Final = "committed"
+COMMITTED_MARKER: Final = "committed"
 """The value in a staging table's `attempt` column that marks the table's chunks as loaded."""
 
 

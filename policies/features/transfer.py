@@ -16,11 +16,11 @@ import msgspec
 from raylite.policies.cursor import CursorBatch, CursorRequest
 from raylite.policies.query import Rows
 
-UNNAMED: Final = "the SQL file"
+UNNAMED_FILE_LABEL: Final = "the SQL file"
 """What error messages call a file that has no name of its own."""
 
 
-class Kind(enum.StrEnum):
+class TransferFormat(enum.StrEnum):
     """The format of a transferred file: SQL as UTF-8 text, a SQLite database, or rows as described in `table_load`."""
 
     SQL = "sql"
@@ -54,7 +54,7 @@ class OpenImport(_Message, frozen=True):
     """A request to reserve disk space for an uploaded file of `size` bytes. Response: `TransferOpened`."""
 
     database: str
-    kind: Kind
+    kind: TransferFormat
     size: int
 
 
@@ -76,7 +76,7 @@ class RunImport(_Message, frozen=True):
     transfer: str
     digest: str
     seconds: float
-    name: str = UNNAMED
+    name: str = UNNAMED_FILE_LABEL
     keeps_results: bool = False
 
 

@@ -12,31 +12,38 @@ from collections.abc import Iterator
 from typing import Final
 
 from raylite.policies.errors import NotAllowed
-from raylite.policies.features.vectors import CREATE_REQUESTS, PREFIX, REQUESTS, is_internal
-from raylite.policies.sql.tokens import TokenKind, first_word, tokens, unquoted
+from raylite.policies.features.vectors import (
+    CREATE_REQUESTS_TABLE_SQL,
+    REQUESTS_TABLE,
+    VECTOR_OBJECT_PREFIX,
+    is_vector_index_object,
+)
+from raylite.policies.sql.tokens import TokenKind, first_word, tokens, unquote_token
 
-USE_VECTOR_API: Final = "Use `create_vector_index`, `drop_vector_index` and `vector_search` instead."
-_VEC1_TABLE: Final = re.compile(rf"{PREFIX}\d+")
-_ROW_STATEMENTS: Final = frozenset({"SELECT", "INSERT", "REPLACE", "UPDATE", "DELETE", "WITH", "VALUES"})
-_SHOWN_CHARACTERS: Final = 80
+USE_VECTOR_API_ADVICE: Final = "Use `create_vector_index`, `drop_vector_index` and `vector_search` instead."
+_VEC1_TABLE: Final = re.compile(rf"{VECTOR_OBJECT_PREFIX}\d+")
+_ROW_STATEMENT_KEYWORDS: Final = frozenset(
+    {"SELECT", "INSERT", "REPLACE", "UPDATE", "DELETE", "WITH", "VALUES"}
+)
+_MAX_NAME_CHARACTERS_IN_ERROR: Final = 80
 
 
 def check_statement(sql: str, *, readonly: bool) -> None:
     """Raise `NotAllowed` if one statement changes an internal object, builds on one, or queries a vec1 table."""
     word = first_word(sql)
-    if (readonly and word == "PRAGMA") or creates_requests(sql):
+    if (readonly and word == "PRAGMA") or is_create_requests_table(sql):
         return
     for name in internal_names(sql):
         if readonly and not _VEC1_TABLE.fullmatch(name):
             continue
-        if word != "INSERT" or name != REQUESTS:
-            raise _refusal(name)
+        if word != "INSERT" or name != REQUESTS_TABLE:
+            raise _reserved_name_error(name)
 
 
 def check_table(name: str) -> None:
     """Raise `NotAllowed` if rows must not be loaded into this table."""
-    if is_internal(name):
-        raise _refusal(name)
+    if is_vector_index_object(name):
+        raise _reserved_name_error(name)
 
 
 def internal_names(sql: str) -> Iterator[str]:
@@ -44,22 +51,25 @@ def internal_names(sql: str) -> Iterator[str]:
 
     SQLite accepts a string as a name. A string is certainly a value after `=`, and in a list that precedes any FROM.
     """
-    has_values = first_word(sql) in _ROW_STATEMENTS
+    has_values = first_word(sql) in _ROW_STATEMENT_KEYWORDS
     previous, has_from = "", False
     for token in tokens(sql):
         is_value = has_values and (previous == "=" or (previous in ("(", ",") and not has_from))
-        if not (token.kind is TokenKind.STRING and is_value) and is_internal(name := unquoted(token)):
+        if not (token.kind is TokenKind.STRING and is_value) and is_vector_index_object(
+            name := unquote_token(token)
+        ):
             yield name.lower()
         previous, has_from = token.text, has_from or token.text.upper() == "FROM"
 
 
-def creates_requests(sql: str) -> bool:
+def is_create_requests_table(sql: str) -> bool:
     """Return whether the SQL creates the table of index requests, in raylite's spelling or as SQLite stores it."""
     text = sql.strip().removesuffix(";")
-    return text in (CREATE_REQUESTS, CREATE_REQUESTS.replace(" IF NOT EXISTS", ""))
+    return text in (CREATE_REQUESTS_TABLE_SQL, CREATE_REQUESTS_TABLE_SQL.replace(" IF NOT EXISTS", ""))
 
 
-def _refusal(name: str) -> NotAllowed:
+def _reserved_name_error(name: str) -> NotAllowed:
     return NotAllowed(
-        f"using {name[:_SHOWN_CHARACTERS]!r}, a name that is reserved for vector indexes,", USE_VECTOR_API
+        f"using {name[:_MAX_NAME_CHARACTERS_IN_ERROR]!r}, a name that is reserved for vector indexes,",
+        USE_VECTOR_API_ADVICE,
     )

@@ -8,13 +8,13 @@ import msgspec
 
 from raylite.policies import limits
 
-PREFIX: Final = "_raylite_vector_"
+VECTOR_OBJECT_PREFIX: Final = "_raylite_vector_"
 """Begins the name of every table, index and trigger that belongs to a vector index."""
-NOT_INTERNAL: Final = f"name NOT GLOB '{PREFIX}*'"
+NOT_VECTOR_OBJECT_SQL: Final = f"name NOT GLOB '{VECTOR_OBJECT_PREFIX}*'"
 """An SQL condition that leaves the tables, indexes and triggers of vector indexes out of a list."""
-REQUESTS: Final = f"{PREFIX}requests"
-CREATE_REQUESTS: Final = (
-    f"CREATE TABLE IF NOT EXISTS {REQUESTS} (table_name TEXT COLLATE NOCASE, column_name TEXT COLLATE NOCASE, "
+REQUESTS_TABLE: Final = f"{VECTOR_OBJECT_PREFIX}requests"
+CREATE_REQUESTS_TABLE_SQL: Final = (
+    f"CREATE TABLE IF NOT EXISTS {REQUESTS_TABLE} (table_name TEXT COLLATE NOCASE, column_name TEXT COLLATE NOCASE, "
     "metric TEXT, dimensions INTEGER, trained_rows INTEGER, probes INTEGER, oversampling INTEGER, recall REAL, "
     "model BLOB, PRIMARY KEY (table_name, column_name))"
 )
@@ -24,11 +24,11 @@ DISTANCE_FUNCTIONS: Final = {"cosine": "vec1_cos_distance", "l2": "vec1_l2_dista
 ELEMENT_BYTES: Final = 4
 MAX_SQUARED_NORM: Final = 1e30
 """The largest squared length of an indexed vector. It keeps all distances finite in 32-bit arithmetic."""
-TUNED_K: Final = 10
+TUNED_NEIGHBOUR_COUNT: Final = 10
 """An index is tuned for this many neighbours. A search for fewer does the same work."""
 MIN_OVERSAMPLING: Final = 10
 """The index proposes at least this many candidates for each row that a search asks for."""
-_RETRAINING_GROWTH: Final = 4
+_RETRAINING_GROWTH_FACTOR: Final = 4
 
 
 class IndexRequest(msgspec.Struct, frozen=True):
@@ -53,7 +53,7 @@ class IndexRequest(msgspec.Struct, frozen=True):
     recall: float = 1.0
     model: bytes | None = None
 
-    def untrained(self) -> IndexRequest:
+    def without_model(self) -> IndexRequest:
         """Return the same request without its model."""
         return IndexRequest(self.table, self.column, self.metric, self.dimensions)
 
@@ -87,12 +87,12 @@ class VectorIndex(msgspec.Struct, frozen=True):
 def needs_training(trained_rows: int, rows: int, dimensions: int) -> bool:
     """Return whether a table is too large for exact search, and has grown enough since any earlier training."""
     is_large = rows >= limits.VECTOR_EXACT_ROWS and dimensions >= limits.VECTOR_TRAINED_DIMENSIONS
-    return is_large and rows >= _RETRAINING_GROWTH * trained_rows
+    return is_large and rows >= _RETRAINING_GROWTH_FACTOR * trained_rows
 
 
-def is_internal(name: str) -> bool:
+def is_vector_index_object(name: str) -> bool:
     """Return whether a table, index or trigger of this name belongs to a vector index."""
-    return name[: len(PREFIX)].lower() == PREFIX
+    return name[: len(VECTOR_OBJECT_PREFIX)].lower() == VECTOR_OBJECT_PREFIX
 
 
 def squared_norm_sql(value: str, dimensions: int) -> str:

@@ -8,7 +8,7 @@ import msgspec
 
 from raylite.policies.errors import InvalidName
 from raylite.policies.placement.storage_nodes import serving_nodes
-from raylite.policies.system import Node, Suitability
+from raylite.policies.system import Node, NodeSuitability
 
 
 class NodeNames(msgspec.Struct, frozen=True):
@@ -49,4 +49,4 @@ def has_other_node(nodes: Sequence[Node], held: Collection[str], leaving: Collec
     staying = [node for node in nodes if node.id not in leaving]
     labelled = any(node.storage for node in nodes)
     serving = serving_nodes(staying, held, labelled=labelled)
-    return any(node.suitability < Suitability.EXCLUDED for node in serving)
+    return any(node.suitability < NodeSuitability.EXCLUDED for node in serving)

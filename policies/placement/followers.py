@@ -10,26 +10,26 @@ from itertools import count
 from raylite.policies.errors import InvalidName
 from raylite.policies.limits import FOLLOWER_NODES, FOLLOWERS
 from raylite.policies.quorum import majority
-from raylite.policies.regions import BUILT_IN, Regions
-from raylite.policies.system import Node, Site, Suitability, follower_name
+from raylite.policies.regions import BUILT_IN_REGIONS, Regions
+from raylite.policies.system import FollowerSite, Node, NodeSuitability, follower_name
 
 
-def node_of(site: Site) -> tuple[str, ...]:
+def node_of(site: FollowerSite) -> tuple[str, ...]:
     """Return a follower's node, which is the smallest failure domain."""
     return (site.node,)
 
 
-def zone_of(site: Site) -> tuple[str, ...]:
+def zone_of(site: FollowerSite) -> tuple[str, ...]:
     """Return a follower's zone as a failure domain. It includes the region, because zone names can repeat."""
     return (site.region, site.zone)
 
 
-def region_of(site: Site) -> tuple[str, ...]:
+def region_of(site: FollowerSite) -> tuple[str, ...]:
     """Return a follower's region, which is the largest failure domain."""
     return (site.region,)
 
 
-DOMAINS: tuple[Callable[[Site], tuple[str, ...]], ...] = (node_of, zone_of, region_of)
+FAILURE_DOMAINS: tuple[Callable[[FollowerSite], tuple[str, ...]], ...] = (node_of, zone_of, region_of)
 """The failure domains, the one that fails most often first."""
 
 
@@ -41,7 +41,7 @@ def primary_region(
     The result is a preference, and None means any region. Raises `InvalidName` if the hint is not a known region.
     """
     if hint is not None and hint not in with_nodes and regions.coordinates(hint) is None:
-        known = ", ".join(sorted({*BUILT_IN, *regions.own, *with_nodes}))
+        known = ", ".join(sorted({*BUILT_IN_REGIONS, *regions.own, *with_nodes}))
         raise InvalidName(hint, f"a location hint must be one of {known}")
     for wish in (hint, creator):
         if wish is not None:
@@ -53,11 +53,11 @@ def primary_region(
 
 def choose_followers(
     database_id: str,
-    sites: Iterable[Site],
+    sites: Iterable[FollowerSite],
     near: str,
     regions: Regions,
     count: int = FOLLOWERS,
-    beside: Sequence[Site] = (),
+    beside: Sequence[FollowerSite] = (),
 ) -> tuple[str, ...]:
     """Choose up to `count` followers for a database, spread over nodes first, then zones, then regions.
 
@@ -67,15 +67,15 @@ def choose_followers(
     """
     left, chosen = list(sites), list(beside)
     while left and len(chosen) < count + len(beside):
-        used = [Counter(map(domain, chosen)) for domain in DOMAINS]
-        best = min(left, key=lambda site: _cost(site, used, database_id, near, regions))
+        used = [Counter(map(domain, chosen)) for domain in FAILURE_DOMAINS]
+        best = min(left, key=lambda site: _site_cost(site, used, database_id, near, regions))
         left.remove(best)
         chosen.append(best)
     return tuple(site.follower for site in chosen[len(beside) :])
 
 
 def crowded(
-    database_id: str, sites: Sequence[Site], members: Collection[str], near: str, regions: Regions
+    database_id: str, sites: Sequence[FollowerSite], members: Collection[str], near: str, regions: Regions
 ) -> tuple[str, ...]:
     """Return the members that share a node, and that followers on less used nodes could replace.
 
@@ -84,7 +84,7 @@ def crowded(
     be replaced first.
     """
     found, stay = list[str](), [site for site in sites if site.follower in members]
-    best = min((site.suitability for site in sites), default=Suitability.GOOD)
+    best = min((site.suitability for site in sites), default=NodeSuitability.GOOD)
     left = [site for site in sites if site.follower not in members and site.suitability is best]
     if len(stay) < len(members):
         return ()
@@ -104,7 +104,7 @@ def crowded(
 
 def place_followers(
     nodes: Sequence[Node], homes: Mapping[int, str], first_new: int, least: int = FOLLOWERS
-) -> tuple[Site, ...]:
+) -> tuple[FollowerSite, ...]:
     """Return where the follower actors run: existing ones on their nodes, and a new one on each node without any.
 
     At most `FOLLOWER_NODES` nodes get a follower. If there are fewer nodes than `least`, the additional followers share
@@ -119,19 +119,21 @@ def place_followers(
     if not nodes:
         return ()
     by_id = {node.id: node for node in nodes}
-    sites = [_site(number, by_id[home]) for number, home in sorted(homes.items())]
+    sites = [_follower_site(number, by_id[home]) for number, home in sorted(homes.items())]
     for number in count(first_new):
-        used = [Counter(map(domain, sites)) for domain in DOMAINS]
+        used = [Counter(map(domain, sites)) for domain in FAILURE_DOMAINS]
         node = min(nodes, key=lambda one: _node_cost(one, used))
         alone = not used[0][(node.id,)] and len(sites) < FOLLOWER_NODES
         if not alone and len(sites) >= least:
             break
-        sites.append(_site(number, node))
+        sites.append(_follower_site(number, node))
     return tuple(sites)
 
 
 def tolerated_losses(
-    sites: Sequence[Site], domain: Callable[[Site], tuple[str, ...]] = node_of, members: int | None = None
+    sites: Sequence[FollowerSite],
+    domain: Callable[[FollowerSite], tuple[str, ...]] = node_of,
+    members: int | None = None,
 ) -> int:
     """Return how many arbitrary failure domains of one kind can be lost while a quorum remains.
 
@@ -146,7 +148,7 @@ def tolerated_losses(
     return 0
 
 
-def tolerated_nodes(sites: Sequence[Site], members: int | None = None) -> int:
+def tolerated_nodes(sites: Sequence[FollowerSite], members: int | None = None) -> int:
     """Return how many arbitrary nodes can be lost without losing an acknowledged write or the quorum.
 
     `members` is the size of the membership, if `sites` holds only the members that are left.
@@ -154,8 +156,12 @@ def tolerated_nodes(sites: Sequence[Site], members: int | None = None) -> int:
     return tolerated_losses(sites, node_of, members)
 
 
-def _cost(
-    site: Site, used: Sequence[Counter[tuple[str, ...]]], database_id: str, near: str, regions: Regions
+def _site_cost(
+    site: FollowerSite,
+    used: Sequence[Counter[tuple[str, ...]]],
+    database_id: str,
+    near: str,
+    regions: Regions,
 ) -> tuple[int, int, int, int, float, bytes, str]:
     nodes, zones, in_region = _domain_counts(site, used)
     distance = regions.distance_km(near, site.region)
@@ -165,15 +171,17 @@ def _cost(
 
 
 def _node_cost(node: Node, used: Sequence[Counter[tuple[str, ...]]]) -> tuple[bool, int, int, bool, int, int]:
-    followers, zones, in_region = _domain_counts(_site(0, node), used)
+    followers, zones, in_region = _domain_counts(_follower_site(0, node), used)
     return followers > 0, node.suitability, followers, followers > 0 and node.head, zones, in_region
 
 
-def _domain_counts(site: Site, used: Sequence[Counter[tuple[str, ...]]]) -> tuple[int, int, int]:
+def _domain_counts(site: FollowerSite, used: Sequence[Counter[tuple[str, ...]]]) -> tuple[int, int, int]:
     """Return how many chosen followers share the site's node, its zone and its region."""
-    nodes, zones, in_region = (counts[domain(site)] for counts, domain in zip(used, DOMAINS, strict=True))
+    nodes, zones, in_region = (
+        counts[domain(site)] for counts, domain in zip(used, FAILURE_DOMAINS, strict=True)
+    )
     return nodes, zones, in_region
 
 
-def _site(number: int, node: Node) -> Site:
-    return Site(follower_name(number), node.id, node.region, node.zone)
+def _follower_site(number: int, node: Node) -> FollowerSite:
+    return FollowerSite(follower_name(number), node.id, node.region, node.zone)

@@ -11,9 +11,9 @@ import msgspec
 from raylite.policies.config import Config
 from raylite.policies.hosting import PlacementMode
 
-SPREAD_GUESTS: Final = 64
+GUESTS_BEFORE_NEW_HOST: Final = 64
 """Another host starts once each host of a region runs this many primaries and replicas. Fewer justify no process."""
-_HEADROOM_SHARE: Final = 8
+_HEADROOM_DIVISOR: Final = 8
 """One part in this many of a host's capacity is kept free, so that a wake rarely waits for an eviction."""
 
 
@@ -26,7 +26,7 @@ class HostLoad(msgspec.Struct, frozen=True):
     capacity: int
 
 
-def effective_mode(placement: str, config: Config) -> PlacementMode:
+def effective_placement_mode(placement: str, config: Config) -> PlacementMode:
     """Return a database's own placement if it has one, and otherwise the system's."""
     return PlacementMode(config.placement if placement == PlacementMode.AUTO else placement)
 
@@ -55,7 +55,8 @@ def choose_host_for_wake(hosts: Sequence[HostLoad], node: str) -> str:
     with_free_slot = [host for host in hosts if host.guests < host.capacity]
     fewest = min((host.guests for host in with_free_slot), default=0)
     return choose_host(
-        [host for host in with_free_slot if host.guests <= fewest + _headroom(host.capacity)], node
+        [host for host in with_free_slot if host.guests <= fewest + _reserved_guest_slots(host.capacity)],
+        node,
     )
 
 
@@ -63,7 +64,9 @@ def needs_host(hosts: Sequence[HostLoad], *, for_primary: bool) -> bool:
     """Return whether a region should start another host. A replica justifies one only if every host is full."""
     if not for_primary:
         return all(host.guests >= host.capacity > 0 for host in hosts)
-    return all(host.capacity and host.guests >= min(SPREAD_GUESTS, host.capacity // 2) for host in hosts)
+    return all(
+        host.capacity and host.guests >= min(GUESTS_BEFORE_NEW_HOST, host.capacity // 2) for host in hosts
+    )
 
 
 def node_for_host(
@@ -83,8 +86,8 @@ def node_for_host(
 
 def excess_guests(guests: int, capacity: int) -> int:
     """Return how many primaries and replicas a host must close to have its reserve of free slots again."""
-    return max(0, guests - capacity + _headroom(capacity))
+    return max(0, guests - capacity + _reserved_guest_slots(capacity))
 
 
-def _headroom(capacity: int) -> int:
-    return max(1, capacity // _HEADROOM_SHARE)
+def _reserved_guest_slots(capacity: int) -> int:
+    return max(1, capacity // _HEADROOM_DIVISOR)

@@ -9,7 +9,7 @@ import msgspec
 
 from raylite.policies.limits import FOLLOWERS
 from raylite.policies.placement.storage_nodes import FULL_GROWTH, nodes_to_take, usable_nodes
-from raylite.policies.system import STORAGE_LABEL, Node, NodeGoal, Suitability
+from raylite.policies.system import STORAGE_LABEL, Node, NodeGoal, NodeSuitability
 
 
 class HeldNode(msgspec.Struct, frozen=True):
@@ -78,23 +78,23 @@ def describe_nodes(
             reason = "gateway" if all(name.startswith("gateway:") for name in names) else "actors"
         else:
             reason = _storage_reason(node, chosen) if node.id in usable else "journal"
-        warning = _warning(node, reason)
+        warning = _node_warning(node, reason)
         described.append(HeldNode(node.id, node.address, node.region, node.head, reason, names, warning))
-    hints = _hints(nodes, storage, goal, chosen) if can_grow else ()
+    hints = _node_choice_hints(nodes, storage, goal, chosen) if can_grow else ()
     return NodeReport(tuple(described), len(nodes) - len(held), hints)
 
 
 def _storage_reason(node: Node, chosen: Counter[str]) -> str:
     if node.storage:
         return "label"
-    if node.suitability is not Suitability.GOOD:
+    if node.suitability is not NodeSuitability.GOOD:
         return "fallback"
     if chosen.total() <= FOLLOWERS:
         return "quorum"
     return "region" if chosen[node.region] == 1 else "journal"
 
 
-def _warning(node: Node, reason: str) -> str:
+def _node_warning(node: Node, reason: str) -> str:
     if reason in ("draining", "gateway"):
         return ""
     drain = f"Run `raylite drain {node.id[:8]}` to move raylite off the node."
@@ -104,7 +104,7 @@ def _warning(node: Node, reason: str) -> str:
         return f"The node stores no data, but raylite's actors started there while no storage node was up. {drain}"
     if node.spot:
         found = "The node is a spot instance, and the loss of several at once can lose committed data."
-    elif node.suitability is Suitability.GPU:
+    elif node.suitability is NodeSuitability.GPU:
         found = "The node has a GPU, and raylite keeps the autoscaler from removing the node."
     else:
         return ""
@@ -113,7 +113,7 @@ def _warning(node: Node, reason: str) -> str:
     return found if reason == "label" else f"{found} {drain}"
 
 
-def _hints(
+def _node_choice_hints(
     nodes: Sequence[Node], storage: Collection[str], goal: NodeGoal, chosen: Counter[str]
 ) -> tuple[str, ...]:
     if more := nodes_to_take(nodes, storage, goal, FULL_GROWTH):
@@ -128,7 +128,7 @@ def _hints(
     avoided = [
         node
         for node in nodes
-        if node.id not in storage and node.suitability in (Suitability.GPU, Suitability.SPOT)
+        if node.id not in storage and node.suitability in (NodeSuitability.GPU, NodeSuitability.SPOT)
     ]
     if avoided and chosen.total() < FOLLOWERS:
         return (

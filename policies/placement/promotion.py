@@ -11,9 +11,9 @@ from raylite.policies.system import database_of
 
 BUSY_QUERIES_PER_SECOND: Final = 20.0
 """The query rate from which a hosted database counts as busy. Below it, a dedicated process gains nothing."""
-SUSTAINED_SECONDS: Final = 30.0
+BUSY_SECONDS_BEFORE_PROMOTION: Final = 30.0
 """Time that a database must stay busy before it is promoted. A burst does not justify starting processes."""
-PAUSE_SECONDS: Final = 5.0
+MAX_BUSY_GAP_SECONDS: Final = 5.0
 """The longest drop in load that does not end a database's busy period."""
 MINIMUM_STAY_SECONDS: Final = 300.0
 """Time after a move during which load does not move the database again."""
@@ -35,7 +35,9 @@ class BusyDatabases:
 
     def observe(self, busy: Iterable[tuple[str, float]], now: float) -> None:
         """Record the query rates that a host reported. A database is as busy as its busiest primary or replica."""
-        self._periods = {name: one for name, one in self._periods.items() if now - one.seen <= PAUSE_SECONDS}
+        self._periods = {
+            name: one for name, one in self._periods.items() if now - one.seen <= MAX_BUSY_GAP_SECONDS
+        }
         for actor, rate in busy:
             if rate >= BUSY_QUERIES_PER_SECOND:
                 period = self._periods.setdefault(database_of(actor), _BusyPeriod(now, now, rate))
@@ -46,12 +48,13 @@ class BusyDatabases:
         found = [
             (name, one.rate)
             for name, one in self._periods.items()
-            if one.seen - one.began >= SUSTAINED_SECONDS and now - one.seen <= PAUSE_SECONDS
+            if one.seen - one.began >= BUSY_SECONDS_BEFORE_PROMOTION
+            and now - one.seen <= MAX_BUSY_GAP_SECONDS
         ]
         return sorted(found, key=lambda one: (-one[1], one[0]))
 
 
-def displaced(rates: Mapping[str, float], candidate_rate: float) -> str:
+def database_to_demote(rates: Mapping[str, float], candidate_rate: float) -> str:
     """Return the dedicated database that should make way for a hosted one with this rate, or ""."""
     name = min(rates, key=lambda one: (rates[one], one), default="")
     return name if name and rates[name] * DISPLACEMENT_RATIO <= candidate_rate else ""

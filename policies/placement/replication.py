@@ -8,7 +8,7 @@ from collections.abc import Iterable
 import msgspec
 
 from raylite.policies.errors import InvalidName
-from raylite.policies.names import region_name
+from raylite.policies.names import checked_region_name
 
 
 class ReplicationMode(enum.StrEnum):
@@ -31,7 +31,7 @@ class Replication(msgspec.Struct, frozen=True):
     @classmethod
     def static(cls, regions: Iterable[str]) -> Replication:
         """Return the setting for a list of regions. Raises `InvalidName` for an invalid name or an empty list."""
-        names = tuple(dict.fromkeys(map(region_name, regions)))
+        names = tuple(dict.fromkeys(map(checked_region_name, regions)))
         if not names:
             raise InvalidName(
                 "", "the list of replica regions must not be empty; use 'disabled' for no replicas"
@@ -59,6 +59,6 @@ class Replication(msgspec.Struct, frozen=True):
             case ReplicationMode.DISABLED:
                 return ()
 
-    def unmet(self, with_nodes: Iterable[str]) -> tuple[str, ...]:
+    def regions_without_nodes(self, with_nodes: Iterable[str]) -> tuple[str, ...]:
         """Return the sorted regions of the list that get no replica, because they have no node."""
         return tuple(sorted(set(self.regions).difference(with_nodes)))

@@ -14,13 +14,13 @@ import msgspec
 
 from raylite.policies.limits import FOLLOWER_NODES, FOLLOWERS
 from raylite.policies.quorum import majority
-from raylite.policies.system import NO_REGION, Node, NodeGoal, Suitability
+from raylite.policies.system import NO_REGION, Node, NodeGoal, NodeSuitability
 
 _STANDBY_NODES: Final = FOLLOWERS - majority(FOLLOWERS)
 """Nodes that raylite may take beyond its need, to replace followers that fail on live nodes."""
 
 
-class Growth(msgspec.Struct, frozen=True):
+class NodeGrowth(msgspec.Struct, frozen=True):
     """A reason to take more nodes than `NodeGoal` asks for.
 
     Attributes:
@@ -34,26 +34,26 @@ class Growth(msgspec.Struct, frozen=True):
     regions: tuple[str, ...] = ()
 
 
-NO_GROWTH: Final = Growth()
-FULL_GROWTH: Final = Growth(full=True)
-NO_GOAL: Final = NodeGoal()
+NO_GROWTH: Final = NodeGrowth()
+FULL_GROWTH: Final = NodeGrowth(full=True)
+EMPTY_NODE_GOAL: Final = NodeGoal()
 
 
 class SurveyScope(msgspec.Struct, frozen=True):
     """The nodes whose disks the registry scans for journals, besides the nodes that already run a follower.
 
     Attributes:
-        growth: See `Growth`.
+        growth: See `NodeGrowth`.
         new: The ids of nodes that may have brought a journal.
         skipped: The ids of nodes that failed recently, and are neither scanned nor taken.
     """
 
-    growth: Growth = NO_GROWTH
+    growth: NodeGrowth = NO_GROWTH
     new: tuple[str, ...] = ()
     skipped: tuple[str, ...] = ()
 
 
-HELD_NODES: Final = SurveyScope()
+HELD_NODES_SCOPE: Final = SurveyScope()
 
 
 def usable_nodes(nodes: Sequence[Node], *, labelled: bool = False) -> list[Node]:
@@ -62,17 +62,17 @@ def usable_nodes(nodes: Sequence[Node], *, labelled: bool = False) -> list[Node]
     If any node has the storage label `true`, or `labelled` is set, these are the labelled nodes. Otherwise they are the
     nodes of the best kind that the cluster has: ordinary, GPU or spot. Excluded and draining nodes are never usable.
     """
-    allowed = [node for node in nodes if node.suitability < Suitability.EXCLUDED]
+    allowed = [node for node in nodes if node.suitability < NodeSuitability.EXCLUDED]
     if labelled or any(node.storage for node in nodes):
         return [node for node in allowed if node.storage]
-    return _most_suitable(allowed)
+    return _most_suitable_nodes(allowed)
 
 
 def nodes_to_take(
     nodes: Sequence[Node],
     held: Collection[str],
-    goal: NodeGoal = NO_GOAL,
-    growth: Growth = NO_GROWTH,
+    goal: NodeGoal = EMPTY_NODE_GOAL,
+    growth: NodeGrowth = NO_GROWTH,
     unavailable: Collection[str] = (),
 ) -> list[Node]:
     """Return the nodes that get their first follower now.
@@ -84,7 +84,7 @@ def nodes_to_take(
         nodes: All live nodes.
         held: The ids of the nodes that have a follower.
         goal: See `NodeGoal`.
-        growth: See `Growth`.
+        growth: See `NodeGrowth`.
         unavailable: The ids of nodes whose disks cannot be used.
     """
     kept = _usable_held_nodes(nodes, held)
@@ -113,7 +113,7 @@ def nodes_to_take(
     return taken
 
 
-def next_goal(nodes: Sequence[Node], held: Collection[str], goal: NodeGoal = NO_GOAL) -> NodeGoal:
+def next_goal(nodes: Sequence[Node], held: Collection[str], goal: NodeGoal = EMPTY_NODE_GOAL) -> NodeGoal:
     """Return the goal after nodes were taken. It never shrinks, so raylite replaces a node that it has lost."""
     kept = _usable_held_nodes(nodes, held)
     count = max(goal.count, min(len(kept), _needed_node_count(kept)))
@@ -129,14 +129,16 @@ def serving_nodes(nodes: Sequence[Node], held: Collection[str], *, labelled: boo
     kept = _usable_held_nodes(nodes, held)
     regions = dict.fromkeys(node.region for node in kept)
     serving = [
-        node for region in regions for node in _most_suitable([one for one in kept if one.region == region])
+        node
+        for region in regions
+        for node in _most_suitable_nodes([one for one in kept if one.region == region])
     ]
     if not serving and (usable := usable_nodes(nodes, labelled=labelled)):
         return [_best_node(usable, ())]
-    return serving or _most_suitable([node for node in nodes if node.id in held])
+    return serving or _most_suitable_nodes([node for node in nodes if node.id in held])
 
 
-def node_choices(
+def ranked_node_groups(
     serving: Sequence[Node],
     region: str = "",
     avoid: str = "",
@@ -162,10 +164,10 @@ def node_choices(
 
 
 def _usable_held_nodes(nodes: Iterable[Node], held: Collection[str]) -> list[Node]:
-    return [node for node in nodes if node.id in held and node.suitability < Suitability.EXCLUDED]
+    return [node for node in nodes if node.id in held and node.suitability < NodeSuitability.EXCLUDED]
 
 
-def _most_suitable(nodes: Sequence[Node]) -> list[Node]:
+def _most_suitable_nodes(nodes: Sequence[Node]) -> list[Node]:
     best = min((node.suitability for node in nodes), default=None)
     return [node for node in nodes if node.suitability is best]
 
@@ -174,7 +176,7 @@ def _needed_node_count(nodes: Iterable[Node]) -> int:
     return max(FOLLOWERS, len({node.region for node in nodes}))
 
 
-def _adds_wanted_region(node: Node, growth: Growth) -> bool:
+def _adds_wanted_region(node: Node, growth: NodeGrowth) -> bool:
     if node.region in growth.regions:
         return True
     return node.region != NO_REGION and (growth.full or not node.autoscaled)

@@ -6,16 +6,16 @@ from functools import lru_cache
 from typing import Final
 
 from raylite.policies import limits
-from raylite.policies.sql.tokens import TokenKind, first_word, tokens_of
+from raylite.policies.sql.tokens import TokenKind, first_word, tokens_of_kinds
 
-_DATA_STATEMENTS: Final = frozenset({"SELECT", "INSERT", "UPDATE", "DELETE", "REPLACE", "WITH"})
+_DATA_STATEMENT_KEYWORDS: Final = frozenset({"SELECT", "INSERT", "UPDATE", "DELETE", "REPLACE", "WITH"})
 
 
 def without_literals(sql: str) -> str:
     """Return the text with `?` in place of each string, blob and number."""
     kept: list[str] = []
     offset = 0
-    for _, text, start in tokens_of(sql, TokenKind.STRING, TokenKind.BLOB, TokenKind.NUMBER):
+    for _, text, start in tokens_of_kinds(sql, TokenKind.STRING, TokenKind.BLOB, TokenKind.NUMBER):
         kept.append(sql[offset:start])
         offset = start + len(text)
     return "?".join([*kept, sql[offset:]])
@@ -31,4 +31,4 @@ def fingerprint(sql: str) -> str:
 
 @lru_cache(limits.SQL_CACHE_ENTRIES // 4)
 def _cached_fingerprint(sql: str) -> str:
-    return without_literals(sql) if first_word(sql) in _DATA_STATEMENTS else sql
+    return without_literals(sql) if first_word(sql) in _DATA_STATEMENT_KEYWORDS else sql

@@ -12,16 +12,23 @@ import msgspec
 
 from raylite.policies import limits
 from raylite.policies.errors import LimitExceeded, StatementError
-from raylite.policies.sql.tokens import GAP, TokenKind, first_word, is_empty, statement_end, tokens_of
+from raylite.policies.sql.tokens import (
+    BLANK_OR_SEMICOLONS_PATTERN,
+    TokenKind,
+    first_word,
+    is_empty_sql,
+    statement_end,
+    tokens_of_kinds,
+)
 
-EXPORT_START: Final = "/* raylite export: incomplete without its end mark */"
-EXPORT_END: Final = "/* end of raylite export */"
+EXPORT_START_MARK: Final = "/* raylite export: incomplete without its end mark */"
+EXPORT_END_MARK: Final = "/* end of raylite export */"
 """The first and the last line of a SQL export. They are comments, so other programs ignore them."""
 
-_EXPORT_MARK: Final = re.compile(f"{re.escape(EXPORT_START)}|{re.escape(EXPORT_END)}")
+_EXPORT_MARK: Final = re.compile(f"{re.escape(EXPORT_START_MARK)}|{re.escape(EXPORT_END_MARK)}")
 _READ_BYTES: Final = 256 << 10
-_HEAD_CHARACTERS: Final = 1024
-_GAP: Final = re.compile(GAP)
+_DUMP_HEADER_CHARACTERS: Final = 1024
+_BLANK_OR_SEMICOLONS: Final = re.compile(BLANK_OR_SEMICOLONS_PATTERN)
 _SQLITE3_DUMP: Final = re.compile(r"(?:/\*[^\n]*\*/\n)*PRAGMA foreign_keys=OFF;\nBEGIN TRANSACTION;")
 _INVALID_UTF8: Final = re.compile(r"[\udc80-\udcff]")
 _LONE_CR: Final = re.compile(r"\r[^\r\n]")
@@ -64,7 +71,7 @@ def statements(sql: str) -> Iterator[str]:
     start = 0
     while start < len(sql):
         end = statement_end(sql, start) or len(sql)
-        if not is_empty(statement := sql[start:end]):
+        if not is_empty_sql(statement := sql[start:end]):
             yield statement
         start = end
 
@@ -81,50 +88,50 @@ def file_statements(file: BinaryIO, name: str) -> Iterator[FileStatement]:
         OSError: The file cannot be read.
     """
     line, end, head, in_export = 1, 0, "", False
-    for number, text in enumerate(_split(_blocks(file))):
-        sql, size = text if number else text.removeprefix("\ufeff"), _size(text)
+    for number, text in enumerate(_split_blocks(_decode_blocks(file))):
+        sql, size = text if number else text.removeprefix("\ufeff"), _utf8_size(text)
         end += size
         if number < 2:
-            head += text[:_HEAD_CHARACTERS]
-        gap = _GAP.match(sql)
+            head += text[:_DUMP_HEADER_CHARACTERS]
+        gap = _BLANK_OR_SEMICOLONS.match(sql)
         start = gap.end() if gap else 0
-        first_line = line + _line_ends(sql[:start])
+        first_line = line + _count_line_ends(sql[:start])
         if not sql.isascii() and _SQLITE3_DUMP.match(head) and _INVALID_UTF8.search(sql):
             sql = _cast_invalid_strings(sql)
-            size = _size(sql)
+            size = _utf8_size(sql)
         for mark in _EXPORT_MARK.findall(sql, 0, start):
-            if in_export and mark == EXPORT_START:
-                raise _truncated(name, first_line)
-            in_export = mark == EXPORT_START
+            if in_export and mark == EXPORT_START_MARK:
+                raise _truncated_export_error(name, first_line)
+            in_export = mark == EXPORT_START_MARK
         if (
             size <= limits.SQL_BYTES
             and not sql.endswith(";")
             and (in_export or (not number and _is_partial_export_start(sql)))
         ):
-            raise _truncated(name, first_line)
+            raise _truncated_export_error(name, first_line)
         _check_characters(sql, line, name)
-        if size > limits.SQL_BYTES and size > (limit := _size_limit(sql)):
+        if size > limits.SQL_BYTES and size > (limit := _statement_size_limit(sql)):
             advice = "Split the statement, or check it for an unclosed quote or comment."
             raise LimitExceeded(f"the statement at line {first_line} of {name}", size, limit, "bytes", advice)
         yield FileStatement(sql, start, first_line, end, size > limits.SQL_BYTES)
-        line += _line_ends(text)
+        line += _count_line_ends(text)
     if in_export:
-        raise _truncated(name, line)
+        raise _truncated_export_error(name, line)
 
 
 def _is_partial_export_start(sql: str) -> bool:
     """Return whether a file ends within the first line of an export."""
-    return sql.lstrip().startswith("/") and EXPORT_START.startswith(sql.lstrip())
+    return sql.lstrip().startswith("/") and EXPORT_START_MARK.startswith(sql.lstrip())
 
 
-def _truncated(name: str, line: int) -> StatementError:
+def _truncated_export_error(name: str, line: int) -> StatementError:
     return StatementError(
         f"{name} is truncated: the raylite export in it stops at line {line}, without its end mark. "
-        f"Use a complete copy. If you shortened the file on purpose, add the line {EXPORT_END}"
+        f"Use a complete copy. If you shortened the file on purpose, add the line {EXPORT_END_MARK}"
     )
 
 
-def _blocks(file: BinaryIO) -> Iterator[str]:
+def _decode_blocks(file: BinaryIO) -> Iterator[str]:
     """Decode the file. Invalid bytes become lone surrogates, to be reported with their line."""
     decoder = codecs.getincrementaldecoder("utf-8")("surrogateescape")
     while block := file.read(_READ_BYTES):
@@ -132,7 +139,7 @@ def _blocks(file: BinaryIO) -> Iterator[str]:
     yield decoder.decode(b"", final=True)
 
 
-def _split(blocks: Iterator[str]) -> Iterator[str]:
+def _split_blocks(blocks: Iterator[str]) -> Iterator[str]:
     """Yield each statement. One that is too long is cut off after the limit, for the caller to reject."""
     pending = ""
     for block in blocks:
@@ -156,7 +163,7 @@ def _read_long_statement(text: str, blocks: Iterator[str]) -> tuple[str, str]:
 
     Each block is scanned once, because a scan of the whole statement would hold the GIL for seconds.
     """
-    limit = _size_limit(text)
+    limit = _statement_size_limit(text)
     if len(text) > limit:
         return text, ""
     parts: list[str] = []
@@ -172,28 +179,28 @@ def _read_long_statement(text: str, blocks: Iterator[str]) -> tuple[str, str]:
             return "".join([*parts, scanned[len(opener) : stop + 1]]), scanned[stop + 1 :]
         if block:
             parts.append(scanned[len(opener) :])
-        length, opener = length + len(block), _opener(scanned[stop:])
+        length, opener = length + len(block), _shorten_unclosed_token(scanned[stop:])
         if length > limit:
             break
     return "".join(parts), ""
 
 
-def _opener(unclosed: str) -> str:
+def _shorten_unclosed_token(unclosed: str) -> str:
     """Shorten an unclosed token to the characters that decide where it ends."""
     if not unclosed.startswith(("--", "/*")):
         return unclosed[:1]
     return unclosed[:2] + unclosed[2:][-1:]
 
 
-def _size_limit(sql: str) -> int:
+def _statement_size_limit(sql: str) -> int:
     return limits.FILE_INSERT_BYTES if first_word(sql) in _LONG_STATEMENT_WORDS else limits.SQL_BYTES
 
 
-def _size(text: str) -> int:
+def _utf8_size(text: str) -> int:
     return len(text) if text.isascii() else len(text.encode(errors="surrogateescape"))
 
 
-def _line_ends(text: str) -> int:
+def _count_line_ends(text: str) -> int:
     return text.count("\n") + (text.count("\r") - text.count("\r\n") if "\r" in text else 0)
 
 
@@ -211,7 +218,7 @@ def _end_comments(sql: str) -> str:
 def _cast_invalid_strings(sql: str) -> str:
     """Rewrite each string that is not valid UTF-8 as a cast of its bytes."""
     parts, start = [], 0
-    for token in tokens_of(sql, TokenKind.STRING):
+    for token in tokens_of_kinds(sql, TokenKind.STRING):
         if _INVALID_UTF8.search(token.text) and token.end < len(sql):
             data = token.text[1:-1].replace("''", "'").encode(errors="surrogateescape")
             parts += [sql[start : token.start], f" CAST(X'{data.hex()}' AS TEXT)"]
@@ -221,9 +228,10 @@ def _cast_invalid_strings(sql: str) -> str:
 
 def _check_characters(sql: str, line: int, name: str) -> None:
     if (nul := sql.find("\0")) >= 0:
-        raise StatementError(f"line {line + _line_ends(sql[:nul])} of {name} contains a NUL character")
+        raise StatementError(f"line {line + _count_line_ends(sql[:nul])} of {name} contains a NUL character")
     if not sql.isascii() and (invalid := _INVALID_UTF8.search(sql)):
         raise StatementError(
-            f"line {line + _line_ends(sql[: invalid.start()])} of {name} contains bytes that are not valid UTF-8. "
+            f"line {line + _count_line_ends(sql[: invalid.start()])} of {name} "
+            "contains bytes that are not valid UTF-8. "
             "If the file has another encoding, such as Windows-1252, save it as UTF-8"
         )

@@ -49,7 +49,7 @@ _COMMENT: Final = r"--[^\n]*+|/\*(?s:.*?)(?:\*/|\Z)"
 _STRING: Final = r"'[^']*+(?>(?:''[^']*+)*)'?"
 _QUOTED_NAME: Final = r'"[^"]*+(?>(?:""[^"]*+)*)"?|`[^`]*+(?>(?:``[^`]*+)*)`?|\[[^\]]*+\]?'
 _WORD: Final = rf"{_NAME_START}{_NAME_PART}*+"
-_PATTERNS: Final = {
+_TOKEN_PATTERNS: Final = {
     TokenKind.COMMENT: _COMMENT,
     TokenKind.STRING: _STRING,
     TokenKind.BLOB: r"[xX]'[^']*+'?",
@@ -60,43 +60,45 @@ _PATTERNS: Final = {
     TokenKind.WORD: _WORD,
     TokenKind.SYMBOL: r"(?s:.)",
 }
-_KINDS: Final = dict(enumerate(_PATTERNS, 1))
-_TOKEN: Final = re.compile("|".join([_SPACE, *(f"({pattern})" for pattern in _PATTERNS.values())]))
+_KINDS_BY_GROUP: Final = dict(enumerate(_TOKEN_PATTERNS, 1))
+_TOKEN: Final = re.compile("|".join([_SPACE, *(f"({pattern})" for pattern in _TOKEN_PATTERNS.values())]))
 _BLANK: Final = rf"(?>(?:{_SPACE}|{_COMMENT})*)"
-GAP: Final = rf"(?>(?:{_SPACE}|;|{_COMMENT})*)"
+BLANK_OR_SEMICOLONS_PATTERN: Final = rf"(?>(?:{_SPACE}|;|{_COMMENT})*)"
 """A pattern for any run of white space, comments and semicolons."""
-_GAP: Final = re.compile(GAP)
-_FIRST_WORD: Final = re.compile(rf"{GAP}({_WORD})?")
+_BLANK_OR_SEMICOLONS: Final = re.compile(BLANK_OR_SEMICOLONS_PATTERN)
+_FIRST_WORD: Final = re.compile(rf"{BLANK_OR_SEMICOLONS_PATTERN}({_WORD})?")
 _CREATE_OR_EXPLAIN: Final = re.compile(rf"{_BLANK}(?ai:CREATE|EXPLAIN)")
 _TRIGGER_END: Final = re.compile(rf"{_BLANK}(?ai:END){_BLANK};")
-_TEMP: Final = frozenset({"TEMP", "TEMPORARY"})
-_TRIGGER_SYNTAX: Final = _TEMP | {";", "EXPLAIN", "CREATE", "TRIGGER", "END"}
+_TEMP_KEYWORDS: Final = frozenset({"TEMP", "TEMPORARY"})
+_TRIGGER_SYNTAX: Final = _TEMP_KEYWORDS | {";", "EXPLAIN", "CREATE", "TRIGGER", "END"}
 # To skip quoted text, it is enough to read a doubled quote as the end of one token and the start of the next.
-_QUOTED: Final = r"""'[^']*+'?|"[^"]*+"?|`[^`]*+`?|\[[^\]]*+\]?"""
-_UP_TO_LAST_TOKEN: Final = re.compile(rf"""(?>(?:{_BLANK}(?:[^'"`\[/-]++|{_QUOTED}|[/-]))*)""")
+_QUOTED_TEXT: Final = r"""'[^']*+'?|"[^"]*+"?|`[^`]*+`?|\[[^\]]*+\]?"""
+_UP_TO_LAST_TOKEN: Final = re.compile(rf"""(?>(?:{_BLANK}(?:[^'"`\[/-]++|{_QUOTED_TEXT}|[/-]))*)""")
 
 
 def tokens(sql: str, start: int = 0, *, comments: bool = False) -> Iterator[Token]:
     """Yield the tokens from offset `start` on. White space is left out, and so are comments unless requested."""
     for match in _TOKEN.finditer(sql, start):
         if match.lastindex is not None:
-            kind = _KINDS[match.lastindex]
+            kind = _KINDS_BY_GROUP[match.lastindex]
             if comments or kind is not TokenKind.COMMENT:
                 yield Token(kind, match[0], match.start())
 
 
-def tokens_of(sql: str, *kinds: TokenKind) -> Iterator[Token]:
+def tokens_of_kinds(sql: str, *kinds: TokenKind) -> Iterator[Token]:
     """Yield only the tokens of the given kinds. This is faster than filtering `tokens`."""
-    for match in _finder(kinds).finditer(sql):
+    for match in _compile_token_finder(kinds).finditer(sql):
         if (group := match.lastindex) is not None:
             yield Token(kinds[group - 1], match[group], match.start(group))
 
 
 @cache
-def _finder(kinds: tuple[TokenKind, ...]) -> re.Pattern[str]:
+def _compile_token_finder(kinds: tuple[TokenKind, ...]) -> re.Pattern[str]:
     """Compile a pattern that matches up to the next token of `kinds`, with one group for each kind."""
-    unwanted = f"(?!{'|'.join(_PATTERNS[kind] for kind in kinds)})(?:{'|'.join(_PATTERNS.values())})"
-    wanted = "|".join(f"({_PATTERNS[kind]})" for kind in kinds)
+    unwanted = (
+        f"(?!{'|'.join(_TOKEN_PATTERNS[kind] for kind in kinds)})(?:{'|'.join(_TOKEN_PATTERNS.values())})"
+    )
+    wanted = "|".join(f"({_TOKEN_PATTERNS[kind]})" for kind in kinds)
     return re.compile(rf"(?>(?:{_SPACE}|{unwanted})*)(?:{wanted}|\Z)")
 
 
@@ -105,7 +107,7 @@ def quoted(name: str) -> str:
     return '"' + name.replace('"', '""') + '"'
 
 
-def unquoted(token: Token) -> str:
+def unquote_token(token: Token) -> str:
     """Return the value of a string or quoted name, or the text of any other token."""
     if token.kind not in (TokenKind.STRING, TokenKind.QUOTED_NAME):
         return token.text
@@ -113,9 +115,9 @@ def unquoted(token: Token) -> str:
     return inner if quote == "[" else inner.replace(quote * 2, quote)
 
 
-def is_empty(sql: str) -> bool:
+def is_empty_sql(sql: str) -> bool:
     """Return whether the text has only white space, comments and semicolons."""
-    return _GAP.fullmatch(sql) is not None
+    return _BLANK_OR_SEMICOLONS.fullmatch(sql) is not None
 
 
 def trimmed(sql: str) -> str:
@@ -130,14 +132,14 @@ def first_word(sql: str) -> str:
     return (match[1] or "").upper() if match else ""
 
 
-def _skipping_to(symbols: str) -> re.Pattern[str]:
+def _compile_symbol_finder(symbols: str) -> re.Pattern[str]:
     """Compile a pattern that matches up to the next of `symbols` outside quotes and comments, which is its group 1."""
     plain = rf"""[^{symbols}'"`\[/-]++"""
-    return re.compile(rf"(?>(?:{plain}|{_QUOTED}|{_COMMENT}|[/-])*)([{symbols}])")
+    return re.compile(rf"(?>(?:{plain}|{_QUOTED_TEXT}|{_COMMENT}|[/-])*)([{symbols}])")
 
 
-_NEXT_PARENTHESIS: Final = _skipping_to("()")
-_NEXT_SEMICOLON: Final = _skipping_to(";")
+_NEXT_PARENTHESIS: Final = _compile_symbol_finder("()")
+_NEXT_SEMICOLON: Final = _compile_symbol_finder(";")
 
 
 def main_keyword(sql: str) -> str:
@@ -177,4 +179,4 @@ def _creates_trigger(sql: str, start: int) -> bool:
     word = next(words, "")
     if word == "EXPLAIN":
         word = next((word for word in words if word in _TRIGGER_SYNTAX), "")
-    return word == "CREATE" and next((word for word in words if word not in _TEMP), "") == "TRIGGER"
+    return word == "CREATE" and next((word for word in words if word not in _TEMP_KEYWORDS), "") == "TRIGGER"

@@ -18,8 +18,8 @@ _MIN_INTEGER: Final = -(1 << 63)
 _MAX_INTEGER: Final = (1 << 63) - 1
 _CACHED_VALUE_BYTES: Final = 64 << 10
 _NUMBERS_AND_NULL: Final = frozenset({float, bool, type(None)})
-_SIZED: Final = (str, bytes)
-_USUAL: Final = _NUMBERS_AND_NULL | {int, str}
+_STRING_AND_BLOB_TYPES: Final = (str, bytes)
+_BULK_CHECKED_TYPES: Final = _NUMBERS_AND_NULL | {int, str}
 
 
 def check(query: Query) -> None:
@@ -64,10 +64,10 @@ def check(query: Query) -> None:
             _check_rows(statement.rows, query.dialect)
 
 
-def is_small(params: Sequence[Value]) -> bool:
+def are_params_cacheable(params: Sequence[Value]) -> bool:
     """Return whether a statement with these values may be cached. SQLite holds the values until its next run."""
     for one in params:  # noqa: SIM110 - a generator would take twice as long
-        if isinstance(one, _SIZED) and len(one) > _CACHED_VALUE_BYTES:
+        if isinstance(one, _STRING_AND_BLOB_TYPES) and len(one) > _CACHED_VALUE_BYTES:
             return False
     return True
 
@@ -81,7 +81,7 @@ def _check_rows(rows: Sequence[tuple[Value, ...]], dialect: Dialect) -> None:
     values = list(chain.from_iterable(rows))
     numbers = [one for one in values if isinstance(one, int)]
     text = "".join([one for one in values if isinstance(one, str)])
-    is_usual = _USUAL.issuperset(map(type, values)) and text.isascii() and "\0" not in text
+    is_usual = _BULK_CHECKED_TYPES.issuperset(map(type, values)) and text.isascii() and "\0" not in text
     is_usual = is_usual and len(text) <= limits.VALUE_BYTES and max(map(len, rows)) <= limits.PARAMETERS
     if is_usual and min(numbers, default=0) >= _MIN_INTEGER and max(numbers, default=0) <= _MAX_INTEGER:
         return

@@ -7,14 +7,14 @@ from collections.abc import Callable
 
 from raylite.actors.platform.machine import boottime
 from raylite.actors.ports.actors import RegistryMethods
-from raylite.actors.ports.rpc import Call, remote
+from raylite.actors.ports.rpc import ActorCall, remote
 from raylite.policies import limits
 from raylite.policies.errors import DrainIncomplete, NotAllowed, ParameterError, Unavailable
 from raylite.policies.placement.draining import find_node
 from raylite.policies.status import DrainStatus
 from raylite.policies.system import REGISTRY
 from raylite.router import backends
-from raylite.router.client.catalogue import ask_registry, check_str
+from raylite.router.client.catalogue import call_registry_with_retries, check_str
 from raylite.router.client.lifecycle import init, is_local
 from raylite.router.client.process import process
 from raylite.router.execution.background import background
@@ -53,14 +53,14 @@ def drain_node(
     """
     if isinstance(timeout, bool) or not isinstance(timeout, int | float) or not timeout >= 0:
         raise ParameterError(f"the timeout must be a number of seconds, at least 0, not {timeout!r}")
-    node_id, deadline = _node_id(node), boottime() + timeout
-    status = background.run(ask_registry(lambda registry: registry.drain(node_id)))
+    node_id, deadline = _resolve_node_id(node), boottime() + timeout
+    status = background.run(call_registry_with_retries(lambda registry: registry.drain(node_id)))
     while True:
         if progress is not None:
             progress(status)
         if status.done or not timeout:
             return status
-        status = background.run(next_status(process.peers.call, status, deadline))
+        status = background.run(poll_drain_status(process.peers.call, status, deadline))
 
 
 def undrain_node(node: str) -> None:
@@ -81,11 +81,11 @@ def undrain_node(node: str) -> None:
         raylite.undrain_node("10.0.3.17")
         ```
     """
-    node_id = _node_id(node)
-    background.run(ask_registry(lambda registry: registry.undrain(node_id)))
+    node_id = _resolve_node_id(node)
+    background.run(call_registry_with_retries(lambda registry: registry.undrain(node_id)))
 
 
-async def next_status(call: Call, last: DrainStatus, deadline: float) -> DrainStatus:
+async def poll_drain_status(call: ActorCall, last: DrainStatus, deadline: float) -> DrainStatus:
     """Return a drain's status after a pause. Raise `DrainIncomplete` at the deadline, or if the drain was undone."""
     state = last.summary
     while boottime() < deadline:
@@ -101,7 +101,7 @@ async def next_status(call: Call, last: DrainStatus, deadline: float) -> DrainSt
     raise DrainIncomplete(last.node[:8], f"the time limit has passed, and the node is still {state}")
 
 
-def _node_id(node: str) -> str:
+def _resolve_node_id(node: str) -> str:
     check_str(node, "the node")
     init()
     if is_local():

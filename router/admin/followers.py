@@ -39,8 +39,8 @@ def replace_follower(follower: str, other: str = "", progress: Progress | None =
     """
     for name in (follower, other or follower):
         _check_follower_name(name)
-    databases = background.run(_databases(follower))
-    return _replace_all([(name, follower) for name in databases], other, progress)
+    databases = background.run(_databases_of_follower(follower))
+    return _replace_in_databases([(name, follower) for name in databases], other, progress)
 
 
 def rebalance(progress: Progress | None = None) -> dict[str, str]:
@@ -51,18 +51,20 @@ def rebalance(progress: Progress | None = None) -> dict[str, str]:
     for follower in background.run(process.peers.registry(limits.START_SECONDS).take_nodes(), seconds=None):
         background.run(process.peers.call(follower, "endpoint", seconds=limits.START_SECONDS), seconds=None)
     crowded = background.run(process.peers.registry(limits.START_SECONDS).crowded())
-    return _replace_all(
+    return _replace_in_databases(
         [(name, one) for name, followers in crowded.items() for one in followers], "", progress
     )
 
 
-def _replace_all(work: Sequence[tuple[str, str]], other: str, progress: Progress | None) -> dict[str, str]:
+def _replace_in_databases(
+    work: Sequence[tuple[str, str]], other: str, progress: Progress | None
+) -> dict[str, str]:
     """Replace the follower of each (database, follower) pair. Return the new members, or raise the first error."""
     replaced: dict[str, str] = {}
     failures: list[Error] = []
     for index, (name, follower) in enumerate(work, 1):
         try:
-            newcomer = background.run(_replace(name, follower, other), seconds=None)
+            newcomer = background.run(_replace_in_database(name, follower, other), seconds=None)
         except DatabaseNotFound:  # it was deleted meanwhile
             pass
         except Error as error:
@@ -100,7 +102,7 @@ def recover(name: str, gone: Sequence[str] = ()) -> RebuiltDatabase:
     )
 
 
-async def _databases(follower: str) -> list[str]:
+async def _databases_of_follower(follower: str) -> list[str]:
     """Return the names of all databases of which the follower may be a member, the catalogue first."""
     overview = await process.peers.registry(limits.START_SECONDS).overview()
     # The overview omits a replaced follower whose node is gone.
@@ -115,14 +117,14 @@ async def _databases(follower: str) -> list[str]:
 
 
 def _is_member(entry: DatabaseEntry, follower: str) -> bool:
-    return entry.members is not None and any(one.follower == follower for one in entry.members.everyone)
+    return entry.members is not None and any(one.follower == follower for one in entry.members.all_members)
 
 
-async def _replace(name: str, follower: str, other: str) -> str:
+async def _replace_in_database(name: str, follower: str, other: str) -> str:
     primary = REGISTRY if name == REGISTRY_DATABASE else primary_name(name)
     if primary != REGISTRY:
         await process.peers.registry().wake(name)
-    seconds = limits.REPLACING_SECONDS + limits.CALL_SECONDS
+    seconds = limits.FOLLOWER_REPLACEMENT_SECONDS + limits.CALL_SECONDS
     return await remote(PrimaryMethods, process.peers.call, primary, seconds).replace_follower(
         follower, other
     )

@@ -39,7 +39,9 @@ async def count_matches(pattern: str) -> int:
     return total
 
 
-async def matches(pattern: str, after: str = "", last: str | None = None) -> AsyncGenerator[DatabaseEntry]:
+async def matching_databases(
+    pattern: str, after: str = "", last: str | None = None
+) -> AsyncGenerator[DatabaseEntry]:
     """Yield the matching databases whose names sort after `after` and not after `last`, in order."""
     while True:
         entries = (await api.database_page(pattern, after, PAGE_DATABASES)).entries

@@ -8,13 +8,13 @@ from contextlib import suppress
 
 from raylite.actors.platform.machine import boottime
 from raylite.actors.ports.actors import PrimaryMethods, RegistryMethods
-from raylite.actors.ports.rpc import Call, remote
+from raylite.actors.ports.rpc import ActorCall, remote
 from raylite.policies import limits
 from raylite.policies.errors import NotPrimary, Unavailable, Unreachable
 from raylite.policies.system import REGISTRY, REGISTRY_DATABASE, primary_name
 
 
-async def resolve(call: Call, name: str, *, take_cold_storage: bool) -> list[str]:
+async def resolve(call: ActorCall, name: str, *, take_cold_storage: bool) -> list[str]:
     """Resolve the conflicts of one database, and return what was done. After an error it is safe to call again.
 
     Args:

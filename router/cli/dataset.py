@@ -42,7 +42,7 @@ def countries() -> list[Country]:
     """Return all 252 countries, ordered by code. Insert them before the cities, which refer to them."""
     return [
         (code, name, capital or None, continent, int(population), int(area_km2))
-        for code, name, capital, continent, population, area_km2 in _rows("countries.csv")
+        for code, name, capital, continent, population, area_km2 in _read_csv_rows("countries.csv")
     ]
 
 
@@ -50,11 +50,11 @@ def cities() -> list[City]:
     """Return 5,000 cities, most populous first."""
     return [
         (int(number), name, country, float(latitude), float(longitude), int(population), timezone)
-        for number, name, country, latitude, longitude, population, timezone in _rows("cities.csv")
+        for number, name, country, latitude, longitude, population, timezone in _read_csv_rows("cities.csv")
     ]
 
 
-def _rows(name: str) -> Iterator[list[str]]:
+def _read_csv_rows(name: str) -> Iterator[list[str]]:
     """Return the rows of a bundled CSV file, without its header."""
     text = files("raylite.router.cli").joinpath("data", name).read_text(encoding="utf-8")
     rows = csv.reader(StringIO(text))

@@ -40,11 +40,11 @@ from raylite.router.execution.background import background
 from raylite.router.execution.results import Meta
 
 CLIENTS_PER_REGION = 2
-PAUSE_SECONDS = 0.02
-CHECK_SECONDS = 30.0
+WRITE_INTERVAL_SECONDS = 0.02
+FINAL_CHECK_SECONDS = 30.0
 """How long the demo waits for the primary and the replicas to reach the same bookmark."""
-REPLICAS_SECONDS = 180.0
-HANDOFFS = "CREATE TABLE IF NOT EXISTS handoffs (region TEXT, client INTEGER, n INTEGER, at REAL)"
+REPLICA_START_SECONDS = 180.0
+CREATE_HANDOFFS_SQL = "CREATE TABLE IF NOT EXISTS handoffs (region TEXT, client INTEGER, n INTEGER, at REAL)"
 WRITE = "INSERT INTO handoffs VALUES (?, ?, ?, ?)"
 READ = "SELECT count(*) AS seen FROM handoffs WHERE region = ? AND client = ? AND n = ?"
 
@@ -53,7 +53,7 @@ class Client:
     """A demo client that writes in one region and reads each write in that region and in another."""
 
     def __init__(self, number: int, here: AsyncDatabase, there: AsyncDatabase, tally: DemoCounts) -> None:
-        self.number, self.here, self.there, self.tally = number, here, there, tally
+        self.number, self.here, self.there, self.counts = number, here, there, tally
 
     async def run(self, until: float) -> None:
         """Write rows and read them back in both regions until the monotonic time `until`."""
@@ -63,31 +63,31 @@ class Client:
             try:
                 await self._write_and_read(n)
             except Error as error:
-                self.tally.errors[str(error)] += 1
-            await asyncio.sleep(PAUSE_SECONDS)
+                self.counts.errors[str(error)] += 1
+            await asyncio.sleep(WRITE_INTERVAL_SECONDS)
 
     async def _write_and_read(self, n: int) -> None:
-        tally, session = self.tally, self.here.with_session()
+        tally, session = self.counts, self.here.with_session()
         await self._write(session, n)
         tally.handed_on += 1
         fresh, marked = self.there.with_session(), self.there.with_session(session.bookmark)
-        tally.plain_stale += not await self._sees_row(self.there, fresh, n)
-        tally.bookmarked_stale += not await self._sees_row(self.there, marked, n)
-        tally.own_stale += not await self._sees_row(self.here, session, n)
+        tally.stale_reads_without_bookmark += not await self._sees_row(self.there, fresh, n)
+        tally.stale_reads_with_bookmark += not await self._sees_row(self.there, marked, n)
+        tally.stale_own_reads += not await self._sees_row(self.here, session, n)
 
     async def _write(self, session: AsyncSession, n: int) -> None:
         began = time.perf_counter()
         statement = session.prepare(WRITE).bind(self.here.region, self.number, n, time.time())
         result = await statement.run()
-        self.tally.write_ms[self.here.region].append(1000 * (time.perf_counter() - began))
-        self.tally.served(self.here.region, result.meta)
+        self.counts.write_ms[self.here.region].append(1000 * (time.perf_counter() - began))
+        self.counts.served(self.here.region, result.meta)
 
     async def _sees_row(self, database: AsyncDatabase, session: AsyncSession, n: int) -> bool:
         began = time.perf_counter()
         result = await session.prepare(READ).bind(self.here.region, self.number, n).all()
-        self.tally.read_ms[database.region].append(1000 * (time.perf_counter() - began))
-        self.tally.reads_by_replicas += not result.meta.served_by_primary
-        self.tally.served(database.region, result.meta)
+        self.counts.read_ms[database.region].append(1000 * (time.perf_counter() - began))
+        self.counts.reads_by_replicas += not result.meta.served_by_primary
+        self.counts.served(database.region, result.meta)
         return result.results[0]["seen"] == 1
 
 
@@ -123,11 +123,11 @@ async def _run(
 ) -> int:
     with steps("raylite demo") as step:
         step("creating the database")
-        name = await _create()
+        name = await _create_demo_database()
         databases = [await api.connect_async(name, region=region) for region in regions]
         step("loading data")
-        loaded = await _load(databases[0], file)
-        await databases[0].prepare(HANDOFFS).run()
+        loaded = await _load_demo_data(databases[0], file)
+        await databases[0].prepare(CREATE_HANDOFFS_SQL).run()
         step("waiting for a replica in each region")
         await _await_replicas(databases[0], set(regions))
     console.print(
@@ -135,19 +135,19 @@ async def _run(
     )
     tally = await _run_clients(console, databases, seconds)
     info = await databases[0].info()
-    copies = await _check_copies([one.actor for one in info.actors])
-    failings = tally.failings(wan=wan) + _differences(copies, 1 + len(regions))
+    copies = await _check_database_files([one.actor for one in info.actors])
+    failings = tally.failings(wan=wan) + _file_check_failures(copies, 1 + len(regions))
     if as_json:
-        print(as_text(tally, info.actors, copies, failings))
+        print(format_json_report(tally, info.actors, copies, failings))
     report(console, tally, info.actors, copies)
     for failing in failings:
         console.print(failing, style="bold red")
     if not failings:
-        console.print(_conclusion(tally, copies), style="bold green")
+        console.print(_success_message(tally, copies), style="bold green")
     return 1 if failings else 0
 
 
-async def _create() -> str:
+async def _create_demo_database() -> str:
     """Create a database for this run and return its name.
 
     A reused data directory has the databases of earlier runs, so the name can be `demo-2` or higher.
@@ -158,7 +158,7 @@ async def _create() -> str:
     raise AssertionError("numbers do not end")
 
 
-async def _load(database: AsyncDatabase, file: Path | None) -> int:
+async def _load_demo_data(database: AsyncDatabase, file: Path | None) -> int:
     if file is not None:
         return (await database.import_file(file)).changes
     await database.exec(dataset.SCHEMA)
@@ -171,7 +171,7 @@ async def _load(database: AsyncDatabase, file: Path | None) -> int:
 async def _await_replicas(database: AsyncDatabase, regions: set[str]) -> None:
     """Wait for the replicas, which start slowly on a busy machine. The later checks report any that are missing."""
     with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(REPLICAS_SECONDS):
+        async with asyncio.timeout(REPLICA_START_SECONDS):
             while True:
                 info = await database.info()
                 if regions <= {one.region for one in info.actors if one.confirm_lag_ms is not None}:
@@ -195,16 +195,16 @@ async def _run_clients(console: Console, databases: Sequence[AsyncDatabase], sec
     return tally
 
 
-async def _check_copies(actors: Sequence[str]) -> list[FileCheck]:
+async def _check_database_files(actors: Sequence[str]) -> list[FileCheck]:
     """Return the file checks of the primary and the replicas at one bookmark. An actor whose check fails is omitted.
 
     Writes have stopped, so every healthy replica catches up.
     """
     copies: list[FileCheck] = []
-    async with asyncio.timeout(CHECK_SECONDS):
+    async with asyncio.timeout(FINAL_CHECK_SECONDS):
         while True:
             # A replica has the same method as a primary.
-            checks = [remote(Primary, ray_calls.call, actor, CHECK_SECONDS).check() for actor in actors]
+            checks = [remote(Primary, ray_calls.call, actor, FINAL_CHECK_SECONDS).check() for actor in actors]
             found = await asyncio.gather(*checks, return_exceptions=True)
             copies = [one for one in found if isinstance(one, FileCheck)]
             if len({one.bookmark for one in copies}) == 1:
@@ -212,7 +212,7 @@ async def _check_copies(actors: Sequence[str]) -> list[FileCheck]:
             await asyncio.sleep(limits.RETRY_SECONDS)
 
 
-def _differences(copies: Sequence[FileCheck], expected: int) -> list[str]:
+def _file_check_failures(copies: Sequence[FileCheck], expected: int) -> list[str]:
     """Return a message for each primary or replica that is missing, corrupt or different from the others."""
     found = [f"{one.actor} is corrupt: {'; '.join(one.problems)}" for one in copies if one.problems]
     if len(copies) != expected:
@@ -222,27 +222,30 @@ def _differences(copies: Sequence[FileCheck], expected: int) -> list[str]:
     return found
 
 
-def _conclusion(tally: DemoCounts, copies: Sequence[FileCheck]) -> str:
+def _success_message(tally: DemoCounts, copies: Sequence[FileCheck]) -> str:
     return (
         f"All checks passed for {counted(tally.handed_on, 'write')}. Every session read its own write. "
-        f"Reads from another region: {tally.plain_stale:,} stale without the bookmark, 0 stale with the bookmark. "
+        f"Reads from another region: {tally.stale_reads_without_bookmark:,} stale "
+        "without the bookmark, 0 stale with the bookmark. "
         f"All {len(copies)} copies of the database are intact and identical."
     )
 
 
 def live(tally: DemoCounts) -> RenderableType:
     """Render the tables of stale reads and latencies that are shown while the demo runs."""
-    return Group(_guarantees_table(tally), _regions(tally))
+    return Group(_guarantees_table(tally), _latency_table(tally))
 
 
 def report(
     console: Console, tally: DemoCounts, statuses: Sequence[ActorStatus], copies: Sequence[FileCheck]
 ) -> None:
     """Print the results of the run, and then the checks of the primary and the replicas."""
-    console.print(_guarantees_table(tally), _regions(tally), _lags(statuses), _copies(copies))
+    console.print(
+        _guarantees_table(tally), _latency_table(tally), _lag_table(statuses), _file_check_table(copies)
+    )
 
 
-def as_text(
+def format_json_report(
     tally: DemoCounts, statuses: Sequence[ActorStatus], copies: Sequence[FileCheck], failings: Sequence[str]
 ) -> str:
     """Return the demo's report as JSON."""
@@ -251,9 +254,9 @@ def as_text(
         "failings": failings,
         "handed_on": tally.handed_on,
         "reads_by_replicas": tally.reads_by_replicas,
-        "stale_without_bookmark": tally.plain_stale,
-        "stale_with_bookmark": tally.bookmarked_stale,
-        "stale_own_writes": tally.own_stale,
+        "stale_without_bookmark": tally.stale_reads_without_bookmark,
+        "stale_with_bookmark": tally.stale_reads_with_bookmark,
+        "stale_own_writes": tally.stale_own_reads,
         "queries": {f"{region} by {server}": count for (region, server), count in tally.queries.items()},
         "write_ms_median": {region: statistics.median(found) for region, found in tally.write_ms.items()},
         "read_ms_median": {region: statistics.median(found) for region, found in tally.read_ms.items()},
@@ -269,21 +272,27 @@ def as_text(
 
 def _guarantees_table(tally: DemoCounts) -> Table:
     table = Table("reader", "reads", "stale reads", title="Reading a row immediately after it was written")
-    table.add_row("the writer's own session", str(tally.handed_on), _verdict(tally.own_stale))
     table.add_row(
-        "another region, without the writer's bookmark", str(tally.handed_on), str(tally.plain_stale)
+        "the writer's own session", str(tally.handed_on), _colored_stale_count(tally.stale_own_reads)
     )
     table.add_row(
-        "another region, with the writer's bookmark", str(tally.handed_on), _verdict(tally.bookmarked_stale)
+        "another region, without the writer's bookmark",
+        str(tally.handed_on),
+        str(tally.stale_reads_without_bookmark),
+    )
+    table.add_row(
+        "another region, with the writer's bookmark",
+        str(tally.handed_on),
+        _colored_stale_count(tally.stale_reads_with_bookmark),
     )
     return table
 
 
-def _verdict(stale: int) -> Text:
+def _colored_stale_count(stale: int) -> Text:
     return Text(str(stale), "bold red" if stale else "bold green")
 
 
-def _regions(tally: DemoCounts) -> Table:
+def _latency_table(tally: DemoCounts) -> Table:
     table = Table(
         "region", "write (ms)", "read (ms)", "queries served by", title="Median latency by client region"
     )
@@ -292,15 +301,17 @@ def _regions(tally: DemoCounts) -> Table:
             (server, count) for (caller, server), count in sorted(tally.queries.items()) if caller == region
         ]
         who = ", ".join(f"{server}: {count}" for server, count in served)
-        table.add_row(region, _median(tally.write_ms[region]), _median(tally.read_ms[region]), who)
+        table.add_row(
+            region, _format_median(tally.write_ms[region]), _format_median(tally.read_ms[region]), who
+        )
     return table
 
 
-def _median(found: Sequence[float]) -> str:
+def _format_median(found: Sequence[float]) -> str:
     return f"{statistics.median(found):.1f}" if found else ""
 
 
-def _lags(statuses: Sequence[ActorStatus]) -> Table:
+def _lag_table(statuses: Sequence[ActorStatus]) -> Table:
     table = Table("replica", "lag (ms)", title="Replication lag")
     for one in statuses:
         if one.role == "replica":
@@ -308,7 +319,7 @@ def _lags(statuses: Sequence[ActorStatus]) -> Table:
     return table
 
 
-def _copies(copies: Sequence[FileCheck]) -> Table:
+def _file_check_table(copies: Sequence[FileCheck]) -> Table:
     table = Table(
         "actor", "bookmark", "pages", "digest", "integrity", title="Check of the primary and the replicas"
     )
@@ -327,7 +338,7 @@ class DemoCounts:
         self.write_ms: defaultdict[str, list[float]] = defaultdict(list)
         self.read_ms: defaultdict[str, list[float]] = defaultdict(list)
         self.handed_on = self.reads_by_replicas = 0
-        self.own_stale = self.plain_stale = self.bookmarked_stale = 0
+        self.stale_own_reads = self.stale_reads_without_bookmark = self.stale_reads_with_bookmark = 0
         self.errors: Counter[str] = Counter()
 
     def failings(self, *, wan: bool) -> list[str]:
@@ -337,17 +348,19 @@ class DemoCounts:
         ]
         if not self.handed_on:
             return [*found, "No client completed a write, so consistency was not tested."]
-        if self.own_stale:
-            found.append(f"Sessions that did not see their own write: {self.own_stale:,}.")
-        if self.bookmarked_stale:
-            found.append(f"Reads that were stale despite the writer's bookmark: {self.bookmarked_stale:,}.")
+        if self.stale_own_reads:
+            found.append(f"Sessions that did not see their own write: {self.stale_own_reads:,}.")
+        if self.stale_reads_with_bookmark:
+            found.append(
+                f"Reads that were stale despite the writer's bookmark: {self.stale_reads_with_bookmark:,}."
+            )
         reads = sum(map(len, self.read_ms.values()))
         if 2 * self.reads_by_replicas < reads:
             found.append(
                 f"Replicas served only {self.reads_by_replicas} of {reads} reads, so they were lagging or not running. "
                 "To investigate, run the demo with --data DIR and read DIR/logs/raylite.jsonl."
             )
-        if wan and not self.plain_stale:
+        if wan and not self.stale_reads_without_bookmark:
             found.append(
                 "No read without the bookmark was stale, so this run does not show the effect of bookmarks. "
                 "Use --seconds to run the demo for longer."

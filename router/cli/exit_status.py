@@ -2,5 +2,5 @@
 
 from typing import Final
 
-FAILED: Final = 1
-REFUSED: Final = 3
+EXIT_FAILED: Final = 1
+EXIT_INVALID_REQUEST: Final = 3

@@ -28,5 +28,5 @@ class _FileOrDash(click.Path):
         return path
 
 
-INPUT: Final = _FileOrDash(is_input=True)
+INPUT_FILE: Final = _FileOrDash(is_input=True)
 OUTPUT: Final = _FileOrDash(is_input=False)

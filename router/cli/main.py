@@ -23,10 +23,10 @@ from raylite.router.cli.commands.simulate import simulate
 from raylite.router.cli.commands.tail import tail
 from raylite.router.cli.commands.time_travel import backup, fork, restore, time_travel, verify
 from raylite.router.cli.commands.transfer import export, import_
-from raylite.router.cli.exit_status import FAILED, REFUSED
+from raylite.router.cli.exit_status import EXIT_FAILED, EXIT_INVALID_REQUEST
 from raylite.router.cli.printing import output
 
-SECTIONS: Final = {
+HELP_SECTIONS: Final = {
     "Start and stop": (up, down, demo),
     "Databases": (create, list_, info, shell, execute, tail, migrations, placement, delete, undelete),
     "Import and export": (import_, export),
@@ -38,10 +38,12 @@ SECTIONS: Final = {
 }
 EXIT_STATUSES: Final = {
     "0": "The command succeeded.",
-    str(FAILED): "The command failed, or a check found a problem. "
+    str(EXIT_FAILED): "The command failed, or a check found a problem. "
     "The error message says whether a write can have taken effect.",
     "2": "The command was used incorrectly, for example with an unknown option.",
-    str(REFUSED): "The request was invalid, for example because of a SQL error or an unknown database. "
+    str(
+        EXIT_INVALID_REQUEST
+    ): "The request was invalid, for example because of a SQL error or an unknown database. "
     "A retry fails in the same way.",
 }
 
@@ -52,17 +54,17 @@ class RootGroup(Group):
     def invoke(self, ctx: click.Context) -> object:
         """Run a command and report its errors."""
         try:
-            with uv_run.unneeded():
+            with uv_run.skip_environment_copy():
                 return super().invoke(ctx)
         except Error as error:
             output.problem(error)
-            sys.exit(REFUSED if isinstance(error, Invalid) else FAILED)
+            sys.exit(EXIT_INVALID_REQUEST if isinstance(error, Invalid) else EXIT_FAILED)
 
 
 @click.group(
     cls=RootGroup,
     context_settings={"help_option_names": ["-h", "--help"]},
-    sections=SECTIONS,
+    sections=HELP_SECTIONS,
     definitions={"Exit status": EXIT_STATUSES},
     examples=[
         "raylite up",

@@ -11,7 +11,7 @@ from pathlib import Path
 import msgspec
 
 from raylite.actors.cluster import gateways, head_status, nodes, ray_calls, restart_history, system
-from raylite.actors.cluster.head import via_head
+from raylite.actors.cluster.head import run_head_request
 from raylite.actors.cluster.nodes import ActorLocation
 from raylite.actors.host.host import Host
 from raylite.actors.ports.listing import fetch_page
@@ -23,7 +23,7 @@ from raylite.policies.catalogue import DatabaseEntry, DatabasePage
 from raylite.policies.config import RANGES, changed_settings
 from raylite.policies.errors import DatabaseNotFound, Error, InvalidName, QueryNotFound
 from raylite.policies.head import HeadStatus
-from raylite.policies.hosting import HOST_PREFIX, is_copy
+from raylite.policies.hosting import HOST_PREFIX, is_primary_or_replica
 from raylite.policies.placement.node_report import NodeReport
 from raylite.policies.placement.replication import Replication
 from raylite.policies.rebuilt import RebuiltDatabase
@@ -35,9 +35,9 @@ from raylite.router.cli.migrations import migrations
 from raylite.router.cli.printing import output
 from raylite.router.cli.printing.progress import reserve_stdout, steps, transfer_progress
 from raylite.router.client import api
-from raylite.router.client.admin import statuses_of
+from raylite.router.client.admin import fetch_actor_statuses
 from raylite.router.client.database import DatabaseInfo, running_actors
-from raylite.router.client.moments import as_text
+from raylite.router.client.moments import format_time_us
 from raylite.router.client.regions import check_region
 from raylite.router.client.sync import Database
 from raylite.router.execution.background import background
@@ -55,11 +55,11 @@ class SystemStatus(msgspec.Struct, frozen=True):
         crowded: See `Overview`.
         settings: The settings that differ from their defaults.
         hosted: See `Overview`.
-        guests: The hosted primaries and replicas that `CliSession.activity` sampled, by host.
+        guests: The hosted primaries and replicas that `CliSession.sample_activity` sampled, by host.
         starting: The replicas among `missing` whose process has not started.
         drains: See `Overview`.
-        head: The status of Ray's head node, or None without Ray. It does not affect `is_well`.
-        restarts: The recent restarts of actors, newest first. They do not affect `is_well`.
+        head: The status of Ray's head node, or None without Ray. It does not affect `is_healthy`.
+        restarts: The recent restarts of actors, newest first. They do not affect `is_healthy`.
     """
 
     actors: tuple[ActorStatus, ...]
@@ -84,12 +84,12 @@ class SystemStatus(msgspec.Struct, frozen=True):
         return sum(name.startswith("primary:") for name in names) + self.hosted + self.asleep
 
     @property
-    def is_well(self) -> bool:
+    def is_healthy(self) -> bool:
         """Whether every actor responded and none reported a problem."""
         return not self.missing and not any(one.problems for one in self.actors)
 
 
-def _starting(missing: Iterable[str], homes: Collection[str]) -> tuple[str, ...]:
+def _starting_replicas(missing: Iterable[str], homes: Collection[str]) -> tuple[str, ...]:
     return tuple(actor for actor in missing if actor.startswith("replica:") and actor not in homes)
 
 
@@ -112,20 +112,20 @@ class CliSession:
         """Return the status of the system and of all its actors."""
         return background.run(self._system())
 
-    def activity(self, pattern: str = "", names: Collection[str] = ()) -> SystemStatus:
+    def sample_activity(self, pattern: str = "", names: Collection[str] = ()) -> SystemStatus:
         """Return the system's status, with a sample of the hosted primaries and replicas.
 
         The sample has each host's busiest guests that match `pattern`, and those of the databases in `names`.
         """
-        return background.run(self._activity(pattern, tuple(names)))
+        return background.run(self._sample_activity(pattern, tuple(names)))
 
     def queries(self) -> list[QueryInFlight]:
         """Return the running queries of all primaries and replicas, longest-running first. Each is listed once."""
-        return background.run(self._queries())
+        return background.run(self._fetch_running_queries())
 
     def cancel(self, number: int) -> QueryInFlight:
         """Cancel a query and return its description. Raise `QueryNotFound` if it is not running."""
-        return background.run(self._cancel(number))
+        return background.run(self._cancel_query(number))
 
     def create(self, name: str, location: str, replication: str, placement: str = "auto") -> DatabaseEntry:
         """Check the replica regions, and create a database."""
@@ -159,7 +159,7 @@ class CliSession:
         """Return the dedicated replicas of a database whose process has not started."""
         missing = set(running_actors(info)) - {one.actor for one in info.actors}
         return (
-            _starting(missing, nodes.actor_locations())
+            _starting_replicas(missing, nodes.actor_locations())
             if missing and not info.host and not api.is_local()
             else ()
         )
@@ -224,7 +224,7 @@ class CliSession:
         with steps(f"Looking up restore points of {name}"):
             span = database.span()
             bookmark = span.newest if timestamp is None else database.at(timestamp).bookmark
-        return {"bookmark": bookmark, "oldest": span.oldest, "oldest_time": as_text(span.oldest_us)}
+        return {"bookmark": bookmark, "oldest": span.oldest, "oldest_time": format_time_us(span.oldest_us)}
 
     def pending_migrations(self, name: str, folder: Path) -> list[migrations.Migration]:
         """Return the migrations in a folder that a database has not applied."""
@@ -253,9 +253,9 @@ class CliSession:
     ) -> bool:
         return await migrations.apply(await api.connect_async(name), migration, progress)
 
-    async def _queries(self) -> list[QueryInFlight]:
+    async def _fetch_running_queries(self) -> list[QueryInFlight]:
         overview = await remote(Registry, ray_calls.call, REGISTRY, limits.START_SECONDS).overview()
-        copies = [one for one in overview.actors if is_copy(one) or one.startswith(HOST_PREFIX)]
+        copies = [one for one in overview.actors if is_primary_or_replica(one) or one.startswith(HOST_PREFIX)]
         asked = [remote(Service, ray_calls.call, one, limits.STATUS_SECONDS).queries() for one in copies]
         answers = await asyncio.gather(*asked, return_exceptions=True)
         found = [one for answer in answers if not isinstance(answer, BaseException) for one in answer]
@@ -263,8 +263,8 @@ class CliSession:
         runs = {one.number or id(one): one for one in sorted(found, key=attrgetter("seconds"), reverse=True)}
         return [*runs.values()]
 
-    async def _cancel(self, number: int) -> QueryInFlight:
-        for one in await self._queries():
+    async def _cancel_query(self, number: int) -> QueryInFlight:
+        for one in await self._fetch_running_queries():
             if one.number == number:
                 await remote(Service, ray_calls.call, one.actor).cancel(number)
                 return one
@@ -273,11 +273,11 @@ class CliSession:
     async def _system(self) -> SystemStatus:
         overview = await remote(Registry, ray_calls.call, REGISTRY, limits.START_SECONDS).overview()
         actors = (*overview.actors, *await gateways.all_names())
-        statuses = await statuses_of(actors, ray_calls.call)
+        statuses = await fetch_actor_statuses(actors, ray_calls.call)
         answered = {one.actor for one in statuses}
         missing = tuple(one for one in actors if one not in answered)
-        homes = await via_head(nodes.actor_locations)
-        running = await via_head(system.running_settings)
+        homes = await run_head_request(nodes.actor_locations)
+        running = await run_head_request(system.running_settings)
         on_ray = nodes.is_connected()
         changed = changed_settings(running.config) if running else {}
         return SystemStatus(
@@ -289,14 +289,14 @@ class CliSession:
             overview.crowded,
             changed,
             overview.hosted,
-            nodes=await via_head(nodes.report) if on_ray else NodeReport(),
-            starting=_starting(missing, homes),
+            nodes=await run_head_request(nodes.report) if on_ray else NodeReport(),
+            starting=_starting_replicas(missing, homes),
             drains=overview.drains,
-            head=await via_head(head_status.read) if on_ray else None,
-            restarts=await via_head(restart_history.read) if on_ray else (),
+            head=await run_head_request(head_status.read) if on_ray else None,
+            restarts=await run_head_request(restart_history.read) if on_ray else (),
         )
 
-    async def _activity(self, pattern: str, names: tuple[str, ...]) -> SystemStatus:
+    async def _sample_activity(self, pattern: str, names: tuple[str, ...]) -> SystemStatus:
         found = await self._system()
         hosts = [one.actor for one in found.actors if one.role == "host"]
         asked = [

@@ -11,15 +11,15 @@ import msgspec
 
 from raylite.actors.platform import machine
 from raylite.policies.errors import Error, Invalid
-from raylite.policies.features.feed import folded
+from raylite.policies.features.feed import fold_table_name
 from raylite.router.cli.printing import output
 from raylite.router.cli.printing.escaping import escape
 from raylite.router.cli.printing.progress import console
-from raylite.router.cli.printing.rendering import display, json_value
-from raylite.router.client.moments import as_text
+from raylite.router.cli.printing.rendering import display_value, json_value
+from raylite.router.client.moments import format_time_us
 from raylite.router.client.sync import Database
 from raylite.router.execution.results import Row
-from raylite.router.features.feed.filter import NOW, TableFilter
+from raylite.router.features.feed.filter import NOW_CURSOR, TableFilter
 from raylite.router.features.feed.reader import Change
 
 _PIPE_CHECK_SECONDS: Final = 1.0
@@ -34,14 +34,14 @@ def print_changes(
     line = _json_line if as_json or not file.isatty() else _text_line
     session, printed = database.with_session("first-primary"), after or ""
     if (info := database.change_feed()).tables:
-        recorded = {folded(name) for name in info.tables}
-        for name in (one for one in tables if folded(one) not in recorded):
+        recorded = {fold_table_name(name) for name in info.tables}
+        for name in (one for one in tables if fold_table_name(one) not in recorded):
             output.note(f"The feed does not record the table {name!r} now. Add --enable to record it.")
-    if after == NOW:
+    if after == NOW_CURSOR:
         after = printed = info.cursor or ""
     feed = session.changes(after or None, follow=follow, idle_timeout=_PIPE_CHECK_SECONDS if follow else None)
     try:
-        while not _is_closed(file) and ((change := next(feed, None)) is not None or follow):
+        while not _has_lost_reader(file) and ((change := next(feed, None)) is not None or follow):
             for passed in chosen.apply([] if change is None else [change]):
                 print(line(passed), file=file, flush=True)
             printed = chosen.cursor or printed
@@ -55,21 +55,21 @@ def print_changes(
             raise
 
 
-def _is_closed(file: IO[str]) -> bool:
+def _has_lost_reader(file: IO[str]) -> bool:
     with contextlib.suppress(OSError):  # the file has no descriptor
         return machine.here.has_lost_reader(file.fileno())
     return False
 
 
 def _json_line(change: Change) -> str:
-    return _json(msgspec.structs.asdict(change))
+    return _format_json(msgspec.structs.asdict(change))
 
 
-def _json(value: object) -> str:
+def _format_json(value: object) -> str:
     if isinstance(value, Mapping):
-        return "{" + ", ".join(f"{json_value(key)}: {_json(one)}" for key, one in value.items()) + "}"
+        return "{" + ", ".join(f"{json_value(key)}: {_format_json(one)}" for key, one in value.items()) + "}"
     if isinstance(value, list | tuple):
-        return "[" + ", ".join(map(_json, value)) + "]"
+        return "[" + ", ".join(map(_format_json, value)) + "]"
     if isinstance(value, bool):
         return "true" if value else "false"
     assert value is None or isinstance(value, int | float | str | bytes), "a change holds nothing else"
@@ -86,9 +86,9 @@ def _text_line(change: Change) -> str:
             "tuple[Row, Row]", (change.old or {}, change.new or {})
         )  # only a schema change has lists
         details = ", ".join(
-            f"{escape(name)}={display(old[name])} -> {display(value)}"
+            f"{escape(name)}={display_value(old[name])} -> {display_value(value)}"
             if old.get(name, value) != value
-            else f"{escape(name)}={display(value)}"
+            else f"{escape(name)}={display_value(value)}"
             for name, value in (new or old).items()
         )
-    return f"{as_text(change.time_us)}  {change.op:6}  {escape(change.table)}  {details}"
+    return f"{format_time_us(change.time_us)}  {change.op:6}  {escape(change.table)}  {details}"

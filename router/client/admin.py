@@ -9,14 +9,14 @@ from typing import TypeVar
 
 from raylite.actors.platform.machine import boottime
 from raylite.actors.ports.actors import PrimaryMethods, RegistryMethods, ServiceMethods
-from raylite.actors.ports.rpc import Call, changing, is_not_running, remote
+from raylite.actors.ports.rpc import ActorCall, is_not_running, outcome_unknown_if_unreachable, remote
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, Placement
 from raylite.policies.errors import DatabaseExists, DatabaseNotFound, NotPrimary, Unreachable
 from raylite.policies.hosting import PlacementMode
 from raylite.policies.names import database_name
 from raylite.policies.status import ActorStatus, Restored, TimeSpan, Verified, with_current_lag
-from raylite.router.client.database import AsyncDatabase, DatabaseInfo, info_of
+from raylite.router.client.database import AsyncDatabase, DatabaseInfo, build_database_info
 from raylite.router.client.handle_router import HandleRouter, SystemReference
 from raylite.router.client.regions import default_region
 from raylite.router.client.runtime import Runtime
@@ -54,26 +54,28 @@ class DatabaseAdmin:
         placements = () if entry.asleep else (entry.route.primary, *entry.route.replicas)
         for one in placements:
             peers.remember_host(one.actor, one.host)
-        return info_of(entry, await statuses_of([one.actor for one in placements], peers.call))
+        return build_database_info(
+            entry, await fetch_actor_statuses([one.actor for one in placements], peers.call)
+        )
 
     async def set_placement(self, mode: PlacementMode) -> None:
         """Record whether the database should run in dedicated actors or in shared hosts."""
-        with changing(self._name):
+        with outcome_unknown_if_unreachable(self._name):
             registry = await self._registry()
             await registry.set_placement(self._name, mode.value, self._database_id)
 
     async def moment(self, time_us: int) -> str:
         """Return the bookmark for a point in time."""
-        return await self._ask_primary(lambda primary: primary.moment(self._database_id, time_us))
+        return await self._call_primary(lambda primary: primary.moment(self._database_id, time_us))
 
     async def restore(self, bookmark: str) -> Restored:
         """Restore the database to a bookmark."""
         seconds = self._config.max_query_seconds
         # Preparing changes nothing, so it can be retried.
-        await self._ask_primary(lambda primary: primary.prepare(self._database_id, bookmark), seconds)
+        await self._call_primary(lambda primary: primary.prepare(self._database_id, bookmark), seconds)
 
         async def restore(primary: PrimaryMethods) -> Restored:
-            with changing(self._name):
+            with outcome_unknown_if_unreachable(self._name):
                 try:
                     return await primary.restore(self._database_id, bookmark)
                 except Unreachable as error:
@@ -83,7 +85,7 @@ class DatabaseAdmin:
                         raise NotPrimary(self._name, 0) from error
                     raise
 
-        return await self._ask_primary(restore, seconds)
+        return await self._call_primary(restore, seconds)
 
     async def fork(self, name: str, bookmark: str, mode: PlacementMode) -> AsyncDatabase:
         """Fork the database. The name is registered last, and a fork that never gets one is removed later."""
@@ -92,20 +94,20 @@ class DatabaseAdmin:
         with contextlib.suppress(DatabaseNotFound):
             await registry.lookup(name)
             raise DatabaseExists(name)
-        fork_id, fork = await self._ask_primary(lambda primary: primary.fork(self._database_id, bookmark))
+        fork_id, fork = await self._call_primary(lambda primary: primary.fork(self._database_id, bookmark))
         where = (await self._primary()).region
-        with changing(name):
+        with outcome_unknown_if_unreachable(name):
             entry = await registry.create(name, where, where, "auto", fork_id, fork, "", mode.value)
         return open_handle(await self._router.runtime(), entry, where)
 
     async def verify(self) -> Verified:
         """Compare the live database with one that is rebuilt from cold storage."""
         seconds = self._config.max_query_seconds
-        return await self._ask_primary(lambda primary: primary.verify(self._database_id), seconds)
+        return await self._call_primary(lambda primary: primary.verify(self._database_id), seconds)
 
     async def span(self) -> TimeSpan:
         """Return the period that time travel can reach."""
-        return await self._ask_primary(lambda primary: primary.span(self._database_id))
+        return await self._call_primary(lambda primary: primary.span(self._database_id))
 
     async def _primary(self) -> Placement:
         """Return where the primary runs, and wait while the database wakes."""
@@ -121,7 +123,7 @@ class DatabaseAdmin:
     async def _registry(self) -> RegistryMethods:
         return (await self._router.runtime()).peers.registry(limits.START_SECONDS)
 
-    async def _ask_primary(
+    async def _call_primary(
         self,
         request: Callable[[PrimaryMethods], Awaitable[T]],
         seconds: float = limits.COLD_FLUSH_SECONDS + limits.CALL_SECONDS,
@@ -139,7 +141,7 @@ class DatabaseAdmin:
             await asyncio.sleep(limits.RETRY_SECONDS)
 
 
-async def statuses_of(actors: Sequence[str], call: Call) -> tuple[ActorStatus, ...]:
+async def fetch_actor_statuses(actors: Sequence[str], call: ActorCall) -> tuple[ActorStatus, ...]:
     """Return the status of each actor that responds."""
     asked = [remote(ServiceMethods, call, actor, limits.STATUS_SECONDS).status() for actor in actors]
     found = await asyncio.gather(*asked, return_exceptions=True)

@@ -8,15 +8,15 @@ from collections.abc import Awaitable, Callable
 from typing import Final, TypeVar
 
 from raylite.actors.ports.actors import RegistryMethods
-from raylite.actors.ports.rpc import changing
+from raylite.actors.ports.rpc import outcome_unknown_if_unreachable
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, DatabasePage
 from raylite.policies.config import DEFAULT_CONFIG
 from raylite.policies.errors import DatabaseNotFound, NoQuorum, ParameterError, Unreachable
 from raylite.policies.hosting import PlacementMode
-from raylite.router.client.lifecycle import init, joined_settings
+from raylite.router.client.lifecycle import init, system_settings_async
 from raylite.router.client.process import process
-from raylite.router.client.runtime import own_region
+from raylite.router.client.runtime import client_region
 from raylite.router.execution.background import background
 
 T = TypeVar("T")
@@ -47,10 +47,10 @@ def list_databases(pattern: str = "*") -> list[str]:
     """
     check_str(pattern, "the pattern")
     init()
-    return background.run(_names(pattern)) if pattern else []  # the registry reads "" as "*"
+    return background.run(_matching_names(pattern)) if pattern else []  # the registry reads "" as "*"
 
 
-async def _names(pattern: str) -> list[str]:
+async def _matching_names(pattern: str) -> list[str]:
     names: list[str] = []
     while entries := (await database_page(pattern, names[-1] if names else "", PAGE_DATABASES)).entries:
         names += [entry.name for entry in entries]
@@ -59,8 +59,8 @@ async def _names(pattern: str) -> list[str]:
 
 async def database_page(pattern: str, after: str, limit: int, offset: int = 0) -> DatabasePage:
     """Return a page of the databases that match a GLOB pattern. See `Registry.page`."""
-    await joined_settings()
-    return await ask_registry(lambda registry: registry.page(pattern, after, limit, offset))
+    await system_settings_async()
+    return await call_registry_with_retries(lambda registry: registry.page(pattern, after, limit, offset))
 
 
 async def create_database(
@@ -68,8 +68,8 @@ async def create_database(
 ) -> DatabaseEntry:
     """Create a database. Raise `DatabaseExists`, `InvalidName` or `OutcomeUnknown`."""
     mode = PlacementMode.parse(placement)
-    near = own_region(await joined_settings())
-    with changing(name):
+    near = client_region(await system_settings_async())
+    with outcome_unknown_if_unreachable(name):
         return await process.peers.registry(limits.START_SECONDS).create(
             name, location_hint, near, replication, "", None, "", mode.value
         )
@@ -100,7 +100,7 @@ def delete_database(name: str, *, missing_ok: bool = False) -> None:
     check_str(name, "the database's name")
     init()
     try:
-        with changing(name):
+        with outcome_unknown_if_unreachable(name):
             background.run(process.peers.registry(limits.START_SECONDS).delete(name))
     except DatabaseNotFound:
         if not missing_ok:
@@ -119,7 +119,7 @@ def undelete_database(name: str, new_name: str = "") -> DatabaseEntry:
         OutcomeUnknown: The database may or may not have been recovered.
     """
     init()
-    with changing(new_name or name):
+    with outcome_unknown_if_unreachable(new_name or name):
         seconds = limits.COLD_FLUSH_SECONDS + 2 * limits.START_SECONDS
         return background.run(process.peers.registry(seconds).undelete(name, new_name))
 
@@ -129,8 +129,10 @@ async def find_database(
 ) -> DatabaseEntry:
     """Return a database's catalogue entry. With `create`, create the database if it does not exist."""
     if create:
-        return await ask_registry(lambda registry: registry.ensure(name, hint, near, placement.value))
-    return await ask_registry(lambda registry: registry.lookup(name))
+        return await call_registry_with_retries(
+            lambda registry: registry.ensure(name, hint, near, placement.value)
+        )
+    return await call_registry_with_retries(lambda registry: registry.lookup(name))
 
 
 def check_str(value: object, what: str) -> None:
@@ -139,7 +141,7 @@ def check_str(value: object, what: str) -> None:
         raise ParameterError(f"{what} must be a str, not {type(value).__name__}")
 
 
-async def ask_registry(ask: Callable[[RegistryMethods], Awaitable[T]]) -> T:
+async def call_registry_with_retries(ask: Callable[[RegistryMethods], Awaitable[T]]) -> T:
     """Make an idempotent call to the registry. Retry while the registry or its followers restart."""
     config = process.settings.config if process.settings else DEFAULT_CONFIG
     quorum_seconds = min(config.query_seconds, limits.START_SECONDS)

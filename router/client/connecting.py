@@ -7,10 +7,10 @@ from raylite.policies.hosting import PlacementMode
 from raylite.router.client.admin import open_handle
 from raylite.router.client.catalogue import check_str, find_database
 from raylite.router.client.database import AsyncDatabase
-from raylite.router.client.lifecycle import init, joined_settings
+from raylite.router.client.lifecycle import init, system_settings_async
 from raylite.router.client.process import process
 from raylite.router.client.regions import check_region
-from raylite.router.client.runtime import own_region
+from raylite.router.client.runtime import client_region
 from raylite.router.client.sync import Database
 from raylite.router.execution.background import background
 
@@ -85,8 +85,8 @@ async def connect_async(
     """
     check_str(name, "the database's name")
     mode = PlacementMode.parse(placement)
-    joined = await joined_settings()
-    here = region or own_region(joined)
+    joined = await system_settings_async()
+    here = region or client_region(joined)
     if region:
         await check_region(joined, region)
     runtime = await process.runtime(joined)
@@ -96,5 +96,5 @@ async def connect_async(
 
 async def open_entry(entry: DatabaseEntry) -> AsyncDatabase:
     """Return a handle for a catalogue entry, without a call to the registry."""
-    joined = await joined_settings()
-    return open_handle(await process.runtime(joined), entry, own_region(joined))
+    joined = await system_settings_async()
+    return open_handle(await process.runtime(joined), entry, client_region(joined))

@@ -16,7 +16,7 @@ from raylite.actors.platform.stop import Stop
 from raylite.policies.catalogue import DatabaseEntry, Fork
 from raylite.policies.errors import ParameterError
 from raylite.policies.features.feed import Alteration
-from raylite.policies.features.transfer import ImportCommitted, Kind
+from raylite.policies.features.transfer import ImportCommitted, TransferFormat
 from raylite.policies.features.vectors import VectorIndex
 from raylite.policies.hosting import PlacementMode
 from raylite.policies.query import Answer, Mode
@@ -24,26 +24,26 @@ from raylite.policies.query import Statement as SqlStatement
 from raylite.policies.session import FIRST_UNCONSTRAINED, begin
 from raylite.policies.status import ActorStatus, Restored, TimeSpan, Verified
 from raylite.policies.system import primary_name, replica_name
-from raylite.router.client.moments import Moment, bookmark_in, past_time_us
+from raylite.router.client.moments import Moment, parse_bookmark_or_none, parse_past_time_us
 from raylite.router.client.sessions import (
     AsyncDatabaseOrSession,
     AsyncSession,
     AsyncTransaction,
     run_transaction,
 )
-from raylite.router.client.statements import AsyncPast, AsyncStatement, batch_of
+from raylite.router.client.statements import AsyncPast, AsyncStatement, run_batch
 from raylite.router.execution.askers import PrimaryAsker
 from raylite.router.execution.conversion import Bindable
 from raylite.router.execution.parameters import checked_statement, timeout_seconds
 from raylite.router.execution.results import Result, TimedAnswer, results_of
 from raylite.router.execution.session_order import SessionAsker
-from raylite.router.features.feed.settings import alter_feed, retention_alteration, table_names
+from raylite.router.features.feed.settings import alter_feed, retention_alteration, validate_table_names
 from raylite.router.features.files import loading
-from raylite.router.features.files.tables.formats import export_format
+from raylite.router.features.files.tables.formats import choose_export_format
 from raylite.router.features.files.tables.options import Loaded, ReadOptions
 from raylite.router.features.files.transfer.common import Exported, ImportedFile, ProgressCallback, Step
 from raylite.router.features.files.transfer.exporting import Exporter
-from raylite.router.features.files.transfer.formats import Selection, export_kind
+from raylite.router.features.files.transfer.formats import Selection, choose_export_kind
 from raylite.router.features.files.transfer.importing import Importer
 from raylite.router.features.vectors import indexes as vector_indexes
 from raylite.router.query.router import Router
@@ -76,7 +76,7 @@ class AsyncDatabase(AsyncDatabaseOrSession):
     ) -> None:
         seconds = router.config.query_seconds if seconds is None else seconds
         self.name, self.seconds = router.name, seconds
-        self._router, self._desk = router, desk
+        self._router, self._admin = router, desk
         self._asker = PrimaryAsker(router, database_id, seconds)
 
     def __repr__(self) -> str:
@@ -100,7 +100,7 @@ class AsyncDatabase(AsyncDatabaseOrSession):
         self, statements: Iterable[AsyncStatement | str], *, timeout: float | None = None
     ) -> list[Result]:
         """Run several statements on the primary in one transaction. See `Database.batch`."""
-        return await batch_of(self._asker, statements, timeout)
+        return await run_batch(self._asker, statements, timeout)
 
     async def exec(self, sql: str, *, timeout: float | None = None) -> list[Result]:
         """Run an SQL script on the primary, committing each statement separately. See `Database.exec`."""
@@ -154,7 +154,7 @@ class AsyncDatabase(AsyncDatabaseOrSession):
 
     async def restore(self, moment: Moment) -> Restored:
         """Restore the database to its state at an earlier bookmark or time. See `Database.restore`."""
-        return await self._desk.restore(await self._bookmark_at(moment))
+        return await self._admin.restore(await self._bookmark_at(moment))
 
     async def fork(
         self, name: str, moment: Moment | None = None, *, placement: str = "auto"
@@ -162,18 +162,18 @@ class AsyncDatabase(AsyncDatabaseOrSession):
         """Create an independent copy of the database's current or earlier state. See `Database.fork`."""
         mode = PlacementMode.parse(placement)
         bookmark = "" if moment is None else await self._bookmark_at(moment)
-        return await self._desk.fork(name, bookmark, mode)
+        return await self._admin.fork(name, bookmark, mode)
 
     async def _bookmark_at(self, moment: Moment) -> str:
-        return bookmark_in(moment) or await self._desk.moment(past_time_us(moment))
+        return parse_bookmark_or_none(moment) or await self._admin.moment(parse_past_time_us(moment))
 
     async def verify(self) -> Verified:
         """Compare the live database with a copy that is rebuilt from cold storage. See `Database.verify`."""
-        return await self._desk.verify()
+        return await self._admin.verify()
 
     async def span(self) -> TimeSpan:
         """Return the earliest and latest points that are available for time travel. See `Database.span`."""
-        return await self._desk.span()
+        return await self._admin.span()
 
     async def export(
         self,
@@ -191,13 +191,15 @@ class AsyncDatabase(AsyncDatabaseOrSession):
         """Export the database, or one table, to a file. See `Database.export`."""
         tables = tables if table is None else (*tables, table)
         target, chosen = Path(fspath(path)), Selection(tuple(tables), schema, data)
-        table_format = export_format(target, kind, schema=schema, data=data, escape_formulas=escape_formulas)
+        table_format = choose_export_format(
+            target, kind, schema=schema, data=data, escape_formulas=escape_formulas
+        )
         if table_format is not None:
             return await loading.export_table(
                 self._asker, target, tables, table_format, escape_formulas, progress, timeout
             )
-        form = export_kind(target, kind)
-        if form is Kind.SQLITE and chosen != Selection():
+        form = choose_export_kind(target, kind)
+        if form is TransferFormat.SQLITE and chosen != Selection():
             raise ParameterError(
                 "the `tables`, `schema` and `data` options apply only to SQL exports",
                 "Omit these options, or export to a .sql file.",
@@ -250,11 +252,11 @@ class AsyncDatabase(AsyncDatabaseOrSession):
 
     async def enable_changes(self, table: str, *tables: str, timeout: float | None = None) -> None:
         """Record all later changes of some tables in the change feed. See `Database.enable_changes`."""
-        await alter_feed(self._asker, Alteration(enable=table_names((table, *tables))), timeout)
+        await alter_feed(self._asker, Alteration(enable=validate_table_names((table, *tables))), timeout)
 
     async def disable_changes(self, table: str, *tables: str, timeout: float | None = None) -> None:
         """Stop recording the changes of some tables. See `Database.disable_changes`."""
-        await alter_feed(self._asker, Alteration(disable=table_names((table, *tables))), timeout)
+        await alter_feed(self._asker, Alteration(disable=validate_table_names((table, *tables))), timeout)
 
     async def set_change_retention(
         self,
@@ -299,11 +301,11 @@ class AsyncDatabase(AsyncDatabaseOrSession):
 
     async def info(self) -> DatabaseInfo:
         """Return the database's id, its regions and the status of its actors. See `Database.info`."""
-        return await self._desk.describe()
+        return await self._admin.describe()
 
     async def set_placement(self, placement: str) -> None:
         """Choose where the database runs: `"auto"`, `"dedicated"` or `"shared"`. See `Database.set_placement`."""
-        await self._desk.set_placement(PlacementMode.parse(placement))
+        await self._admin.set_placement(PlacementMode.parse(placement))
 
 
 async def run_script(database: AsyncDatabase, sql: str, timeout: float | None = None) -> TimedAnswer:
@@ -361,7 +363,7 @@ class DatabaseInfo(msgspec.Struct, frozen=True):
     on_demand: tuple[str, ...] = ()
 
 
-def info_of(entry: DatabaseEntry, actors: tuple[ActorStatus, ...] = ()) -> DatabaseInfo:
+def build_database_info(entry: DatabaseEntry, actors: tuple[ActorStatus, ...] = ()) -> DatabaseInfo:
     """Return the public form of a catalogue entry. Not part of the public API."""
     host = "" if entry.asleep else entry.route.primary.host
     return DatabaseInfo(

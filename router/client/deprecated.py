@@ -11,7 +11,9 @@ _CALLER_STACK_LEVEL = 3
 """The stack level of the code that called `answer`."""
 
 
-def answer_mode(mode: Mode | None, together: bool | None, after: str, see: Callable[[str], None]) -> Mode:
+def translate_answer_arguments(
+    mode: Mode | None, together: bool | None, after: str, see: Callable[[str], None]
+) -> Mode:
     """Handle the deprecated arguments of `Session.answer`, with a warning for each. Return the query's mode.
 
     `together` selects the mode, and the bookmark `after` is passed to `see`.

@@ -23,7 +23,7 @@ from raylite.router.client.regions import node_region
 from raylite.router.client.runtime import Runtime
 from raylite.router.query.ports import Route
 from raylite.router.query.router import Router
-from raylite.router.transport.caller import FORKED, Caller
+from raylite.router.transport.caller import FORKED_ERROR_ARGS, ClientTransport
 
 
 class SystemReference(msgspec.Struct, frozen=True):
@@ -90,10 +90,10 @@ class HandleRouter(Router):
         self.attach(runtime)
         return runtime
 
-    def _use(self, ports: Caller | _Detached) -> None:
+    def _use(self, ports: ClientTransport | _Detached) -> None:
         """Replace the transport and the directory, also for the requests in progress."""
-        self._transport = self._destination.transport = ports
-        self._directory = self._destination.directory = ports
+        self._transport = self._target.transport = ports
+        self._directory = self._target.directory = ports
 
 
 async def runtime_of(system: SystemReference) -> Runtime:
@@ -104,7 +104,7 @@ async def runtime_of(system: SystemReference) -> Runtime:
         Unreachable: The system is not running.
     """
     if process.is_forked:
-        raise NotAllowed(*FORKED)
+        raise NotAllowed(*FORKED_ERROR_ARGS)
     if system.data_dir and not process.is_connected:
         await to_daemon_thread(partial(join_for_handle, system.data_dir))
     joined = process.settings
@@ -127,7 +127,7 @@ class _Detached:
     def __init__(self, router: HandleRouter) -> None:
         self._router = router
 
-    async def _caller(self) -> Caller:
+    async def _caller(self) -> ClientTransport:
         return (await self._router.runtime()).caller(self._router.region)
 
     async def route(self, name: str) -> Route:

@@ -22,7 +22,7 @@ from raylite.router.client.lifecycle import (
 )
 from raylite.router.client.process import process
 from raylite.router.execution.background import background
-from raylite.router.transport.caller import FORKED
+from raylite.router.transport.caller import FORKED_ERROR_ARGS
 
 
 class Running:
@@ -92,7 +92,7 @@ def local(
         ```
     """
     if process.is_forked:
-        raise NotAllowed(*FORKED)
+        raise NotAllowed(*FORKED_ERROR_ARGS)
     overrides = setting_overrides(settings, placement)
     with process.lock, ExitStack() as undo:
         forget_lost_cluster()

@@ -18,15 +18,15 @@ from raylite.actors.ports.client import RayBackend, StartOptions
 from raylite.policies import limits
 from raylite.policies.config import Config, check_running_config, checked_overrides
 from raylite.policies.errors import NotAllowed, Unreachable
-from raylite.policies.features.calls import CONNECTING_IN_FUNCTION, FUNCTION_PROCESS_VARIABLE
+from raylite.policies.features.calls import CONNECT_IN_FUNCTION_ERROR_ARGS, FUNCTION_PROCESS_VARIABLE
 from raylite.policies.hosting import PlacementMode
 from raylite.policies.regions import DEFAULT, RegionSpec, parse
-from raylite.policies.system import Settings, checked_hibernation, checked_retention
+from raylite.policies.system import Settings, checked_hibernate_seconds, checked_retention
 from raylite.router import backends
-from raylite.router.client.process import Options, process
+from raylite.router.client.process import InitOptions, process
 from raylite.router.execution.background import background
 from raylite.router.execution.exit_order import postpone_ray_shutdown
-from raylite.router.transport.caller import FORKED
+from raylite.router.transport.caller import FORKED_ERROR_ARGS
 
 
 def init(
@@ -87,9 +87,9 @@ def init(
     """
     check_not_in_function()
     if process.is_forked:
-        raise NotAllowed(*FORKED)
+        raise NotAllowed(*FORKED_ERROR_ARGS)
     path = data_directory(data_dir) if data_dir else None
-    options = Options(
+    options = InitOptions(
         address, path, regions, wan, cold, hibernate, retention, setting_overrides(settings, placement)
     )
     with process.lock:
@@ -97,7 +97,7 @@ def init(
             check_running_config(options.overrides, process.settings.config)
             return
         forget_lost_cluster()
-        if process.has_lost_cluster and options == Options():
+        if process.has_lost_cluster and options == InitOptions():
             _reconnect()
         else:
             _connect(options, address)
@@ -114,9 +114,9 @@ def _reconnect() -> None:
         raise
 
 
-def _connect(options: Options, address: str | None) -> None:
+def _connect(options: InitOptions, address: str | None) -> None:
     """Join or start a system in the Ray cluster at `address`."""
-    path, seconds = data_directory(options.data_dir), checked_hibernation(options.hibernate)
+    path, seconds = data_directory(options.data_dir), checked_hibernate_seconds(options.hibernate)
     retention_seconds = checked_retention(options.retention)
     names, regions = parse(options.regions if options.regions is not None else DEFAULT)
     start_options = StartOptions(
@@ -135,15 +135,15 @@ def _connect(options: Options, address: str | None) -> None:
         joined = ray.running_settings() or ray.start(path, start_options)
         check_running_config(options.overrides, joined.config)
         process.settings = joined
-        if ray.runs_node:
+        if ray.has_embedded_node:
             shut_down_at_exit()
         undo.pop_all()
 
 
-def _connect_to_ray(address: str | None, path: Path, options: Options) -> RayBackend:
+def _connect_to_ray(address: str | None, path: Path, options: InitOptions) -> RayBackend:
     """Make Ray this process's backend, and record the options for a later reconnection."""
     if process.used_ray_as not in (0, os.getpid()):  # Ray's threads outlive `ray.shutdown()`, but not a fork
-        raise NotAllowed(*FORKED)
+        raise NotAllowed(*FORKED_ERROR_ARGS)
     ray = process.backend = backends.ray()
     ray.connect(address, path, options.cold)
     postpone_ray_shutdown()
@@ -170,21 +170,21 @@ def setting_overrides(settings: Mapping[str, Any] | Config | None, placement: st
 
 def join_running(data_dir: str | os.PathLike[str] | None = None) -> None:
     """Join the system that runs for this data directory or at `RAY_ADDRESS`. Raise `Unreachable` if none is running."""
-    _join(data_directory(data_dir), use_current=False)
+    _join_running_system(data_directory(data_dir), use_current=False)
 
 
 def join_for_handle(data_dir: str) -> None:
     """Join the running system of an unpickled handle. The Ray cluster that this process is in may be used for that."""
-    _join(Path(data_dir), use_current=True)
+    _join_running_system(Path(data_dir), use_current=True)
 
 
 def check_not_in_function() -> None:
     """Raise `NotAllowed` in a process that runs the functions of `call`."""
     if FUNCTION_PROCESS_VARIABLE in os.environ:
-        raise NotAllowed(*CONNECTING_IN_FUNCTION)
+        raise NotAllowed(*CONNECT_IN_FUNCTION_ERROR_ARGS)
 
 
-def _join(path: Path, *, use_current: bool) -> None:
+def _join_running_system(path: Path, *, use_current: bool) -> None:
     check_not_in_function()
     with process.lock, ExitStack() as undo:
         if process.is_connected:
@@ -192,7 +192,7 @@ def _join(path: Path, *, use_current: bool) -> None:
         forget_lost_cluster()
         undo.callback(shutdown)
         if backends.ray().can_join(path, use_current=use_current):
-            process.settings = _connect_to_ray(None, path, Options(data_dir=path)).running_settings()
+            process.settings = _connect_to_ray(None, path, InitOptions(data_dir=path)).running_settings()
         if process.settings is None:
             raise Unreachable(
                 f"data directory {path}", "raylite is not running", "Start it with `raylite up`."
@@ -229,12 +229,12 @@ def shutdown() -> None:
             if backend is not None and settings is not None and settings.cold:
                 warning = backend.flush()
         finally:
-            _leave()
+            _disconnect()
     if warning:
         warnings.warn(f"raylite was stopped. {warning}", RuntimeWarning, stacklevel=2)
 
 
-def _leave() -> None:
+def _disconnect() -> None:
     with process.lock:
         runtimes, process.runtimes = process.runtimes, {}
         for loop, runtime in list(runtimes.items()):
@@ -248,12 +248,12 @@ def _leave() -> None:
             process.backend.close()
             process.backend = process.local = None
         if process.temporary is not None:
-            _remove(process.temporary)
+            _remove_directory(process.temporary)
             process.temporary = None
         process.joined_as, process.has_lost_cluster = 0, False
 
 
-def _remove(folder: Path) -> None:
+def _remove_directory(folder: Path) -> None:
     """Delete a directory. Retry, because an upload that is still running may create files in it."""
     until = time.monotonic() + limits.CLOSE_SECONDS
     while folder.exists():
@@ -265,7 +265,7 @@ def _remove(folder: Path) -> None:
             time.sleep(0.01)  # an upload does not signal its end
 
 
-async def joined_settings() -> Settings:
+async def system_settings_async() -> Settings:
     """Return the system's settings. If the process is not connected yet, connect first on a worker thread."""
     joined = process.settings
     if joined is None or process.is_forked or not process.is_connected:

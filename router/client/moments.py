@@ -16,10 +16,12 @@ Moment = str | int | float | datetime
 
 CLOCK_SKEW_SECONDS: Final = 5.0
 """How far a time may be ahead of this machine's clock and still count as the present."""
-_LEAST_MILLISECONDS: Final = 10**12
+_MIN_MILLISECOND_TIMESTAMP: Final = 10**12
 """The smallest Unix timestamp that is read as milliseconds. In seconds, it would lie beyond the year 30,000."""
 _UNIT_SECONDS: Final = {"second": 1, "minute": 60, "hour": 3600, "day": 86_400, "week": 604_800}
-_AGO: Final = re.compile(rf"(\d+(?:\.\d+)?) ?({'|'.join(_UNIT_SECONDS)})s? ago", re.IGNORECASE)
+_RELATIVE_TIME_PATTERN: Final = re.compile(
+    rf"(\d+(?:\.\d+)?) ?({'|'.join(_UNIT_SECONDS)})s? ago", re.IGNORECASE
+)
 _UTC_NAME: Final = re.compile(r" ?(UTC|GMT|Z)$", re.IGNORECASE)
 _DATE_FORMATS: Final = (
     "%a %b %d %H:%M:%S %z %Y",
@@ -32,7 +34,7 @@ _DATE_FORMATS: Final = (
 """The formats that `date` prints in English locales, and the format of `date -R` and HTTP."""
 
 
-def bookmark_in(moment: Moment) -> str | None:
+def parse_bookmark_or_none(moment: Moment) -> str | None:
     """Return the moment as a bookmark, or None if it is not one."""
     if isinstance(moment, str):
         try:
@@ -47,11 +49,15 @@ def time_us(moment: Moment) -> int:
     given: Any = moment
     try:
         if isinstance(moment, str):
-            given = _parse(" ".join(moment.split()))
+            given = _parse_time_text(" ".join(moment.split()))
         if isinstance(given, datetime):
             seconds = (given if given.tzinfo else given.replace(tzinfo=UTC)).timestamp()
         else:
-            seconds = given / 1000 if _LEAST_MILLISECONDS <= given < 10 * _LEAST_MILLISECONDS else given
+            seconds = (
+                given / 1000
+                if _MIN_MILLISECOND_TIMESTAMP <= given < 10 * _MIN_MILLISECOND_TIMESTAMP
+                else given
+            )
         datetime.fromtimestamp(seconds, UTC)  # not every number is a time
         return round(seconds * 1_000_000)
     except (ValueError, OverflowError, TypeError, OSError):
@@ -62,11 +68,11 @@ def time_us(moment: Moment) -> int:
         ) from None
 
 
-def _parse(text: str) -> float | datetime:
+def _parse_time_text(text: str) -> float | datetime:
     """Return a timestamp or a time. Raise `ValueError` for a zone such as CST, which has several meanings."""
     if text.replace(".", "", 1).isdecimal():
         return float(text)
-    if ago := _AGO.fullmatch(text):
+    if ago := _RELATIVE_TIME_PATTERN.fullmatch(text):
         return wall_us() / 1_000_000 - float(ago[1]) * _UNIT_SECONDS[ago[2].lower()]
     with suppress(ValueError):
         return datetime.fromisoformat(_UTC_NAME.sub("", text))
@@ -77,12 +83,13 @@ def _parse(text: str) -> float | datetime:
     raise ValueError(text)
 
 
-def past_time_us(moment: Moment) -> int:
+def parse_past_time_us(moment: Moment) -> int:
     """Return the moment in microseconds since 1970. Raise `ParameterError` if it is not a time, or is in the future."""
     time, now = time_us(moment), wall_us()
     if time > now + CLOCK_SKEW_SECONDS * 1_000_000:
         raise ParameterError(
-            f"the requested time {as_text(time)} is in the future: this machine's clock reads {as_text(now)}",
+            f"the requested time {format_time_us(time)} is in the future: this "
+            f"machine's clock reads {format_time_us(now)}",
             "A time without a zone is read as UTC, and a number as seconds since 1970. "
             "To give a local time, add its UTC offset, as in 2026-01-31T12:00:00+01:00.",
         )
@@ -91,9 +98,9 @@ def past_time_us(moment: Moment) -> int:
 
 def describe(moment: Moment) -> str:
     """Format a point in a database's history for display, as a bookmark or as a time in UTC."""
-    return bookmark_in(moment) or as_text(time_us(moment))
+    return parse_bookmark_or_none(moment) or format_time_us(time_us(moment))
 
 
-def as_text(time_us: int) -> str:
+def format_time_us(time_us: int) -> str:
     """Return a time in ISO 8601 format, in UTC."""
     return datetime.fromtimestamp(time_us / 1_000_000, UTC).isoformat(timespec="milliseconds")

@@ -21,7 +21,7 @@ from raylite.router.client.runtime import Runtime
 
 
 @dataclass(frozen=True)
-class Options:
+class InitOptions:
     """The arguments of `init`."""
 
     address: str | None = None
@@ -52,7 +52,7 @@ class Process:
 
     def __init__(self) -> None:
         self.joined_as = self.used_ray_as = 0
-        self.options = Options()
+        self.options = InitOptions()
         self.has_lost_cluster = False
         self.lock = threading.RLock()
         self.settings: Settings | None = None

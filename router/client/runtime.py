@@ -11,11 +11,11 @@ from raylite.actors.ports.peers import Peers
 from raylite.policies.system import Settings
 from raylite.router import backends
 from raylite.router.client.regions import default_region, node_region
-from raylite.router.transport.caller import Caller
+from raylite.router.transport.caller import ClientTransport
 from raylite.router.transport.routing_table import RoutingTableWatcher
 
 
-class Detachable(Protocol):
+class DetachableRouter(Protocol):
     """A handle's router, which outlives the event loop whose connections it uses."""
 
     def detach(self) -> None:
@@ -46,24 +46,24 @@ class Runtime:
     ) -> None:
         self.settings, self.streams, self.peers = settings, streams, peers or backends.ray().peers
         self.routing = RoutingTableWatcher(settings, self.peers)
-        self.routers: WeakSet[Detachable] = WeakSet()
-        self._callers: dict[str, Caller] = {}
+        self.routers: WeakSet[DetachableRouter] = WeakSet()
+        self._transports_by_region: dict[str, ClientTransport] = {}
         self.is_local = is_local
         self._is_closed = False
 
-    def caller(self, region: str) -> Caller:
+    def caller(self, region: str) -> ClientTransport:
         """Return the transport that all of this loop's handles in `region` share. Create it on first use."""
-        if region not in self._callers:
-            self._callers[region] = Caller(
+        if region not in self._transports_by_region:
+            self._transports_by_region[region] = ClientTransport(
                 self.settings, region, self.peers, self.routing, streams=self.streams
             )
-        return self._callers[region]
+        return self._transports_by_region[region]
 
     async def close(self) -> None:
         """Stop following the routing table, and close all connections. The handles become unusable."""
         self._is_closed = True
         await self.routing.close()
-        for caller in list(self._callers.values()):
+        for caller in list(self._transports_by_region.values()):
             await caller.close()
 
     def close_soon(self) -> None:
@@ -92,6 +92,6 @@ class Runtime:
         await anext(self._lifetime)
 
 
-def own_region(settings: Settings) -> str:
+def client_region(settings: Settings) -> str:
     """Return this process's region: its node's label, or else the first simulated region."""
     return node_region(default_region(settings))

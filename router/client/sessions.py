@@ -16,15 +16,15 @@ from raylite.policies.errors import (
     TransactionLost,
 )
 from raylite.policies.query import Answer, Mode, Statement
-from raylite.router.client.deprecated import answer_mode
-from raylite.router.client.statements import AsyncQueries, AsyncStatement, batch_of
+from raylite.router.client.deprecated import translate_answer_arguments
+from raylite.router.client.statements import AsyncQueries, AsyncStatement, run_batch
 from raylite.router.execution.askers import Asker
 from raylite.router.execution.parameters import checked_batch, checked_statement
 from raylite.router.execution.results import Result
 from raylite.router.execution.session_order import SessionAsker
-from raylite.router.execution.transactions import TransactionAsker
+from raylite.router.execution.transactions import TransactionExecutor
 from raylite.router.features.calls.request import FunctionCall
-from raylite.router.features.feed.settings import FeedInfo, feed_info, table_names
+from raylite.router.features.feed.settings import FeedInfo, feed_info, validate_table_names
 from raylite.router.features.feed.snapshot import AsyncSnapshot, take_snapshot
 from raylite.router.features.feed.streams import AsyncChanges
 
@@ -47,7 +47,7 @@ class AsyncDatabaseOrSession(AsyncQueries):
 
     async def snapshot(self, *tables: str, timeout: float | None = None) -> AsyncSnapshot:
         """Read the feed's tables, together with the cursor of that state. See `Database.snapshot`."""
-        return await take_snapshot(self._asker, table_names(tables), timeout)
+        return await take_snapshot(self._asker, validate_table_names(tables), timeout)
 
     async def change_feed(self, *, timeout: float | None = None) -> FeedInfo:
         """Return the change feed's tables, limits, size and current end. See `Database.change_feed`."""
@@ -105,7 +105,7 @@ class AsyncSession(AsyncDatabaseOrSession):
         self, statements: Iterable[AsyncStatement | str], *, timeout: float | None = None
     ) -> list[Result]:
         """Run several statements atomically in this session. See `Database.batch`."""
-        return await batch_of(self._asker, statements, timeout)
+        return await run_batch(self._asker, statements, timeout)
 
     def see(self, bookmark: str) -> None:
         """Make the session's later queries see a state that is at least as new as a bookmark. See `Session.see`.
@@ -134,12 +134,12 @@ class AsyncSession(AsyncDatabaseOrSession):
 
         `together` and `after` are deprecated. Use `mode` and `see` instead.
         """
-        mode = answer_mode(mode, together, after, self.see)
+        mode = translate_answer_arguments(mode, together, after, self.see)
         return (await self._asker.ask(mode, checked_batch(texts), timeout)).answer
 
     def transaction(self) -> AsyncTransaction:
         """Create a transaction in this session, for use with `async with`. See `Session.transaction`."""
-        return AsyncTransaction(TransactionAsker(self._asker))
+        return AsyncTransaction(TransactionExecutor(self._asker))
 
 
 class AsyncTransaction(AsyncQueries):
@@ -149,16 +149,16 @@ class AsyncTransaction(AsyncQueries):
     exception. Cancelling a running statement rolls back the whole transaction.
     """
 
-    _asker: TransactionAsker
+    _asker: TransactionExecutor
 
-    def __init__(self, asker: TransactionAsker) -> None:
+    def __init__(self, asker: TransactionExecutor) -> None:
         self._asker = asker
 
     def __repr__(self) -> str:
         return f"<{'finished ' if self.is_over else ''}transaction on {self._asker.database_name}>"
 
     @property
-    def asker(self) -> TransactionAsker:
+    def asker(self) -> TransactionExecutor:
         """Internal: the object that runs the queries."""
         return self._asker
 
@@ -188,7 +188,7 @@ class AsyncTransaction(AsyncQueries):
         self, statements: Iterable[AsyncStatement | str], *, timeout: float | None = None
     ) -> list[Result]:
         """Run several statements atomically in this transaction. See `Transaction.batch`."""
-        return await batch_of(self._asker, statements, timeout)
+        return await run_batch(self._asker, statements, timeout)
 
     async def answer(self, texts: Sequence[Statement], *, mode: Mode, timeout: float | None = None) -> Answer:
         """Internal: run statements in this transaction and return the raw response."""

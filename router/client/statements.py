@@ -12,13 +12,13 @@ from raylite.policies.query import Mode, OwnSql, Value
 from raylite.policies.query import Statement as SqlStatement
 from raylite.router.execution.askers import Asker, PrimaryAsker
 from raylite.router.execution.conversion import Bindable, type_name
-from raylite.router.execution.cursors import AsyncRowStream, in_batches, open_stream
+from raylite.router.execution.cursors import AsyncRowStream, open_stream, with_cursor_request
 from raylite.router.execution.parameters import (
     Parameters,
     bound_statement,
     checked_batch,
-    checked_iterable,
     checked_statement,
+    checked_statement_iterable,
     sqlite_values,
     statement_with_rows,
 )
@@ -40,7 +40,7 @@ class AsyncStatement:
     """The asyncio version of `Statement`: an immutable SQL statement with its bound values."""
 
     def __init__(self, asker: Asker, text: SqlStatement) -> None:
-        self._asker, self._text = asker, text
+        self._asker, self._statement = asker, text
 
     def __repr__(self) -> str:
         return f"<statement {self.sql[:60]!r} with {len(self.params)} parameters>"
@@ -53,16 +53,16 @@ class AsyncStatement:
     @property
     def sql(self) -> str:
         """The SQL of the statement."""
-        return self._text.sql
+        return self._statement.sql
 
     @property
     def params(self) -> tuple[Value, ...]:
         """The values that are bound to the statement's parameters."""
-        return self._text.params
+        return self._statement.params
 
     def bind(self, *values_: Bindable) -> AsyncStatement:
         """Return a copy of the statement with values bound to its parameters. See `Statement.bind`."""
-        sql = OwnSql(self.sql) if self._text.is_own else self._text.sql
+        sql = OwnSql(self.sql) if self._statement.is_own else self._statement.sql
         return AsyncStatement(self._asker, checked_statement(Mode.RUN, sql, sqlite_values(values_)))
 
     async def all(self, *, timeout: float | None = None) -> Result:
@@ -98,15 +98,15 @@ class AsyncStatement:
 
     async def stream(self, *, timeout: float | None = None) -> AsyncRowStream:
         """Run the statement and return its rows in batches. See `Statement.stream`."""
-        return await open_stream(self._asker, self._text, timeout)
+        return await open_stream(self._asker, self._statement, timeout)
 
     def watch(self, *, timeout: float | None = None, idle_timeout: float | None = None) -> AsyncLiveQuery:
         """Return an iterator over the statement's changing results, for `async for`. See `Statement.watch`."""
-        return AsyncLiveQuery(self._asker, self._text, timeout, idle_timeout)
+        return AsyncLiveQuery(self._asker, self._statement, timeout, idle_timeout)
 
     def batched(self) -> AsyncStatement:
         """Internal: return a copy of the statement whose response holds only the first batch of rows."""
-        return AsyncStatement(self._asker, in_batches(self._text))
+        return AsyncStatement(self._asker, with_cursor_request(self._statement))
 
     def text_for(self, database_id: str) -> SqlStatement:
         """Internal: return the SQL and values to send. Raise `ParameterError` if `database_id` is another database."""
@@ -115,15 +115,15 @@ class AsyncStatement:
                 f"the statement {self.sql[:60]!r} was prepared for another database",
                 "Prepare it on the database that runs the batch.",
             )
-        return self._text
+        return self._statement
 
     def read(self, seconds: float) -> TimedAnswer | None:
         """Internal: try to run a read on the calling thread within `seconds`. Return None if it needs an event loop."""
-        return self._asker.read(Mode.RUN, (self._text,), seconds)
+        return self._asker.read(Mode.RUN, (self._statement,), seconds)
 
     async def ask(self, seconds: float | None, permit: WritePermit | None = None) -> TimedAnswer:
         """Internal: run the statement and return the raw response."""
-        return await self._asker.ask(Mode.RUN, (self._text,), seconds, permit)
+        return await self._asker.ask(Mode.RUN, (self._statement,), seconds, permit)
 
 
 class AsyncQueries:
@@ -192,22 +192,22 @@ class AsyncPast(AsyncQueries):
         self, statements: Iterable[AsyncStatement | str], *, timeout: float | None = None
     ) -> list[Result]:
         """Run several read-only statements on the past state. See `Past.batch`."""
-        return await batch_of(self._asker, statements, timeout)
+        return await run_batch(self._asker, statements, timeout)
 
 
-async def batch_of(
+async def run_batch(
     asker: Asker,
     statements: Iterable[AsyncStatement | str],
     seconds: float | None,
     permit: WritePermit | None = None,
 ) -> list[Result]:
     """Run the statements in one transaction, and return one result for each."""
-    texts = checked_batch([_statement_of(one, asker) for one in checked_iterable(statements)])
+    texts = checked_batch([_to_wire_statement(one, asker) for one in checked_statement_iterable(statements)])
     asked = await asker.ask(Mode.BATCH, texts, seconds, permit)
     return results_of(asked.answer, asked.round_trip_ms, asked.attempts)
 
 
-def _statement_of(statement: object, asker: Asker) -> SqlStatement:
+def _to_wire_statement(statement: object, asker: Asker) -> SqlStatement:
     if isinstance(statement, AsyncStatement):
         return statement.text_for(asker.database_id)
     if isinstance(statement, str):

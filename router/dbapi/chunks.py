@@ -20,8 +20,8 @@ from raylite.router.dbapi import errors
 from raylite.router.dbapi.parameters import Parameters, bound
 from raylite.router.execution.parameters import statement_with_rows
 
-_ROW_NUMBER: Final = re.compile(r"\Arow (\d+): ")
-_DECODER: Final = msgspec.msgpack.Decoder(Statement)
+_ROW_NUMBER_PATTERN: Final = re.compile(r"\Arow (\d+): ")
+_STATEMENT_DECODER: Final = msgspec.msgpack.Decoder(Statement)
 
 
 def chunks(sql: str, rows: Iterable[Parameters], is_waited_for: Callable[[], bool]) -> Iterator[Statement]:
@@ -40,15 +40,15 @@ def chunks(sql: str, rows: Iterable[Parameters], is_waited_for: Callable[[], boo
         try:
             row = bound(sql, parameters)
         except own.Error as error:
-            errors.refuse(error)
+            errors.raise_as_dbapi_error(error)
         chunk.append(row)
-        size += _size_bytes(row)
+        size += _row_size_bytes(row)
         is_full = size >= limits.MANY_CHUNK_BYTES or len(chunk) >= limits.MANY_ROWS
         if is_full or (is_slow and is_waited_for() and boottime() >= due):
-            yield _validated(sql, chunk, done)
+            yield _validated_chunk(sql, chunk, done)
             chunk, done, size, due = [], done + len(chunk), 0, boottime() + limits.MANY_CHUNK_SECONDS
     if chunk:
-        yield _validated(sql, chunk, done)
+        yield _validated_chunk(sql, chunk, done)
 
 
 @contextmanager
@@ -64,39 +64,39 @@ def read_ahead(
     if len(head) < 2 or not to_end:
         yield chain(head, statements), len(head) > 1
         return
-    with _disk_errors():
+    with _translating_disk_errors():
         file = tempfile.TemporaryFile(buffering=0)  # noqa: SIM115 - closed below
     with file:
         sizes: list[int] = []
         for statement in statements:
             data = memoryview(msgspec.msgpack.encode(statement))
             sizes.append(len(data))
-            with _disk_errors():
+            with _translating_disk_errors():
                 while data:
                     data = data[file.write(data) :]
         file.seek(0)
 
         def stored() -> Iterator[Statement]:
             for size in sizes:
-                with _disk_errors():
+                with _translating_disk_errors():
                     encoded = file.read(size)
-                yield _DECODER.decode(encoded)
+                yield _STATEMENT_DECODER.decode(encoded)
 
         yield chain(head, stored()), True
 
 
 @contextmanager
-def counting_from(done: int) -> Generator[None]:
+def offset_row_numbers(done: int) -> Generator[None]:
     """Add `done` to the row number in an error of the block, so that it counts from the first row of all chunks."""
     try:
         yield
     except errors.Error as error:
-        error.message = _ROW_NUMBER.sub(lambda found: f"row {done + int(found[1])}: ", error.message)
+        error.message = _ROW_NUMBER_PATTERN.sub(lambda found: f"row {done + int(found[1])}: ", error.message)
         error.args = (error.message, *error.args[1:])
         raise
 
 
-def report_kept(error: errors.Error, done: int) -> None:
+def report_applied_rows(error: errors.Error, done: int) -> None:
     """Make an error say that the first `done` rows remain in the transaction, unless the transaction was lost."""
     if isinstance(error.__cause__, own.TransactionLost):
         return
@@ -107,12 +107,12 @@ def report_kept(error: errors.Error, done: int) -> None:
     error.args = (error.message, error.sqlite_errorcode, True)
 
 
-def _validated(sql: str, chunk: list[tuple[Value, ...]], done: int) -> Statement:
-    with counting_from(done), errors.translating():
+def _validated_chunk(sql: str, chunk: list[tuple[Value, ...]], done: int) -> Statement:
+    with offset_row_numbers(done), errors.translating_errors():
         return statement_with_rows(sql, chunk)
 
 
-def _size_bytes(row: tuple[Value, ...]) -> int:
+def _row_size_bytes(row: tuple[Value, ...]) -> int:
     try:
         return row_bytes(row)
     except UnicodeEncodeError:  # validation reports it
@@ -120,7 +120,7 @@ def _size_bytes(row: tuple[Value, ...]) -> int:
 
 
 @contextmanager
-def _disk_errors() -> Generator[None]:
+def _translating_disk_errors() -> Generator[None]:
     try:
         yield
     except OSError as error:

@@ -12,7 +12,7 @@ from raylite.router.dbapi.connection import (
     DEFAULT_TIMEOUT,
     LEGACY_TRANSACTION_CONTROL,
     Connection,
-    timeout_of,
+    resolve_timeout,
 )
 from raylite.router.dbapi.seen import Seen
 
@@ -63,13 +63,13 @@ def connect(
         connection.close()
         ```
     """
-    with errors.translating():
+    with errors.translating_errors():
         database = (
             api.connect(name, create=create, region=region, placement=placement)
             if isinstance(name, str)
             else name
         )
         session = database.with_session(consistency)
-        made = factory(session, timeout_of(session, timeout), seen, isolation_level, autocommit)
+        made = factory(session, resolve_timeout(session, timeout), seen, isolation_level, autocommit)
     made.is_current = consistency == FIRST_PRIMARY
     return made

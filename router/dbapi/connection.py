@@ -19,20 +19,25 @@ from raylite.policies.config import DEFAULT_CONFIG
 from raylite.policies.query import Answer, Mode, Rows, Statement
 from raylite.policies.session import FIRST_PRIMARY
 from raylite.policies.sql.splitting import statements
-from raylite.policies.sql.tokens import first_word, is_empty, main_keyword
+from raylite.policies.sql.tokens import first_word, is_empty_sql, main_keyword
 from raylite.router.client.sync import Session, Transaction
 from raylite.router.dbapi import errors
-from raylite.router.dbapi.chunks import chunks, counting_from, read_ahead, report_kept
-from raylite.router.dbapi.control import check_alone, isolation_level_of, leading_words, savepoint_name
-from raylite.router.dbapi.like import matching_case
+from raylite.router.dbapi.chunks import chunks, offset_row_numbers, read_ahead, report_applied_rows
+from raylite.router.dbapi.control import (
+    check_single_control_statement,
+    leading_words,
+    normalize_isolation_level,
+    savepoint_name,
+)
+from raylite.router.dbapi.like import rewrite_like_to_glob
 from raylite.router.dbapi.parameters import Parameters, bound
 from raylite.router.dbapi.pragmas import Settings, local_result, pragma_of
 from raylite.router.dbapi.row import RowFactory, row_factory
 from raylite.router.dbapi.seen import Seen
 from raylite.router.dbapi.uncommitted import UncommittedWrites
 from raylite.router.execution.background import background
-from raylite.router.execution.cursors import Batch, LaterBatches, in_batches
-from raylite.router.execution.json_encoding import NotJson
+from raylite.router.execution.cursors import Batch, RemainingBatches, with_cursor_request
+from raylite.router.execution.json_encoding import NotJsonEncodable
 from raylite.router.execution.parameters import checked_statement
 from raylite.router.query.router import Router
 
@@ -41,18 +46,20 @@ LEGACY_TRANSACTION_CONTROL: Final = -1
 DEFAULT_TIMEOUT = float(f"{DEFAULT_CONFIG.query_seconds}")
 """The default timeout, meaning "use the `query_seconds` setting". `is` tells it from an explicit `timeout=30.0`."""
 _MIN_TIMEOUT_SECONDS: Final = 1.0
-_FAILED: Final = "the previous commit raised an error, so this call was not run. Call rollback() to continue"
-_BUILT_IN: Final = frozenset(("regexp", "percentile", "uuid4"))
+_COMMIT_FAILED_MESSAGE: Final = (
+    "the previous commit raised an error, so this call was not run. Call rollback() to continue"
+)
+_BUILT_IN_FUNCTIONS: Final = frozenset(("regexp", "percentile", "uuid4"))
 """SQL functions that raylite provides, and that programs often register because many SQLite builds lack them."""
 _WRITE_KEYWORDS: Final = frozenset(("INSERT", "UPDATE", "DELETE", "REPLACE"))
 """The statements that begin a transaction, as in `sqlite3`."""
 
 
 Column = tuple[str, None, None, None, None, None, None]
-_COUNTED: Final = frozenset(("INSERT", "UPDATE", "DELETE", "REPLACE", "WITH"))
+_ROWCOUNT_KEYWORDS: Final = frozenset(("INSERT", "UPDATE", "DELETE", "REPLACE", "WITH"))
 
 
-class Cursor(NotJson):
+class Cursor(NotJsonEncodable):
     """A DB-API cursor, which runs statements and holds the result of the latest statement.
 
     A small result arrives when the statement runs. A large result arrives in batches while its rows are fetched, so it
@@ -76,7 +83,7 @@ class Cursor(NotJson):
     __slots__ = (
         "__weakref__",
         "_closed",
-        "_is_raw",
+        "_has_raw_text",
         "_later",
         "_next",
         "_rows",
@@ -94,8 +101,8 @@ class Cursor(NotJson):
         self._closed = False
         self._rows: Batch = []
         self._next: int = 0
-        self._later: LaterBatches | None = None
-        self._forget()
+        self._later: RemainingBatches | None = None
+        self._reset_result()
         if rows is not None:
             self._set_result(sql, rows, wrote=rows.meta.changed_db or not rows.columns)
 
@@ -112,7 +119,7 @@ class Cursor(NotJson):
         connection, index = self.connection, self._next
         if (
             index < len(self._rows)
-            and not (self.row_factory or self._is_raw)
+            and not (self.row_factory or self._has_raw_text)
             and connection.text_factory is str
         ):
             connection.check_open()  # the usual case needs no list and no conversion
@@ -219,15 +226,15 @@ class Cursor(NotJson):
         if self._closed:
             raise errors.ProgrammingError("cannot fetch rows, because the cursor is closed")
         if self._later is not None:
-            self._buffer(count)
+            self._buffer_rows(count)
         found = self._rows[self._next : None if count is None else self._next + count]
         self._next += len(found)
         text, make = self.connection.text_factory, row_factory(self.row_factory)
-        if text is not str or self._is_raw:
-            found = _with_text(found, text, "latin-1" if self._is_raw else "utf-8")
+        if text is not str or self._has_raw_text:
+            found = _apply_text_factory(found, text, "latin-1" if self._has_raw_text else "utf-8")
         return found if make is None else [make(self, row) for row in found]
 
-    def _buffer(self, count: int | None) -> None:
+    def _buffer_rows(self, count: int | None) -> None:
         """Fetch batches until `count` unread rows are in memory, or all rows for None."""
         while self._later is not None and (count is None or len(self._rows) - self._next < count):
             del self._rows[: self._next]
@@ -265,12 +272,14 @@ class Cursor(NotJson):
     def _begin(self) -> None:
         if self._closed:
             raise errors.ProgrammingError("the cursor is closed. Nothing was run. Create a new cursor")
-        self._forget()
+        self._reset_result()
 
-    def _forget(self) -> None:
+    def _reset_result(self) -> None:
         self.description: tuple[Column, ...] | None = None
         self.rowcount = -1
-        self._is_raw = self.connection.text_factory is not str  # the connection then asks for `raw_text`
+        self._has_raw_text = (
+            self.connection.text_factory is not str
+        )  # the connection then asks for `raw_text`
         self._release()
 
     def _release(self) -> None:
@@ -282,7 +291,7 @@ class Cursor(NotJson):
         self._rows = rows.rows
         if rows.columns:
             self.description = tuple((name, None, None, None, None, None, None) for name in rows.columns)
-        if wrote and first_word(sql) in _COUNTED:
+        if wrote and first_word(sql) in _ROWCOUNT_KEYWORDS:
             self.rowcount = rows.meta.own_changes
         if wrote and main_keyword(sql) in ("INSERT", "REPLACE"):
             self.lastrowid = rows.meta.last_row_id
@@ -324,9 +333,27 @@ class Connection:
     NotSupportedError = errors.NotSupportedError
 
     __slots__ = (
-        "__weakref__", "_autocommit", "_closed", "_commit_error", "_commit_lock", "_cursors", "_latest_request",
-        "_level", "_resolved_unknown_writes", "_row_factory", "_savepoints", "_seen", "_session", "_settings",
-        "_transaction", "_transaction_lock", "_uncommitted", "is_current", "text_factory", "timeout", "total_changes",
+        "__weakref__",
+        "_autocommit",
+        "_closed",
+        "_commit_error",
+        "_commit_lock",
+        "_cursors",
+        "_isolation_level",
+        "_latest_request",
+        "_pragma_settings",
+        "_resolved_unknown_writes",
+        "_row_factory",
+        "_savepoints",
+        "_seen",
+        "_session",
+        "_transaction",
+        "_transaction_lock",
+        "_uncommitted_writes",
+        "is_current",
+        "text_factory",
+        "timeout",
+        "total_changes",
     )  # fmt: skip
 
     def __init__(
@@ -337,22 +364,22 @@ class Connection:
         isolation_level: str | None = "",
         autocommit: bool | int = LEGACY_TRANSACTION_CONTROL,
     ) -> None:
-        self.timeout, self.total_changes = max(timeout_of(session, timeout), _MIN_TIMEOUT_SECONDS), 0
+        self.timeout, self.total_changes = max(resolve_timeout(session, timeout), _MIN_TIMEOUT_SECONDS), 0
         self.text_factory: Callable[[bytes], Any] = str
         self._session, self._seen = session, seen or Seen()
         self._resolved_unknown_writes = 0
         self._closed = False
         self._commit_error: BaseException | None = None
         self.is_current = False
-        self._settings = Settings()
-        self._cursors: weakref.WeakSet[LaterBatches] = weakref.WeakSet()
+        self._pragma_settings = Settings()
+        self._cursors: weakref.WeakSet[RemainingBatches] = weakref.WeakSet()
         self._latest_request: object = None
         self._transaction: Transaction | None = None
         self._transaction_lock, self._commit_lock = threading.RLock(), threading.RLock()
-        self._uncommitted = UncommittedWrites()
+        self._uncommitted_writes = UncommittedWrites()
         self._savepoints: list[str] = []
         self._row_factory: RowFactory | None = None
-        self._level, self._autocommit = isolation_level_of(isolation_level), autocommit
+        self._isolation_level, self._autocommit = normalize_isolation_level(isolation_level), autocommit
 
     def __repr__(self) -> str:
         state = ", closed" if self._closed else ", in a transaction" if self.in_transaction else ""
@@ -392,11 +419,11 @@ class Connection:
         transaction. The values `""`, `"DEFERRED"`, `"IMMEDIATE"` and `"EXCLUSIVE"` are equivalent: the first write
         starts a serializable transaction.
         """
-        return self._level
+        return self._isolation_level
 
     @isolation_level.setter
     def isolation_level(self, wanted: str | None) -> None:
-        self._level = isolation_level_of(wanted)
+        self._isolation_level = normalize_isolation_level(wanted)
         if wanted is None:
             self._commit()
 
@@ -499,7 +526,7 @@ class Connection:
             assert total.fetchone() == (9,)
             ```
         """
-        with errors.translating():
+        with errors.translating_errors():
             texts = [checked_statement(Mode.RUN, sql, bound(sql, parameters)) for sql, parameters in work]
         return [
             Cursor(self, text.sql, rows) for text, rows in zip(texts, self._run_batch(texts), strict=True)
@@ -540,7 +567,7 @@ class Connection:
 
         Uncommitted writes are rolled back, with an `UncommittedWritesWarning`.
         """
-        discards_writes = bool(self._uncommitted)
+        discards_writes = bool(self._uncommitted_writes)
         if not self._closed:
             self._end(Transaction.rollback)
         self._closed = True
@@ -548,7 +575,7 @@ class Connection:
             for later in [*self._cursors]:
                 later.close()
         if discards_writes:
-            self._uncommitted.warn()
+            self._uncommitted_writes.warn()
 
     def iterdump(self, **options: Any) -> Iterator[str]:
         """Return an iterator over SQL statements that recreate the database, exactly as in `sqlite3`.
@@ -587,48 +614,48 @@ class Connection:
         Raises:
             NotSupportedError: `name` is not one of the accepted names.
         """
-        if name.lower() not in _BUILT_IN:
-            self._refuse()
+        if name.lower() not in _BUILT_IN_FUNCTIONS:
+            self._raise_not_supported()
 
-    def _refuse(self, *_: Any, **__: Any) -> NoReturn:
+    def _raise_not_supported(self, *_: Any, **__: Any) -> NoReturn:
         """Raise `NotSupportedError`, because this `sqlite3` method needs SQLite to run in the calling process."""
         raise errors.NotSupportedError(
             "this sqlite3 method is not supported, because raylite runs SQLite outside the client. Nothing was changed"
         )
 
     create_aggregate = create_function
-    create_window_function = create_collation = set_authorizer = _refuse
-    set_progress_handler = set_trace_callback = load_extension = enable_load_extension = _refuse
-    blobopen = backup = serialize = deserialize = interrupt = getlimit = setlimit = _refuse
+    create_window_function = create_collation = set_authorizer = _raise_not_supported
+    set_progress_handler = set_trace_callback = load_extension = enable_load_extension = _raise_not_supported
+    blobopen = backup = serialize = deserialize = interrupt = getlimit = setlimit = _raise_not_supported
 
     # For cursors
 
-    def run_one(self, sql: str, parameters: Parameters) -> tuple[Rows, bool, LaterBatches | None]:
+    def run_one(self, sql: str, parameters: Parameters) -> tuple[Rows, bool, RemainingBatches | None]:
         """Internal: run one statement. Return its first rows, whether it is a write, and its other rows, if any."""
         self.check_open()
-        with errors.translating():
+        with errors.translating_errors():
             text = checked_statement(Mode.RUN, sql, bound(sql, parameters))
-        if is_empty(sql):
+        if is_empty_sql(sql):
             return local_result(), False, None
         words = leading_words(sql)
-        rows = self._run_control(text, words) or self._run_pragma(sql)
+        rows = self._run_transaction_control(text, words) or self._run_pragma(sql)
         if rows is not None:
             return rows, False, None
         answer, later = (
             self._run_statements(
-                [text if words[0] in _WRITE_KEYWORDS else in_batches(text)], Mode.RUN, words[0]
+                [text if words[0] in _WRITE_KEYWORDS else with_cursor_request(text)], Mode.RUN, words[0]
             ),
             None,
         )
         if answer.cursor:
-            later = LaterBatches(self._router, answer, self.timeout, background.loop)
+            later = RemainingBatches(self._router, answer, self.timeout, background.loop)
             with self._transaction_lock:
                 self._cursors.add(later)
         return answer.results[0], answer.wrote, later
 
-    def next_batch(self, later: LaterBatches) -> Batch:
+    def next_batch(self, later: RemainingBatches) -> Batch:
         """Internal: wait for the next rows of a large result."""
-        with errors.translating():
+        with errors.translating_errors():
             return later.next_blocking()
 
     def run_many(self, sql: str, rows: Iterable[Parameters]) -> int:
@@ -651,7 +678,7 @@ class Connection:
     def _commit_chunks(self, texts: Iterator[Statement], word: str) -> int:
         """Run all chunks in one transaction. Other threads do not share it, or its rollback would undo their writes."""
         private = Connection(self._session, self.timeout, self._seen)
-        private._settings = self._settings
+        private._pragma_settings = self._pragma_settings
         with private:
             private.run_one("BEGIN", ())
             changes = private._run_chunks(texts, word, keeps_earlier=False)
@@ -663,12 +690,12 @@ class Connection:
         try:
             for text in texts:
                 self.check_open()
-                with counting_from(done):
+                with offset_row_numbers(done):
                     changes += self._run_statements([text], Mode.MANY, word).results[0].meta.own_changes
                 done += len(text.rows)
         except errors.Error as error:
             if done and keeps_earlier and self._transaction is not None:
-                report_kept(error, done)
+                report_applied_rows(error, done)
             raise
         return changes
 
@@ -679,7 +706,7 @@ class Connection:
             raise errors.ProgrammingError(
                 f"the script must be a str, not {type(sql).__name__}. Nothing was run"
             )
-        with errors.translating():
+        with errors.translating_errors():
             texts = [checked_statement(Mode.RUN, one) for one in statements(sql)]
         if self._autocommit == LEGACY_TRANSACTION_CONTROL:
             self._commit()
@@ -688,9 +715,9 @@ class Connection:
             for one in dropwhile(lambda one: pragma_of(one.sql), texts)
         )
         committed = uncommitted = False
-        level = self._level
+        level = self._isolation_level
         if not is_batch:
-            self._level = None  # only its own BEGIN begins a transaction
+            self._isolation_level = None  # only its own BEGIN begins a transaction
         try:
             for index, one in enumerate(texts):
                 if is_batch and not pragma_of(one.sql):
@@ -705,10 +732,10 @@ class Connection:
                     uncommitted = False
         except errors.Error as error:
             if committed:
-                raise errors.partly_applied(error) from error.__cause__
+                raise errors.partly_applied_error(error) from error.__cause__
             raise
         finally:
-            self._level = level
+            self._isolation_level = level
 
     def check_open(self) -> None:
         """Internal: raise `ProgrammingError` if the connection is closed."""
@@ -720,7 +747,9 @@ class Connection:
     def _commit_unless_failed(self) -> None:
         if self._commit_error is not None:
             unknown = getattr(self._commit_error, "may_have_applied", True)
-            raise errors.OperationalError(_FAILED, may_have_applied=unknown) from self._commit_error
+            raise errors.OperationalError(
+                _COMMIT_FAILED_MESSAGE, may_have_applied=unknown
+            ) from self._commit_error
         self._commit()
 
     def _commit(self) -> None:
@@ -734,17 +763,17 @@ class Connection:
         """
         if end is not Transaction.rollback:
             with self._commit_lock:
-                self._commit_now(end)
+                self._detach_and_commit(end)
             return
         with self._transaction_lock:
             if since is not None and self._latest_request is not since:
                 return
             transaction, self._commit_error = self._detach_transaction(), None
         if transaction is not None:
-            with errors.translating():
+            with errors.translating_errors():
                 end(transaction)
 
-    def _commit_now(self, end: Callable[[Transaction], object]) -> None:
+    def _detach_and_commit(self, end: Callable[[Transaction], object]) -> None:
         with self._transaction_lock:
             transaction = self._detach_transaction()
         if transaction is None:
@@ -759,8 +788,8 @@ class Connection:
     def _detach_transaction(self) -> Transaction | None:
         transaction, self._transaction = self._transaction, None
         self._savepoints.clear()
-        self._uncommitted.clear()
-        self._settings.end_transaction()
+        self._uncommitted_writes.clear()
+        self._pragma_settings.end_transaction()
         return transaction
 
     def catch_up(self) -> None:
@@ -772,7 +801,7 @@ class Connection:
     def _sharing_outcome(self) -> Generator[None]:
         """Translate the block's errors, and record its bookmark and any unknown outcome in the shared `Seen` object."""
         try:
-            with errors.translating():
+            with errors.translating_errors():
                 yield
         except errors.OutcomeUnknown:
             self._seen.unsure += 1
@@ -780,12 +809,12 @@ class Connection:
         finally:
             self._seen.note(self.bookmark)
 
-    def _run_control(self, text: Statement, words: list[str]) -> Rows | None:
+    def _run_transaction_control(self, text: Statement, words: list[str]) -> Rows | None:
         """Run BEGIN, COMMIT, ROLLBACK or a savepoint statement. Return None for any other statement."""
         first, begins = words[0], self._transaction is None and self._autocommit is not False
         ends = first in ("COMMIT", "END") or (first == "ROLLBACK" and "TO" not in words)
         if first == "BEGIN" or ends:
-            check_alone(text.sql, first)
+            check_single_control_statement(text.sql, first)
         if first == "BEGIN":
             if self._transaction is not None:
                 raise errors.OperationalError("cannot start a transaction within a transaction")
@@ -815,7 +844,7 @@ class Connection:
         if pragma is None:
             return None
         if pragma.name != "busy_timeout":
-            return self._settings.run(pragma, in_transaction=self._transaction is not None)
+            return self._pragma_settings.run(pragma, in_transaction=self._transaction is not None)
         if pragma.value is not None:
             self.timeout = max(_MIN_TIMEOUT_SECONDS, milliseconds(pragma.value) / 1000)
         return local_result("timeout", round(self.timeout * 1000))
@@ -825,24 +854,24 @@ class Connection:
         if word in ("BEGIN", "SAVEPOINT"):
             return True
         if self._autocommit == LEGACY_TRANSACTION_CONTROL:
-            return self._level is not None and word in _WRITE_KEYWORDS
+            return self._isolation_level is not None and word in _WRITE_KEYWORDS
         return not self._autocommit
 
     def _run_batch(self, texts: list[Statement]) -> list[Rows]:
         """Run statements in one transaction, and return their results. An empty batch sends no request."""
         self.check_open()
         for text in texts:
-            self._settings.check_batched(text.sql)
+            self._pragma_settings.check_allowed_in_batch(text.sql)
         return self._run_statements(texts, Mode.BATCH, "").results if texts else []
 
     def _run_statements(self, texts: list[Statement], mode: Mode, word: str) -> Answer:
-        if self._settings.matches_case:
-            texts = [matching_case(one) for one in texts]
+        if self._pragma_settings.is_like_case_sensitive:
+            texts = [rewrite_like_to_glob(one) for one in texts]
         if self.text_factory is not str:
             texts = [msgspec.structs.replace(one, raw_text=True) for one in texts]
         with self._commit_lock:  # wait for another thread's commit, so that this query sees its writes
             if isinstance(self._commit_error, errors.IntegrityError):
-                raise errors.OperationalError(_FAILED) from self._commit_error
+                raise errors.OperationalError(_COMMIT_FAILED_MESSAGE) from self._commit_error
             self._commit_error = None
             alone = self._transaction is None and not self._begins_transaction(word)
         seen, unsure = self._seen.bookmark, self._seen.unsure
@@ -851,7 +880,7 @@ class Connection:
                 self._session.see(seen)
             if unsure != self._resolved_unknown_writes:
                 self._session.see(FIRST_PRIMARY)
-            if alone and (not self._settings.changed or word in ("SELECT", "VACUUM")):
+            if alone and (not self._pragma_settings.changed or word in ("SELECT", "VACUUM")):
                 answer = self._session.answer(texts, mode=mode, timeout=self.timeout)
             else:
                 answer = self._run_in_transaction(texts, mode, word)
@@ -873,7 +902,7 @@ class Connection:
             if not is_own:
                 self._transaction = transaction
             self._latest_request = mine = object()
-            settings = [*self._settings.changed.values()] if is_new else []
+            settings = [*self._pragma_settings.changed.values()] if is_new else []
         try:
             for text in settings:
                 transaction.answer([Statement(text)], mode=Mode.RUN, timeout=self.timeout)
@@ -883,7 +912,7 @@ class Connection:
             elif any(one.meta.changed_db for one in answer.results):
                 with self._transaction_lock:
                     if self._transaction is transaction:  # another thread may have ended it
-                        self._uncommitted.mark()
+                        self._uncommitted_writes.mark()
         except BaseException:
             if is_own:
                 transaction.rollback()
@@ -892,16 +921,16 @@ class Connection:
             raise
         finally:
             if is_own:
-                self._settings.end_transaction()
+                self._pragma_settings.end_transaction()
         return answer
 
 
-def timeout_of(session: Session, timeout: float) -> float:
+def resolve_timeout(session: Session, timeout: float) -> float:
     """Return the timeout, or the session's default in place of `DEFAULT_TIMEOUT`."""
     return session._seconds if timeout is DEFAULT_TIMEOUT else timeout  # pyright: ignore[reportPrivateUsage]
 
 
-def _with_text(rows: Batch, factory: Callable[[bytes], Any], encoding: str) -> Batch:
+def _apply_text_factory(rows: Batch, factory: Callable[[bytes], Any], encoding: str) -> Batch:
     """Apply a `text_factory`. `encoding` turns a value as it arrived into the bytes that the database holds."""
     convert = bytes.decode if factory is str else factory
     try:

@@ -5,17 +5,20 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from raylite.policies.sql.tokens import GAP
+from raylite.policies.sql.tokens import BLANK_OR_SEMICOLONS_PATTERN
 from raylite.router.dbapi import errors
 
-_WORD: Final = r"[\"'`\[]?(\w+)[\"'`\]]?"
-_WORDS: Final = re.compile(rf"{GAP}(?:{_WORD})?" + 3 * rf"(?:{GAP}{_WORD})?")
-_CONTROL: Final = re.compile(
-    rf"{GAP}(?:BEGIN(?:{GAP}(?:DEFERRED|IMMEDIATE|EXCLUSIVE))?|COMMIT|END|ROLLBACK)(?:{GAP}TRANSACTION)?{GAP}",
+_WORD_PATTERN: Final = r"[\"'`\[]?(\w+)[\"'`\]]?"
+_LEADING_WORDS_PATTERN: Final = re.compile(
+    rf"{BLANK_OR_SEMICOLONS_PATTERN}(?:{_WORD_PATTERN})?"
+    + 3 * rf"(?:{BLANK_OR_SEMICOLONS_PATTERN}{_WORD_PATTERN})?"
+)
+_TRANSACTION_CONTROL_PATTERN: Final = re.compile(
+    rf"{BLANK_OR_SEMICOLONS_PATTERN}(?:BEGIN(?:{BLANK_OR_SEMICOLONS_PATTERN}(?:DEFERRED|IMMEDIATE|EXCLUSIVE))?|COMMIT|END|ROLLBACK)(?:{BLANK_OR_SEMICOLONS_PATTERN}TRANSACTION)?{BLANK_OR_SEMICOLONS_PATTERN}",
     re.IGNORECASE,
 )
-_SAVEPOINT: Final = re.compile(
-    rf"{GAP}(?:SAVEPOINT|RELEASE(?:{GAP}SAVEPOINT\b)?){GAP}"
+_SAVEPOINT_PATTERN: Final = re.compile(
+    rf"{BLANK_OR_SEMICOLONS_PATTERN}(?:SAVEPOINT|RELEASE(?:{BLANK_OR_SEMICOLONS_PATTERN}SAVEPOINT\b)?){BLANK_OR_SEMICOLONS_PATTERN}"
     r"""("(?:[^"]|"")*"|'(?:[^']|'')*'|`[^`]*`|\[[^\]]*\]|\w+)""",
     re.IGNORECASE,
 )
@@ -23,14 +26,14 @@ _SAVEPOINT: Final = re.compile(
 
 def leading_words(sql: str) -> list[str]:
     """Return the first four words in upper case, with "" for each missing word."""
-    found = _WORDS.match(sql)
+    found = _LEADING_WORDS_PATTERN.match(sql)
     assert found is not None, "the pattern matches the empty string"
     return [one.upper() for one in found.groups(default="")]
 
 
-def check_alone(sql: str, keyword: str) -> None:
+def check_single_control_statement(sql: str, keyword: str) -> None:
     """Raise `ProgrammingError` unless the text is nothing but one BEGIN, COMMIT or ROLLBACK."""
-    if not _CONTROL.fullmatch(sql):
+    if not _TRANSACTION_CONTROL_PATTERN.fullmatch(sql):
         raise errors.ProgrammingError(
             f"unexpected SQL after {keyword}. Nothing was run. Execute {keyword} as a separate statement"
         )
@@ -38,11 +41,11 @@ def check_alone(sql: str, keyword: str) -> None:
 
 def savepoint_name(sql: str) -> str:
     """Return the name in a SAVEPOINT or RELEASE statement in upper case, or ""."""
-    found = _SAVEPOINT.match(sql)
+    found = _SAVEPOINT_PATTERN.match(sql)
     return found[1].strip("\"'`[]").upper() if found else ""
 
 
-def isolation_level_of(wanted: object) -> str | None:
+def normalize_isolation_level(wanted: object) -> str | None:
     """Validate and normalize a value of `isolation_level`, with the errors of `sqlite3`."""
     if wanted is None:
         return None

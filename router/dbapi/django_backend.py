@@ -22,15 +22,15 @@ from django.db.backends.sqlite3.operations import DatabaseOperations
 from raylite import dbapi
 from raylite.policies import limits
 from raylite.policies.errors import DatabaseNotFound
-from raylite.policies.features.vectors import is_internal
+from raylite.policies.features.vectors import is_vector_index_object
 from raylite.policies.session import FIRST_PRIMARY
 from raylite.router.client import api
 from raylite.router.dbapi.errors import needs_new_connection
 
-_OPTIONS: Final = frozenset(("region", "create", "placement", "consistency", "timeout"))
+_SUPPORTED_OPTIONS: Final = frozenset(("region", "create", "placement", "consistency", "timeout"))
 """The supported keys of OPTIONS, which are arguments of `raylite.dbapi.connect`."""
 
-_REFERRING: Final = """
+_REFERRING_TABLES_SQL: Final = """
 WITH RECURSIVE found(name) AS (
     SELECT %s UNION SELECT made.name
     FROM found, sqlite_schema AS made, pragma_foreign_key_list(made.name) AS key
@@ -88,7 +88,7 @@ class Operations(DatabaseOperations):
     def _references_graph(self, table_name: str) -> list[str]:
         """Return the table and all tables whose foreign keys lead to it."""
         with self.connection.cursor() as cursor:
-            found = cursor.execute(_REFERRING, (table_name,)).fetchall()
+            found = cursor.execute(_REFERRING_TABLES_SQL, (table_name,)).fetchall()
         return [name for (name,) in found]
 
     def _quote_params_for_last_executed_query(self, params: Any) -> tuple[str, ...]:
@@ -103,7 +103,9 @@ class Introspection(DatabaseIntrospection):
     def get_table_list(self, cursor: Any) -> list[Any]:
         """Return the tables, except those of SQLite, of vector indexes and of the change feed."""
         found = super().get_table_list(cursor)
-        return [one for one in found if not (is_internal(one.name) or one.name.startswith("sqlite_"))]
+        return [
+            one for one in found if not (is_vector_index_object(one.name) or one.name.startswith("sqlite_"))
+        ]
 
 
 class Creation(BaseDatabaseCreation):
@@ -111,7 +113,7 @@ class Creation(BaseDatabaseCreation):
 
     def _create_test_db(self, verbosity: int, autoclobber: bool, keepdb: bool = False) -> str:
         name: str = self._get_test_db_name()  # type: ignore[attr-defined]  # its stubs lack it
-        if not (keepdb or autoclobber or self._may_destroy(name)):
+        if not (keepdb or autoclobber or self._confirm_destroy(name)):
             sys.exit(1)
         if not keepdb:
             self._destroy_test_db(name, verbosity)
@@ -120,7 +122,7 @@ class Creation(BaseDatabaseCreation):
         )
         return name
 
-    def _may_destroy(self, name: str) -> bool:
+    def _confirm_destroy(self, name: str) -> bool:
         """Ask the user before an existing test database is destroyed, as Django's other backends do."""
         try:
             api.connect(name)
@@ -176,11 +178,11 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
         name = given.pop("database")
         for needless in ("detect_types", "check_same_thread", "uri"):
             del given[needless]
-        unknown = sorted(set(given) - _OPTIONS)
+        unknown = sorted(set(given) - _SUPPORTED_OPTIONS)
         if unknown:
             raise ImproperlyConfigured(
                 f"DATABASES[{self.alias!r}]['OPTIONS'] has unsupported keys: {', '.join(unknown)}. "
-                f"The supported keys are {', '.join(sorted(_OPTIONS))}, transaction_mode and init_command."
+                f"The supported keys are {', '.join(sorted(_SUPPORTED_OPTIONS))}, transaction_mode and init_command."
             )
         return {"name": name, "consistency": FIRST_PRIMARY, **given}
 

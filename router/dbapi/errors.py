@@ -13,7 +13,7 @@ from typing import Final, NoReturn
 import apsw
 
 from raylite.policies import errors as own
-from raylite.router.transport.caller import CLOSED_HANDLE
+from raylite.router.transport.caller import CLOSED_HANDLE_ERROR_ARGS
 
 
 class Warning(sqlite3.Warning):
@@ -93,11 +93,11 @@ def needs_new_connection(error: BaseException) -> bool:
     has seen was lost.
     """
     cause = error.__cause__
-    left = isinstance(cause, own.NotAllowed) and cause.args == CLOSED_HANDLE
+    left = isinstance(cause, own.NotAllowed) and cause.args == CLOSED_HANDLE_ERROR_ARGS
     return left or isinstance(cause, own.BookmarkError | own.DatabaseNotFound)
 
 
-_KINDS: Final[tuple[tuple[type[own.Error], type[Error]], ...]] = (
+_DBAPI_ERROR_CLASSES: Final[tuple[tuple[type[own.Error], type[Error]], ...]] = (
     (own.OutcomeUnknown, OutcomeUnknown),
     (own.ConstraintError, IntegrityError),
     (own.StatementError, OperationalError),
@@ -109,26 +109,31 @@ _KINDS: Final[tuple[tuple[type[own.Error], type[Error]], ...]] = (
 )
 """The DB-API class for each raylite error class. The first match wins, and the default is `OperationalError`."""
 
-_TOO_BIG, _MISMATCH = 18, 20
-_BY_CODE: Final[dict[int, type[Error]]] = {_TOO_BIG: DataError, _MISMATCH: IntegrityError}
+_SQLITE_TOOBIG, _SQLITE_MISMATCH = 18, 20
+_CLASS_BY_RESULT_CODE: Final[dict[int, type[Error]]] = {
+    _SQLITE_TOOBIG: DataError,
+    _SQLITE_MISMATCH: IntegrityError,
+}
 """SQLite's primary result codes for which sqlite3 has a class of its own (https://sqlite.org/rescode.html)."""
 
 
-def translated(error: own.Error) -> Error:
+def to_dbapi_error(error: own.Error) -> Error:
     """Return the DB-API error that corresponds to a raylite error."""
     if isinstance(error, own.Overloaded):  # programs for SQLite look for this text, and try again
         return OperationalError(f"database is locked: {error}", sqlite3.SQLITE_BUSY)
     code = error.code if isinstance(error, own.StatementError) else 0
     known = getattr(own, error.kind, own.Error) if isinstance(error, own.PartlyApplied) else type(error)
-    kind = next((kind for theirs, kind in _KINDS if issubclass(known, theirs)), OperationalError)
+    kind = next(
+        (kind for theirs, kind in _DBAPI_ERROR_CLASSES if issubclass(known, theirs)), OperationalError
+    )
     if kind is OperationalError:
-        kind = _BY_CODE.get(code & 0xFF, kind)
+        kind = _CLASS_BY_RESULT_CODE.get(code & 0xFF, kind)
     # Programs take the column's name out of this text.
     text = error.message if isinstance(error, own.ConstraintError) else str(error)
     return kind(text, code, error.may_have_applied)
 
 
-def partly_applied(error: Error) -> Error:
+def partly_applied_error(error: Error) -> Error:
     """Return the error for a script that failed after some of its statements were committed."""
     cause = error.__cause__.summary if isinstance(error.__cause__, own.Error) else error.message
     partly = own.PartlyApplied(type(error).__name__, cause, "The script's earlier commits remain in effect.")
@@ -138,15 +143,15 @@ def partly_applied(error: Error) -> Error:
     return type(error)(text, error.sqlite_errorcode, may_have_applied=True)
 
 
-def refuse(error: own.Error) -> NoReturn:
+def raise_as_dbapi_error(error: own.Error) -> NoReturn:
     """Raise the DB-API error that corresponds to a raylite error."""
-    raise translated(error) from error
+    raise to_dbapi_error(error) from error
 
 
 @contextmanager
-def translating() -> Generator[None]:
+def translating_errors() -> Generator[None]:
     """Translate any raylite error that the block raises to its DB-API error."""
     try:
         yield
     except own.Error as error:
-        refuse(error)
+        raise_as_dbapi_error(error)

@@ -11,12 +11,12 @@ from raylite.policies.query import Statement
 from raylite.policies.sql.tokens import Token, TokenKind, tokens
 from raylite.router.dbapi import errors
 
-_WILDCARDS: Final = {"%": "*", "_": "?"}
+_GLOB_WILDCARDS: Final = {"%": "*", "_": "?"}
 _LOOKAHEAD_TOKENS: Final = 8
 """The longest supported operand is `lower ( ? ) ESCAPE 'x'`. Two more tokens show whether `||` follows it."""
 
 
-def matching_case(statement: Statement) -> Statement:
+def rewrite_like_to_glob(statement: Statement) -> Statement:
     """Return the statement with GLOB in place of each LIKE.
 
     Raises:
@@ -35,58 +35,58 @@ def matching_case(statement: Statement) -> Statement:
     for index, token in enumerate(found, 1):
         if token.text.upper() != "LIKE":
             continue
-        pattern, escape, operand_end, end = _operand(found[index : index + _LOOKAHEAD_TOKENS])
+        pattern, escape, operand_end, end = _parse_like_operand(found[index : index + _LOOKAHEAD_TOKENS])
         number = numbers.get(pattern.start, len(params))
         if has_numbered or (pattern.kind is not TokenKind.STRING and number >= len(params)):
-            raise _unsupported()
+            raise _unsupported_pattern_error()
         text = pattern.text
         if pattern.kind is TokenKind.STRING:
-            text = "'" + _glob(_unquoted(pattern), escape).replace("'", "''") + "'"
+            text = "'" + _like_pattern_to_glob(_unquote_literal(pattern), escape).replace("'", "''") + "'"
         elif params[number] is not None:
-            params[number] = _glob(str(params[number]), escape)
+            params[number] = _like_pattern_to_glob(str(params[number]), escape)
         parts += sql[copied : token.start], "GLOB", sql[token.end : pattern.start], text
         parts.append(sql[pattern.end : operand_end])
         copied = end
     return msgspec.structs.replace(statement, sql="".join(parts) + sql[copied:], params=tuple(params))
 
 
-def _operand(following: Sequence[Token]) -> tuple[Token, str | None, int, int]:
+def _parse_like_operand(following: Sequence[Token]) -> tuple[Token, str | None, int, int]:
     """Parse the tokens after LIKE. Return the pattern, the escape character, and the end without and with ESCAPE."""
     words = [token.text.upper() for token in following]
     is_call = words[:2] in (["LOWER", "("], ["UPPER", "("]) and words[3:4] == [")"]
     length = 4 if is_call else 1
     if not following:
-        raise _unsupported()
+        raise _unsupported_pattern_error()
     pattern, operand_end, escape = following[2 if is_call else 0], following[length - 1].end, None
     if words[length : length + 1] == ["ESCAPE"]:
         length += 2
         if len(following) < length or following[length - 1].kind is not TokenKind.STRING:
-            raise _unsupported()
-        escape = _unquoted(following[length - 1])
+            raise _unsupported_pattern_error()
+        escape = _unquote_literal(following[length - 1])
     if words[length : length + 2] == ["|", "|"] or (escape is not None and len(escape) != 1):
-        raise _unsupported()
+        raise _unsupported_pattern_error()
     return pattern, escape, operand_end, following[length - 1].end
 
 
-def _unquoted(literal: Token) -> str:
+def _unquote_literal(literal: Token) -> str:
     if literal.text.count("'") % 2:
-        raise _unsupported()  # The literal is not closed.
+        raise _unsupported_pattern_error()  # The literal is not closed.
     return literal.text[1:-1].replace("''", "'")
 
 
-def _glob(pattern: str, escape: str | None) -> str:
+def _like_pattern_to_glob(pattern: str, escape: str | None) -> str:
     """Translate a LIKE pattern to a GLOB pattern."""
     parts, characters = list[str](), iter(pattern)
     for character in characters:
-        if character != escape and character in _WILDCARDS:
-            parts.append(_WILDCARDS[character])
+        if character != escape and character in _GLOB_WILDCARDS:
+            parts.append(_GLOB_WILDCARDS[character])
         else:
             literal = next(characters, "") if character == escape else character
             parts.append(f"[{literal}]" if literal in ("*", "?", "[") else literal)
     return "".join(parts)
 
 
-def _unsupported() -> errors.NotSupportedError:
+def _unsupported_pattern_error() -> errors.NotSupportedError:
     return errors.NotSupportedError(
         "with PRAGMA case_sensitive_like, a LIKE pattern must be a string literal or a single ? parameter, "
         "and the statement cannot use numbered parameters. Nothing was run"

@@ -9,14 +9,14 @@ from typing import Any, Final, cast
 
 from raylite.policies import limits
 from raylite.policies.query import Value
-from raylite.policies.sql.tokens import TokenKind, tokens_of
+from raylite.policies.sql.tokens import TokenKind, tokens_of_kinds
 from raylite.router.dbapi import errors
 from raylite.router.execution.conversion import Bindable
 from raylite.router.execution.parameters import sqlite_values
 
 Parameters = Sequence[Any] | Mapping[str, Any]
 """A statement's parameters: a sequence for `?`, or a mapping for `:name`, `@name` and `$name`."""
-_PLAIN: Final = frozenset((int, float, str, bytes, bool, type(None), bytearray, memoryview))
+_TYPES_WITHOUT_ADAPTER: Final = frozenset((int, float, str, bytes, bool, type(None), bytearray, memoryview))
 _SQLITE_TYPES: Final = frozenset((int, float, str, bytes, type(None)))
 
 
@@ -29,20 +29,23 @@ def bound(sql: str, parameters: object) -> tuple[Value, ...]:
     if parameters.__class__ is tuple and _SQLITE_TYPES.issuperset(map(type, cast("tuple[Any]", parameters))):
         return cast("tuple[Value, ...]", parameters)
     if isinstance(parameters, Mapping):
-        return bound("", _by_name(sql, cast("Mapping[str, Any]", parameters)))
+        return bound("", _named_values_in_order(sql, cast("Mapping[str, Any]", parameters)))
     if isinstance(parameters, str | bytes) or not hasattr(parameters, "__getitem__"):
         kind = type(parameters).__name__
         raise errors.ProgrammingError(f"parameters are unsupported type: {kind}. Nothing was run")
     return sqlite_values(
-        [one if type(one) in _PLAIN else _adapted(one) for one in cast("Iterable[Any]", parameters)]
+        [
+            one if type(one) in _TYPES_WITHOUT_ADAPTER else _apply_adapters(one)
+            for one in cast("Iterable[Any]", parameters)
+        ]
     )
 
 
-def without_values(sql: str) -> list[None]:
+def null_parameters(sql: str) -> list[None]:
     """Return a NULL for each parameter of the statement."""
     numbers: dict[str, int] = {}
     count = 0
-    for _, text, _ in tokens_of(sql, TokenKind.PARAMETER):
+    for _, text, _ in tokens_of_kinds(sql, TokenKind.PARAMETER):
         if text == "?":
             count += 1
         elif text.startswith("?"):
@@ -52,10 +55,10 @@ def without_values(sql: str) -> list[None]:
     return [None] * count
 
 
-def _by_name(sql: str, parameters: Mapping[str, Any]) -> list[Any]:
+def _named_values_in_order(sql: str, parameters: Mapping[str, Any]) -> list[Any]:
     """Return the values in the order in which their names first appear, which is how SQLite numbers them."""
     found: dict[str, Any] = {}
-    for _, name, _ in tokens_of(sql, TokenKind.PARAMETER):
+    for _, name, _ in tokens_of_kinds(sql, TokenKind.PARAMETER):
         if name.startswith("?"):
             raise errors.ProgrammingError(
                 f"Binding {len(found) + 1} ('{name}') has no name, but you supplied a dictionary. Nothing was run"
@@ -69,7 +72,7 @@ def _by_name(sql: str, parameters: Mapping[str, Any]) -> list[Any]:
     return list(found.values())
 
 
-def _adapted(value: Any) -> Bindable:
+def _apply_adapters(value: Any) -> Bindable:
     with suppress(sqlite3.ProgrammingError):  # `values` then rejects it, with its position
         value = sqlite3.adapt(value, sqlite3.PrepareProtocol)
     return cast("Bindable", value)

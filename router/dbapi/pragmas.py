@@ -8,14 +8,14 @@ from raylite.actors.sqlite.pragmas import (
     DEFER_FOREIGN_KEYS,
     FOREIGN_KEYS,
     Pragma,
-    is_on,
+    is_pragma_value_on,
     parse_pragma,
 )
 from raylite.policies.query import Rows, StatementMeta, Value
 from raylite.policies.sql.tokens import first_word
 from raylite.router.dbapi import errors
 
-_FIXED: Final[dict[str, Value]] = {
+_FIXED_PRAGMA_VALUES: Final[dict[str, Value]] = {
     "journal_mode": "wal",
     "synchronous": 2,
     "read_uncommitted": 0,
@@ -26,15 +26,15 @@ _FIXED: Final[dict[str, Value]] = {
     "mmap_size": 0,
 }
 """The values of the PRAGMAs that raylite controls. Setting one of them changes nothing."""
-_RETURN_NEW_VALUE: Final = ("journal_mode", "locking_mode", "wal_autocheckpoint", "mmap_size")
-_SWITCHES: Final = (
+_PRAGMAS_RETURNING_NEW_VALUE: Final = ("journal_mode", "locking_mode", "wal_autocheckpoint", "mmap_size")
+_BOOLEAN_PRAGMAS: Final = (
     "recursive_triggers",
     "legacy_alter_table",
     "ignore_check_constraints",
     DEFER_FOREIGN_KEYS,
 )
 """The boolean PRAGMAs that a connection can turn on for its own transactions. They are off by default."""
-_NO_WORK: Final = StatementMeta(0.0, 0, 0, False, 0, 0, 0)
+_EMPTY_META: Final = StatementMeta(0.0, 0, 0, False, 0, 0, 0)
 
 
 class Settings:
@@ -42,42 +42,49 @@ class Settings:
 
     Attributes:
         changed: The PRAGMAs that start each transaction, by name. `foreign_keys` comes first.
-        matches_case: Whether `case_sensitive_like` is on.
+        is_like_case_sensitive: Whether `case_sensitive_like` is on.
     """
 
     def __init__(self) -> None:
         self.changed: dict[str, str] = {}
-        self.matches_case = False
+        self.is_like_case_sensitive = False
 
     def run(self, pragma: Pragma, *, in_transaction: bool) -> Rows | None:
         """Apply a PRAGMA and return its result. Return None if the server must run it."""
         name, value = pragma
         if name == "case_sensitive_like":
-            self.matches_case = is_on(value or "off")
+            self.is_like_case_sensitive = is_pragma_value_on(value or "off")
             return local_result()
         if name == "database_list":  # the server's path is of no use to a client
-            return Rows(("seq", "name", "file"), [(0, "main", "")], _NO_WORK)
+            return Rows(("seq", "name", "file"), [(0, "main", "")], _EMPTY_META)
         if name == FOREIGN_KEYS:
             if value is None:
                 return local_result(name, int(name not in self.changed))
             if not in_transaction:  # SQLite ignores it in a transaction
-                self._set(name, "" if is_on(value) else f"PRAGMA {name}=OFF")
+                self._set_override(name, "" if is_pragma_value_on(value) else f"PRAGMA {name}=OFF")
             return local_result()
-        if name in _SWITCHES:
+        if name in _BOOLEAN_PRAGMAS:
             if value is None:
                 return local_result(name, int(name in self.changed))
-            self._set(name, f"PRAGMA {name} = ON" if is_on(value) else "")
+            self._set_override(name, f"PRAGMA {name} = ON" if is_pragma_value_on(value) else "")
             return None if in_transaction else local_result()
-        if name not in _FIXED:
+        if name not in _FIXED_PRAGMA_VALUES:
             return None
         return (
-            local_result(name, _FIXED[name]) if value is None or name in _RETURN_NEW_VALUE else local_result()
+            local_result(name, _FIXED_PRAGMA_VALUES[name])
+            if value is None or name in _PRAGMAS_RETURNING_NEW_VALUE
+            else local_result()
         )
 
-    def check_batched(self, sql: str) -> None:
+    def check_allowed_in_batch(self, sql: str) -> None:
         """Raise `NotSupportedError` if the statement would have to turn foreign keys off inside a batch."""
         name, value = pragma_of(sql) or ("", None)
-        if name == FOREIGN_KEYS and value is not None and not is_on(value) and name not in self.changed:
+        if (
+            name == FOREIGN_KEYS
+            and value is not None
+            and not is_pragma_value_on(value)
+            and name not in self.changed
+        ):
             raise errors.NotSupportedError(
                 "PRAGMA foreign_keys=OFF has no effect in a batch. Nothing was run. "
                 "Run it with execute() first, outside a transaction"
@@ -87,7 +94,7 @@ class Settings:
         """Reset `defer_foreign_keys`, as SQLite does at the end of a transaction."""
         self.changed.pop(DEFER_FOREIGN_KEYS, None)
 
-    def _set(self, name: str, sql: str) -> None:
+    def _set_override(self, name: str, sql: str) -> None:
         """Set the statement that applies a PRAGMA at the start of each transaction. An empty `sql` removes it."""
         changed = {**self.changed, name: sql}
         names = sorted(changed, key=lambda one: one != FOREIGN_KEYS)
@@ -102,4 +109,4 @@ def pragma_of(sql: str) -> Pragma | None:
 def local_result(name: str = "", value: Value = None) -> Rows:
     """Return the result of a statement that sent no request: one named value, or no rows."""
     rows: list[tuple[Value, ...]] = [(value,)] if name else []
-    return Rows((name,) if name else (), rows, _NO_WORK)
+    return Rows((name,) if name else (), rows, _EMPTY_META)

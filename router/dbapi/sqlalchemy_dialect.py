@@ -18,19 +18,19 @@ from sqlalchemy.engine import URL, Connection
 
 from raylite import dbapi
 from raylite.policies import limits
-from raylite.policies.features.vectors import is_internal
+from raylite.policies.features.vectors import is_vector_index_object
 from raylite.policies.query import Answer, Mode, Statement
 from raylite.policies.session import FIRST_PRIMARY
 from raylite.router.client.sync import Transaction
 from raylite.router.dbapi.errors import needs_new_connection
-from raylite.router.execution.cursors import Batch, LaterBatches
+from raylite.router.execution.cursors import Batch, RemainingBatches
 
 if TYPE_CHECKING:
     from sqlalchemy.engine.interfaces import ConnectArgsType, DBAPIConnection, DBAPIModule, IsolationLevel
     from sqlalchemy.pool import PoolProxiedConnection
 
 T = TypeVar("T")
-_OPTIONS: Final[dict[str, Callable[[Any], object]]] = {
+_URL_OPTION_PARSERS: Final[dict[str, Callable[[Any], object]]] = {
     "region": str,
     "create": util.asbool,
     "placement": str,
@@ -67,14 +67,14 @@ class RayliteDialect(SQLiteDialect):
         options: dict[str, Any] = {
             "name": url.database or url.host, "seen": self._seen, "consistency": FIRST_PRIMARY
         }  # fmt: skip
-        unknown = sorted(set(url.query) - set(_OPTIONS))
+        unknown = sorted(set(url.query) - set(_URL_OPTION_PARSERS))
         if unknown or url.username or url.password or url.port or (url.database and url.host):
             raise exc.ArgumentError(
                 f"{url.render_as_string()!r} is not a valid raylite URL. Use raylite:///NAME, without a host, port, "
-                f"user or password. The supported query parameters are {', '.join(_OPTIONS)}."
+                f"user or password. The supported query parameters are {', '.join(_URL_OPTION_PARSERS)}."
             )
         for name, value in url.query.items():
-            options[name] = _OPTIONS[name](value)
+            options[name] = _URL_OPTION_PARSERS[name](value)
         return [], options
 
     def is_disconnect(self, e: Exception, connection: Any, cursor: Any) -> bool:
@@ -163,12 +163,12 @@ class RayliteDialect(SQLiteDialect):
     def get_table_names(self, *arguments: Any, **options: Any) -> list[str]:
         """Return the table names, except those of vector indexes, which a generated migration would otherwise drop."""
         names = super().get_table_names(*arguments, **options)  # type: ignore[no-untyped-call]
-        return [one for one in names if not is_internal(one)]
+        return [one for one in names if not is_vector_index_object(one)]
 
     def get_indexes(self, *arguments: Any, **options: Any) -> list[Any]:
         """Return a table's indexes, except the SQLite index that belongs to a vector index."""
         indexes = super().get_indexes(*arguments, **options)  # type: ignore[no-untyped-call]
-        return [one for one in indexes if not is_internal(one["name"] or "")]
+        return [one for one in indexes if not is_vector_index_object(one["name"] or "")]
 
     def _get_table_pragma(
         self, connection: Any, pragma: Any, table_name: Any, schema: Any = None
@@ -188,7 +188,7 @@ def _run_on_thread(thread: ThreadPoolExecutor | None, work: Callable[..., T], *a
     return util.await_only(running)
 
 
-class _Cursor(dbapi.Cursor):
+class _AsyncCursor(dbapi.Cursor):
     """A cursor for SQLAlchemy's asyncio mode, whose `close` does not block the event loop."""
 
     __slots__ = ()
@@ -196,10 +196,10 @@ class _Cursor(dbapi.Cursor):
     async def _async_soft_close(self) -> None:
         """Fetch all rows, because SQLAlchemy reads them outside its greenlet, where waiting would block the loop."""
         if self._later is not None:
-            await util.greenlet_spawn(self._buffer, None)
+            await util.greenlet_spawn(self._buffer_rows, None)
 
 
-class _Connection(dbapi.Connection):
+class _AsyncConnection(dbapi.Connection):
     """A connection that waits without blocking the event loop.
 
     Each connection has its own thread, so the holder of a transaction never waits for a free thread.
@@ -211,7 +211,7 @@ class _Connection(dbapi.Connection):
         super().__init__(*arguments)
         self._thread = ThreadPoolExecutor(1, "raylite.dbapi")
 
-    def cursor(self, factory: Callable[[dbapi.Connection], dbapi.Cursor] = _Cursor) -> dbapi.Cursor:
+    def cursor(self, factory: Callable[[dbapi.Connection], dbapi.Cursor] = _AsyncCursor) -> dbapi.Cursor:
         """Create a cursor, by default one that suits SQLAlchemy's asyncio mode."""
         return super().cursor(factory)
 
@@ -221,7 +221,7 @@ class _Connection(dbapi.Connection):
     def _commit_chunks(self, texts: Iterator[Statement], word: str) -> int:
         return _run_on_thread(self._thread, super()._commit_chunks, texts, word)
 
-    def next_batch(self, later: LaterBatches) -> Batch:
+    def next_batch(self, later: RemainingBatches) -> Batch:
         """Fetch the next rows of a large result on the connection's thread."""
         return _run_on_thread(self._thread, super().next_batch, later)
 
@@ -252,7 +252,7 @@ class AsyncRayliteDialect(RayliteDialect):
 
     def connect(self, *arguments: Any, **options: Any) -> Any:
         """Open a connection without blocking the event loop. The arguments are those of `dbapi.connect`."""
-        return _run_on_thread(None, lambda: dbapi.connect(*arguments, factory=_Connection, **options))
+        return _run_on_thread(None, lambda: dbapi.connect(*arguments, factory=_AsyncConnection, **options))
 
     def get_driver_connection(self, connection: DBAPIConnection) -> Any:
         """Return the connection itself, because no adapter wraps it."""

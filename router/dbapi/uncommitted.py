@@ -19,7 +19,7 @@ class UncommittedWrites:
     """Tracks whether one connection has uncommitted writes. The connection's lock protects it."""
 
     def __init__(self) -> None:
-        self._opened_at = _caller()
+        self._opened_at = _caller_location()
         self._finalizer: weakref.finalize[[str, int], UncommittedWrites] | None = None
 
     def __bool__(self) -> bool:
@@ -28,7 +28,7 @@ class UncommittedWrites:
     def mark(self) -> None:
         """Record an uncommitted write. Until `clear`, garbage collection or interpreter exit then emits a warning."""
         if not self:
-            self._finalizer = weakref.finalize(self, _warn, self._opened_at, os.getpid())
+            self._finalizer = weakref.finalize(self, _warn_discarded_writes, self._opened_at, os.getpid())
 
     def clear(self) -> None:
         """Cancel the pending warning, because the transaction has ended."""
@@ -37,10 +37,10 @@ class UncommittedWrites:
 
     def warn(self) -> None:
         """Emit an `UncommittedWritesWarning` now."""
-        _warn(self._opened_at, os.getpid())
+        _warn_discarded_writes(self._opened_at, os.getpid())
 
 
-def _caller() -> str:
+def _caller_location() -> str:
     """Return the file and line of the nearest caller outside raylite."""
     frame = inspect.currentframe()
     while frame is not None and frame.f_globals.get("__name__", "").startswith("raylite."):
@@ -48,7 +48,7 @@ def _caller() -> str:
     return "an unknown location" if frame is None else f"{frame.f_code.co_filename}:{frame.f_lineno}"
 
 
-def _warn(opened_at: str, pid: int) -> None:
+def _warn_discarded_writes(opened_at: str, pid: int) -> None:
     if pid != os.getpid():  # a forked child does not end its parent's transaction
         return
     message = (

@@ -25,7 +25,7 @@ _EXECUTOR_THREADS = min(32, (os.cpu_count() or 1) + 4)
 """The size of asyncio's own default executor."""
 
 
-class Background:
+class BackgroundLoop:
     """An event loop in its own thread. It starts on first use, and all threads of the process share it."""
 
     def __init__(self) -> None:
@@ -54,7 +54,7 @@ class Background:
         return self._loop
 
     @property
-    def is_here(self) -> bool:
+    def is_current_thread(self) -> bool:
         """Whether the calling thread is the loop's own thread, which would deadlock if it waited for the loop."""
         return threading.current_thread() is self._thread
 
@@ -66,7 +66,7 @@ class Background:
         Raises:
             OutcomeUnknown: `stop` cancelled the coroutine, or it did not finish within `seconds`.
         """
-        if self.is_here:
+        if self.is_current_thread:
             work.close()
             raise RuntimeError(
                 "A blocking raylite method was called on raylite's background event loop, where it would deadlock. "
@@ -161,7 +161,7 @@ def _run_loop(loop: asyncio.AbstractEventLoop) -> None:
     loop.close()
 
 
-background = Background()
+background = BackgroundLoop()
 
 
 def run_read_only(work: Coroutine[object, object, T], seconds: float | None = None) -> T:

@@ -31,7 +31,7 @@ _NUMERIC_KINDS: Final = "biufc"
 """The values of NumPy's `dtype.kind` for arrays of numbers."""
 
 
-def to_value(value: object, position: int) -> Value:
+def to_sqlite_value(value: object, position: int) -> Value:
     """Convert the value of the parameter at `position`. Raise `ParameterError` for an unsupported type."""
     match value:
         case None:
@@ -64,38 +64,38 @@ def _convert_other_type(value: Any, position: int) -> Value:
         return value.isoformat()
     # Scalars come before buffers. They are buffers too, and `sqlite3` therefore stores numbers as blobs.
     if numpy and isinstance(value, numpy.generic):
-        return _numpy_scalar(value, position)
+        return _convert_numpy_scalar(value, position)
     if numpy and isinstance(value, numpy.ndarray):
-        return _numpy_array(value, position)
+        return _convert_numpy_array(value, position)
     if arrow and isinstance(value, arrow.Scalar):
-        return to_value(value.as_py(), position)
+        return to_sqlite_value(value.as_py(), position)
     return _buffer_bytes(value, position)
 
 
-def _numpy_scalar(value: Any, position: int) -> Value:
+def _convert_numpy_scalar(value: Any, position: int) -> Value:
     match value.dtype.kind:
         case "b" | "i" | "u":
             return int(value)
         case "f":
             return float(value)
         case "M":
-            return _numpy_time(value, position)
+            return _convert_numpy_time(value, position)
         case _:
-            raise _unsupported(value, position)
+            raise _unsupported_type_error(value, position)
 
 
-def _numpy_time(value: Any, position: int) -> Value:
+def _convert_numpy_time(value: Any, position: int) -> Value:
     """Convert a `datetime64` as the equal `date` or `datetime`, and keep any nanoseconds."""
     item = value.item()  # an int if no `datetime` has this precision or range
     if isinstance(item, int) and (microseconds := value.astype("datetime64[us]")) == value:
         item = microseconds.item()
-    return str(value).replace("T", " ") if isinstance(item, int) else to_value(item, position)
+    return str(value).replace("T", " ") if isinstance(item, int) else to_sqlite_value(item, position)
 
 
-def _numpy_array(value: Any, position: int) -> Value:
+def _convert_numpy_array(value: Any, position: int) -> Value:
     masked = sys.modules.get("numpy.ma")
     if value.ndim == 0:
-        return None if masked and masked.is_masked(value) else to_value(value[()], position)
+        return None if masked and masked.is_masked(value) else to_sqlite_value(value[()], position)
     if value.dtype.kind not in _NUMERIC_KINDS or (masked and masked.is_masked(value)):
         raise ParameterError(
             f"parameter {position}: this array of {value.dtype} cannot be stored as a blob",
@@ -108,14 +108,14 @@ def _buffer_bytes(value: Any, position: int) -> bytes:
     try:
         view = memoryview(value)
     except (TypeError, ValueError, BufferError):
-        raise _unsupported(value, position) from None
+        raise _unsupported_type_error(value, position) from None
     with view:
         if view.format.endswith("O"):  # the addresses of Python objects
-            raise _unsupported(value, position)
+            raise _unsupported_type_error(value, position)
         return view.tobytes()
 
 
-def _unsupported(value: object, position: int) -> ParameterError:
+def _unsupported_type_error(value: object, position: int) -> ParameterError:
     return ParameterError(
         f"parameter {position}: unsupported type {type_name(value)}; "
         "expected None, a number, a str, a date or time, or a bytes-like object",

@@ -23,15 +23,15 @@ from raylite.router.query.router import Router
 
 Batch = list[tuple[Value, ...]]
 
-_DECODER: Final = msgspec.msgpack.Decoder(Batch)
+_BATCH_DECODER: Final = msgspec.msgpack.Decoder(Batch)
 
 
-def in_batches(statement: Statement) -> Statement:
+def with_cursor_request(statement: Statement) -> Statement:
     """Return the statement with a request for a cursor if its result is large."""
     return msgspec.structs.replace(statement, batch_bytes=limits.CURSOR_BATCH_BYTES)
 
 
-class LaterBatches:
+class RemainingBatches:
     """The batches of rows that a server-side cursor holds after the first. Garbage collection closes the cursor.
 
     Any failure, even an interrupt, is final, because the batch that was in transit may be lost.
@@ -60,7 +60,7 @@ class LaterBatches:
 
     def note_use(self) -> None:
         """Keep the cursor open, because the program is still reading an earlier batch."""
-        self._fetcher.is_used = True
+        self._fetcher.was_recently_read = True
 
     def next_blocking(self) -> Batch:
         """Wait on the calling thread for the next batch. The router must run on the background loop."""
@@ -93,7 +93,7 @@ class LaterBatches:
 
     def _decode(self, batch: CursorBatch) -> Batch:
         try:
-            rows = _DECODER.decode(batch.data)
+            rows = _BATCH_DECODER.decode(batch.data)
         except ValueError as error:
             raise CursorLost(self._database, f"a batch of rows is damaged: {error}") from error
         self.is_complete = batch.is_last
@@ -115,15 +115,15 @@ class LaterBatches:
             self._loop.call_soon_threadsafe(callback)
 
 
-class _Stream:
+class _RowStreamBase:
     """The state that `RowStream` and `AsyncRowStream` share."""
 
     def __init__(
         self, router: Router, asked: TimedAnswer, seconds: float, loop: asyncio.AbstractEventLoop
     ) -> None:
         answer, first = asked.answer, asked.answer.results[0]
-        self._later = LaterBatches(router, answer, seconds, loop) if answer.cursor else None
-        self._first, self._is_closed = first.rows, False
+        self._later = RemainingBatches(router, answer, seconds, loop) if answer.cursor else None
+        self._first_batch, self._is_closed = first.rows, False
         empty = msgspec.structs.replace(answer, results=[Rows(first.columns, [], first.meta)])
         self.columns: tuple[str, ...] = first.columns
         self.meta: Meta = results_of(empty, asked.round_trip_ms, asked.attempts)[0].meta
@@ -136,10 +136,10 @@ class _Stream:
             "pickling a row stream", "Pass the statement, and call `stream()` in the other process."
         )
 
-    def _take_first(self) -> Batch:
+    def _take_first_batch(self) -> Batch:
         if self._is_closed:
             raise ParameterError("cannot read rows, because the stream is closed", "Run the statement again.")
-        first, self._first = self._first, []
+        first, self._first_batch = self._first_batch, []
         return first
 
     def _rows_keeping_cursor_open(self, batch: Batch) -> Iterator[tuple[Value, ...]]:
@@ -153,7 +153,7 @@ class _Stream:
             self._later.note_use()
 
 
-class RowStream(_Stream, BlockingIterator):
+class RowStream(_RowStreamBase, BlockingIterator):
     """An iterator over the batches of one result, created by `Statement.stream`.
 
     Each batch is a non-empty list of tuples. All batches come from one snapshot of the database. As a context manager,
@@ -165,7 +165,7 @@ class RowStream(_Stream, BlockingIterator):
     """
 
     def __next__(self) -> Batch:
-        if first := self._take_first():
+        if first := self._take_first_batch():
             return first
         if self._later is None or self._later.is_complete:
             raise StopIteration
@@ -178,12 +178,12 @@ class RowStream(_Stream, BlockingIterator):
 
     def close(self) -> None:
         """Stop the statement and discard the unread rows. Do nothing if the stream is already closed."""
-        self._first, self._is_closed = [], True
+        self._first_batch, self._is_closed = [], True
         if self._later is not None:
             self._later.close()
 
 
-class AsyncRowStream(_Stream, AsyncioIterator):
+class AsyncRowStream(_RowStreamBase, AsyncioIterator):
     """The asyncio version of `RowStream`, for use with `async for` and `async with`.
 
     Attributes:
@@ -192,7 +192,7 @@ class AsyncRowStream(_Stream, AsyncioIterator):
     """
 
     async def __anext__(self) -> Batch:
-        if first := self._take_first():
+        if first := self._take_first_batch():
             return first
         if self._later is None or self._later.is_complete:
             raise StopAsyncIteration
@@ -206,7 +206,7 @@ class AsyncRowStream(_Stream, AsyncioIterator):
 
     async def close(self) -> None:
         """Stop the statement and discard the unread rows. See `RowStream.close`."""
-        self._first, self._is_closed = [], True
+        self._first_batch, self._is_closed = [], True
         if self._later is not None:
             await self._later.release()
 
@@ -214,5 +214,5 @@ class AsyncRowStream(_Stream, AsyncioIterator):
 async def open_stream(asker: Asker, statement: Statement, seconds: float | None) -> AsyncRowStream:
     """Run a statement and return its rows in batches. `seconds` limits each batch, and None means the default."""
     batch_seconds = timeout_seconds(seconds, asker.config.query_seconds, asker.config)
-    asked = await asker.ask(Mode.RUN, (in_batches(statement),), seconds)
+    asked = await asker.ask(Mode.RUN, (with_cursor_request(statement),), seconds)
     return AsyncRowStream(asker.router, asked, batch_seconds, asyncio.get_running_loop())

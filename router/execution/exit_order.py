@@ -12,15 +12,15 @@ import sys
 from collections.abc import Callable
 from contextlib import ExitStack
 
-_handlers, _ray_handler = ExitStack(), ExitStack()
+_exit_handlers, _ray_exit_handler = ExitStack(), ExitStack()
 _was_ray_imported = "ray" in sys.modules
-atexit.register(_ray_handler.close)
-atexit.register(_handlers.close)
+atexit.register(_ray_exit_handler.close)
+atexit.register(_exit_handlers.close)
 
 
 def at_exit(handler: Callable[[], object]) -> None:
     """Run a handler at exit as if `import raylite` had registered it, and before Ray disconnects."""
-    _handlers.callback(handler)
+    _exit_handlers.callback(handler)
 
 
 def postpone_ray_shutdown() -> None:
@@ -28,5 +28,5 @@ def postpone_ray_shutdown() -> None:
     if not _was_ray_imported:
         shutdown = sys.modules["ray"].shutdown
         atexit.unregister(shutdown)
-        _ray_handler.pop_all()
-        _ray_handler.callback(shutdown, _exiting_interpreter=True)
+        _ray_exit_handler.pop_all()
+        _ray_exit_handler.callback(shutdown, _exiting_interpreter=True)

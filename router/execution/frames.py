@@ -12,16 +12,16 @@ if TYPE_CHECKING:
     import pandas
     import pyarrow
 
-_EXACT_INTEGER: Final = 1 << 53
+_MAX_EXACT_FLOAT_INTEGER: Final = 1 << 53
 """A float64 represents every integer up to this magnitude."""
 _TYPE_NAMES: Final[dict[type, str]] = {int: "INTEGER", float: "REAL", str: "TEXT", bytes: "BLOB"}
 
 
 def to_pandas(names: Sequence[str], rows: Sequence[Sequence[Value]]) -> pandas.DataFrame:
     """Return a data frame. See `Result.to_pandas`."""
-    library = _library("pandas", extra="pandas")
+    library = _import_optional_library("pandas", extra="pandas")
     series = {}
-    for position, values in enumerate(_columns(names, rows)):
+    for position, values in enumerate(_transpose_to_columns(names, rows)):
         kind = _common_type(values)
         dtypes = {int: "Int64" if None in values else "int64", float: "float64", str: None}
         series[position] = library.Series(values, dtype=dtypes.get(kind, object))
@@ -31,7 +31,7 @@ def to_pandas(names: Sequence[str], rows: Sequence[Sequence[Value]]) -> pandas.D
 
 def to_arrow(names: Sequence[str], rows: Sequence[Sequence[Value]]) -> pyarrow.Table:
     """Return an Arrow table. See `Result.to_arrow`."""
-    library = _library("pyarrow", extra="files")
+    library = _import_optional_library("pyarrow", extra="files")
     types = {
         int: library.int64(),
         float: library.float64(),
@@ -40,10 +40,10 @@ def to_arrow(names: Sequence[str], rows: Sequence[Sequence[Value]]) -> pyarrow.T
         type(None): library.null(),
     }
     arrays = []
-    for name, values in zip(names, _columns(names, rows), strict=True):
+    for name, values in zip(names, _transpose_to_columns(names, rows), strict=True):
         kind = _common_type(values)
         if kind is object:
-            found = " and ".join(sorted(_TYPE_NAMES[one] for one in _types(values)))
+            found = " and ".join(sorted(_TYPE_NAMES[one] for one in _non_null_types(values)))
             raise TypeError(
                 f"Column {name!r} has {found} values, which no Arrow type can hold exactly. "
                 "Use CAST in the query to give the column one type."
@@ -53,23 +53,25 @@ def to_arrow(names: Sequence[str], rows: Sequence[Sequence[Value]]) -> pyarrow.T
     return table
 
 
-def _columns(names: Sequence[str], rows: Sequence[Sequence[Value]]) -> list[list[Value]]:
+def _transpose_to_columns(names: Sequence[str], rows: Sequence[Sequence[Value]]) -> list[list[Value]]:
     return [[row[position] for row in rows] for position in range(len(names))]
 
 
-def _types(values: list[Value]) -> set[type]:
+def _non_null_types(values: list[Value]) -> set[type]:
     return set(map(type, values)) - {type(None)}
 
 
 def _common_type(values: list[Value]) -> type:
     """Return the type that holds all non-NULL values exactly: `NoneType` if there is no value, `object` for a mix."""
-    types = _types(values)
-    if types == {int, float} and all(abs(one) <= _EXACT_INTEGER for one in values if isinstance(one, int)):
+    types = _non_null_types(values)
+    if types == {int, float} and all(
+        abs(one) <= _MAX_EXACT_FLOAT_INTEGER for one in values if isinstance(one, int)
+    ):
         return float
     return object if len(types) > 1 else next(iter(types), type(None))
 
 
-def _library(name: str, *, extra: str) -> Any:
+def _import_optional_library(name: str, *, extra: str) -> Any:
     try:
         return import_module(name)
     except ModuleNotFoundError as error:

@@ -8,12 +8,12 @@ from collections.abc import Callable, Coroutine
 from typing import Self, TypeVar
 
 from raylite.policies.errors import ParameterError
-from raylite.router.execution.json_encoding import NotJson
+from raylite.router.execution.json_encoding import NotJsonEncodable
 
 T = TypeVar("T")
 
 
-class BlockingIterator(NotJson):
+class BlockingIterator(NotJsonEncodable):
     """The base class of a blocking iterator. As a context manager, the iterator is closed at the end of the block."""
 
     def __enter__(self) -> Self:
@@ -30,7 +30,7 @@ class BlockingIterator(NotJson):
         raise NotImplementedError
 
 
-class AsyncioIterator(NotJson):
+class AsyncioIterator(NotJsonEncodable):
     """The asyncio version of `BlockingIterator`."""
 
     async def __aenter__(self) -> Self:
@@ -47,7 +47,7 @@ class AsyncioIterator(NotJson):
         raise NotImplementedError
 
 
-class SingleWaiter:
+class SingleConsumerWait:
     """Lets one consumer at a time wait for an iterator's next item, and lets any thread end that wait.
 
     Args:

@@ -23,18 +23,18 @@ class _UnreadableField:
     """A dataclass field that raises when an encoder reads it."""
 
     def __get__(self, instance: object, owner: type) -> NoReturn:
-        raise _NotEncodable(
+        raise _NotEncodableError(
             f"{owner.__name__} is an iterator, which cannot be encoded as JSON. "
             "Collect its items in a list, and return the list."
         )
 
 
-class _NotEncodable(TypeError, AttributeError):
+class _NotEncodableError(TypeError, AttributeError):
     """The error for encoding an iterator. As an `AttributeError`, it lets `inspect` and debuggers skip the field."""
 
 
 @_as_dataclass
-class NotJson:
+class NotJsonEncodable:
     """The base class of iterators. Encoding one raises `TypeError`, and consumes none of its items."""
 
     __slots__ = ()

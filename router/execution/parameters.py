@@ -12,21 +12,21 @@ from raylite.policies import limits
 from raylite.policies.config import Config
 from raylite.policies.errors import LimitExceeded, ParameterError
 from raylite.policies.query import Mode, OwnSql, Query, Statement, Value
-from raylite.policies.sql.tokens import TokenKind, tokens_of
+from raylite.policies.sql.tokens import TokenKind, tokens_of_kinds
 from raylite.policies.sql.validation import check
-from raylite.router.execution.conversion import Bindable, to_value, type_name
+from raylite.router.execution.conversion import Bindable, to_sqlite_value, type_name
 
 T = TypeVar("T")
 Parameters = Sequence[Bindable] | Mapping[str, Bindable]
 """The values for a statement: a sequence for `?`, or a mapping for `:name`, `@name` and `$name`."""
 _SQLITE_TYPES: Final = frozenset({int, float, str, bytes, type(None)})
-_CACHED_STATEMENTS: Final = 16
+_PARAMETER_NAME_CACHE_SIZE: Final = 16
 """The number of statements whose parameter names are kept, so that `statement_with_rows` reads the SQL only once."""
 
 
 def sqlite_values(given: Iterable[object]) -> tuple[Value, ...]:
     """Convert bound values to SQLite's types. Raise `ParameterError` for an unsupported type."""
-    return tuple([to_value(one, position) for position, one in enumerate(given, 1)])
+    return tuple([to_sqlite_value(one, position) for position, one in enumerate(given, 1)])
 
 
 def bound_statement(sql: str, params: Parameters) -> Statement:
@@ -66,10 +66,10 @@ def _in_parameter_order(sql: str, params: Any) -> tuple[Any, ...]:
     )
 
 
-@lru_cache(_CACHED_STATEMENTS)
+@lru_cache(_PARAMETER_NAME_CACHE_SIZE)
 def _parameter_names(sql: str) -> tuple[str, ...]:
     """Return the names of the parameters in the order of their first use, which is how SQLite numbers them."""
-    markers = dict.fromkeys(text for _, text, _ in tokens_of(sql, TokenKind.PARAMETER))
+    markers = dict.fromkeys(text for _, text, _ in tokens_of_kinds(sql, TokenKind.PARAMETER))
     if any(marker.startswith("?") for marker in markers):
         raise ParameterError(
             "a mapping cannot supply the value for a `?` parameter",
@@ -123,7 +123,7 @@ def timeout_seconds(timeout: object, default: float, config: Config) -> float:
     return float(timeout)
 
 
-def checked_iterable(statements: Iterable[T]) -> Iterable[T]:
+def checked_statement_iterable(statements: Iterable[T]) -> Iterable[T]:
     """Return the statements of a batch. Raise `ParameterError` for a single statement that is not in a list."""
     if isinstance(statements, str) or not isinstance(statements, Iterable):
         raise ParameterError(

@@ -8,36 +8,38 @@ from typing import Final
 
 from raylite.policies.query import Value
 
-_TEXT_ROWS: Final = 3
-_TEXT_COLUMNS: Final = 8
-_TEXT_CHARACTERS: Final = 24
-_HTML_ROWS: Final = 20
-_HTML_COLUMNS: Final = 50
-_HTML_CHARACTERS: Final = 200
+_TEXT_PREVIEW_ROWS: Final = 3
+_TEXT_PREVIEW_COLUMNS: Final = 8
+_TEXT_CELL_CHARACTERS: Final = 24
+_HTML_PREVIEW_ROWS: Final = 20
+_HTML_PREVIEW_COLUMNS: Final = 50
+_HTML_CELL_CHARACTERS: Final = 200
 
 Table = Sequence[Sequence[Value]]
 
 
-def as_text(columns: Sequence[str], rows: Table, changes: int) -> str:
+def format_text_preview(columns: Sequence[str], rows: Table, changes: int) -> str:
     """Return the size of a result, its first columns and its first rows, on one line."""
     if not columns:
         return _describe_size(columns, rows, changes)
-    shown = [_text_row(row) for row in rows[:_TEXT_ROWS]] + ["..."] * (len(rows) > _TEXT_ROWS)
-    head = f"{_describe_size(columns, rows, changes)}, columns {_text_row(columns)}"
+    shown = [_format_text_row(row) for row in rows[:_TEXT_PREVIEW_ROWS]] + ["..."] * (
+        len(rows) > _TEXT_PREVIEW_ROWS
+    )
+    head = f"{_describe_size(columns, rows, changes)}, columns {_format_text_row(columns)}"
     return f"{head}: {', '.join(shown)}" if shown else head
 
 
-def as_html(columns: Sequence[str], rows: Table, changes: int) -> str:
+def format_html_preview(columns: Sequence[str], rows: Table, changes: int) -> str:
     """Return a table of the first rows for a notebook, and the size of the result."""
     size = _describe_size(columns, rows, changes)
     if not columns:
         return f"<p>{size}</p>"
-    if len(rows) > _HTML_ROWS:
-        size += f"; the first {_HTML_ROWS} are shown"
-    body = "".join(_html_row("td", row) for row in rows[:_HTML_ROWS])
+    if len(rows) > _HTML_PREVIEW_ROWS:
+        size += f"; the first {_HTML_PREVIEW_ROWS} are shown"
+    body = "".join(_format_html_row("td", row) for row in rows[:_HTML_PREVIEW_ROWS])
     # The classes keep Jupyter from typesetting text between dollar signs as mathematics.
     return (
-        f'<table class="tex2jax_ignore mathjax_ignore"><thead>{_html_row("th", columns)}</thead>'
+        f'<table class="tex2jax_ignore mathjax_ignore"><thead>{_format_html_row("th", columns)}</thead>'
         f"<tbody>{body}</tbody></table><p>{size}</p>"
     )
 
@@ -54,29 +56,33 @@ def _count_with_noun(count: int, noun: str) -> str:
     return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
 
-def _text_row(row: Sequence[Value]) -> str:
-    cells = [_text_cell(value) for value in row[:_TEXT_COLUMNS]] + ["..."] * (len(row) > _TEXT_COLUMNS)
+def _format_text_row(row: Sequence[Value]) -> str:
+    cells = [_format_text_cell(value) for value in row[:_TEXT_PREVIEW_COLUMNS]] + ["..."] * (
+        len(row) > _TEXT_PREVIEW_COLUMNS
+    )
     return f"({', '.join(cells)})"
 
 
-def _text_cell(value: Value) -> str:
-    if isinstance(value, str | bytes) and len(value) > _TEXT_CHARACTERS:
-        return f"{value[:_TEXT_CHARACTERS]!r}..."
+def _format_text_cell(value: Value) -> str:
+    if isinstance(value, str | bytes) and len(value) > _TEXT_CELL_CHARACTERS:
+        return f"{value[:_TEXT_CELL_CHARACTERS]!r}..."
     return repr(value)
 
 
-def _html_row(tag: str, row: Sequence[Value]) -> str:
-    cells = [_html_cell(value) for value in row[:_HTML_COLUMNS]] + ["…"] * (len(row) > _HTML_COLUMNS)
+def _format_html_row(tag: str, row: Sequence[Value]) -> str:
+    cells = [_format_html_cell(value) for value in row[:_HTML_PREVIEW_COLUMNS]] + ["…"] * (
+        len(row) > _HTML_PREVIEW_COLUMNS
+    )
     return f"<tr>{''.join(f'<{tag}>{cell}</{tag}>' for cell in cells)}</tr>"
 
 
-def _html_cell(value: Value) -> str:
+def _format_html_cell(value: Value) -> str:
     match value:
         case None:
             return "<i>NULL</i>"
         case bytes():
             return f"<i>{_count_with_noun(len(value), 'byte')}</i>"
-        case str() if len(value) > _HTML_CHARACTERS:
-            return f"{escape(value[:_HTML_CHARACTERS])}…"
+        case str() if len(value) > _HTML_CELL_CHARACTERS:
+            return f"{escape(value[:_HTML_CELL_CHARACTERS])}…"
         case _:
             return escape(str(value))

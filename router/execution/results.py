@@ -184,13 +184,13 @@ class Result(msgspec.Struct, frozen=True, dict=True):
         return [*map(record, self.rows[index])] if isinstance(index, slice) else record(self.rows[index])
 
     def __repr__(self) -> str:
-        return f"<result: {previews.as_text(*self._table, self.meta.changes)}>"
+        return f"<result: {previews.format_text_preview(*self._table, self.meta.changes)}>"
 
     def __rich_repr__(self) -> None:  # type: ignore[override]
         """Make rich use `repr` instead of printing every row."""
 
     def _repr_html_(self) -> str:
-        return previews.as_html(*self._table, self.meta.changes)
+        return previews.format_html_preview(*self._table, self.meta.changes)
 
     def __reduce__(self) -> tuple[Callable[..., Result], tuple[object, ...]]:
         return _restored, (self.results, self.meta, self.success, self._table)

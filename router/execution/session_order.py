@@ -30,7 +30,7 @@ from raylite.router.execution.results import (
 )
 from raylite.router.execution.session_lock import SessionLock
 from raylite.router.query.ports import Reply
-from raylite.router.query.request import Request
+from raylite.router.query.request import QueryRequest
 from raylite.router.query.router import Router
 from raylite.router.query.write import WritePermit
 
@@ -216,7 +216,7 @@ class SessionAsker:
         else:  # a script has no key, so its outcome cannot be resolved
             self.see(FIRST_PRIMARY)
 
-    def _on_reply(self, request: Request, reply: asyncio.Future[Reply]) -> None:
+    def _on_reply(self, request: QueryRequest, reply: asyncio.Future[Reply]) -> None:
         """Record a query's outcome and release the session lock."""
         if not reply.cancelled():
             failed = reply.exception()

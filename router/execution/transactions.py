@@ -28,29 +28,31 @@ from raylite.router.execution.results import TimedAnswer, answer_or_raise
 from raylite.router.execution.session_order import SessionAsker, counters_after
 from raylite.router.query.write import WritePermit
 
-_NAME_BYTES: Final = 16
+_TRANSACTION_ID_BYTES: Final = 16
 
 
-class TransactionAsker:
+class TransactionExecutor:
     """Runs the queries of one interactive transaction on the primary, one at a time and in order.
 
     The first query begins the transaction. The session sees every state that the transaction sees.
 
-    `_steps` counts the queries that were sent. `_lost` is set once the transaction can no longer commit. `_callers`
-    counts the tasks that hold or await `_lock`. `_has_applied` tells whether COMMIT has applied any write, and is None
-    while that is unknown.
+    `_steps` counts the queries that were sent. `_lost` is set once the transaction can no longer commit.
+    `_lock_user_count` counts the tasks that hold or await `_lock`. `_has_applied_writes` tells whether COMMIT has
+    applied any write, and is None while that is unknown.
     """
 
-    _has_applied: bool | None = False
+    _has_applied_writes: bool | None = False
 
     def __init__(self, session: SessionAsker) -> None:
         self.router, self._seconds, self._session = session.router, session.seconds, session
         self.database_id, self.config = session.database_id, session.config
         self.database_name = session.router.name
-        self._name, self._steps = machine.here.token(_NAME_BYTES), 0
-        self._lock, self._callers = asyncio.Lock(), 0
+        self._name, self._steps = machine.here.token(_TRANSACTION_ID_BYTES), 0
+        self._lock, self._lock_user_count = asyncio.Lock(), 0
         self._lost: Error | None = None
-        self._interrupted = TransactionLost(self.router.name, "the client interrupted a running statement")
+        self._interrupted_error = TransactionLost(
+            self.router.name, "the client interrupted a running statement"
+        )
         self.is_over = self._is_commit_sent = False
 
     def __reduce__(self) -> NoReturn:
@@ -77,9 +79,9 @@ class TransactionAsker:
         Only COMMIT can raise `OutcomeUnknown`, so `permit` is not used.
         """
         left = timeout_seconds(seconds, self._seconds, self.config)
-        self._callers += 1
+        self._lock_user_count += 1
         try:
-            if self._callers == 1:  # the lock is free, so the usual case needs no timer
+            if self._lock_user_count == 1:  # the lock is free, so the usual case needs no timer
                 await self._lock.acquire()
             else:
                 left = await self._wait_for_lock(left)
@@ -90,7 +92,7 @@ class TransactionAsker:
             finally:
                 self._lock.release()
         finally:
-            self._callers -= 1
+            self._lock_user_count -= 1
 
     async def _wait_for_lock(self, seconds: float) -> float:
         """Wait for the transaction's earlier queries, and return the seconds that remain."""
@@ -114,7 +116,7 @@ class TransactionAsker:
 
     async def commit(self, seconds: float | None) -> None:
         """Commit the transaction, which is then over even if the commit fails. An empty transaction sends nothing."""
-        if self.is_over and self._has_applied is None:
+        if self.is_over and self._has_applied_writes is None:
             raise OutcomeUnknown(self.database_name, "an earlier commit of this transaction got no response")
         try:
             if self._steps or self.is_over or self._lost:
@@ -131,9 +133,9 @@ class TransactionAsker:
 
         Raise `PartlyApplied` if the transaction has committed writes, and `OutcomeUnknown` if it may have.
         """
-        if self._has_applied is False or (not_applied := not_applied_error_in(raised)) is None:
+        if self._has_applied_writes is False or (not_applied := not_applied_error_in(raised)) is None:
             return
-        if self._has_applied is None:
+        if self._has_applied_writes is None:
             reason = (
                 f"the transaction's commit got no response, and a later call failed: {not_applied.summary}"
             )
@@ -170,20 +172,20 @@ class TransactionAsker:
             )
         if self._lost is not None:
             raise self._lost.with_traceback(None)
-        self._lost = self._interrupted  # the transaction counts as lost unless a response arrives
+        self._lost = self._interrupted_error  # the transaction counts as lost unless a response arrives
         self._is_commit_sent = mode is Mode.COMMIT
-        self._has_applied = None if self._is_commit_sent else False
+        self._has_applied_writes = None if self._is_commit_sent else False
         reply, request = None, None
         try:
             request = self.router.begin(self._query(mode, statements, seconds))
             reply = await request.reply
             self._session.advance(reply.answer.bookmark)
             asked = answer_or_raise(reply)
-            self._has_applied = self._is_commit_sent and asked.answer.wrote
+            self._has_applied_writes = self._is_commit_sent and asked.answer.wrote
             if asked.answer.wrote and self._session.recalls:
                 self._session.recalls = counters_after(request.query, asked.answer, self._session.recalls)
         except Invalid:
-            self._lost, self._has_applied = None, False
+            self._lost, self._has_applied_writes = None, False
             if (
                 reply is None and self._steps == 1
             ):  # nothing was sent, so the next query begins the transaction
@@ -201,11 +203,11 @@ class TransactionAsker:
                 self._session.add_in_doubt(request.query)
                 self._send_rollback()  # COMMIT may never arrive, and other writes wait while the transaction is open
                 raise
-            is_first, self._has_applied = self._steps == 1, False
+            is_first, self._has_applied_writes = self._steps == 1, False
             if not isinstance(error, TransactionLost):  # otherwise the primary has already rolled back
                 self._send_rollback()
             if is_first and not error.may_have_applied:  # a retry begins a new transaction
-                self._name, self._steps, self._lost = machine.here.token(_NAME_BYTES), 0, None
+                self._name, self._steps, self._lost = machine.here.token(_TRANSACTION_ID_BYTES), 0, None
                 raise
             reason = error.reason if isinstance(error, TransactionLost | OutcomeUnknown) else error.summary
             self._lost = TransactionLost(self.router.name, reason)

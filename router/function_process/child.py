@@ -16,11 +16,18 @@ from typing import Any, Final, NoReturn
 
 import msgspec
 
-from raylite.actors.features.calls.protocol import TO_PROCESS, Finished, Invoke, Ready
+from raylite.actors.features.calls.protocol import TO_PROCESS_CODEC, Finished, Invoke, Ready
 from raylite.actors.platform import machine
-from raylite.actors.platform.child import WATCH_THREAD, Channel, Parent, clear_alarm, exit_child, set_alarm
+from raylite.actors.platform.child import (
+    PARENT_WATCH_THREAD_NAME,
+    MessageChannel,
+    Parent,
+    clear_kill_alarm,
+    exit_child,
+    set_kill_alarm,
+)
 from raylite.policies.config import Config
-from raylite.router.function_process.runner import Runner
+from raylite.router.function_process.runner import FunctionRunner
 
 _SPARE_ADDRESS_BYTES: Final = 4 << 30
 """Address space allowed beyond the memory limit that the primary enforces. Libraries reserve more than they use."""
@@ -30,18 +37,18 @@ def main(config_json: str, parent: Parent) -> NoReturn:
     """Run functions until the primary closes the socket or is gone."""
     config, pid = msgspec.json.decode(config_json, type=Config), os.getpid()
     machine.here.limit_memory(config.function_memory_bytes + _SPARE_ADDRESS_BYTES)
-    channel = Channel(parent, TO_PROCESS)
-    runner = Runner(channel, config)
+    channel = MessageChannel(parent, TO_PROCESS_CODEC)
+    runner = FunctionRunner(channel, config)
     streams = [_text_stream(partial(runner.print, is_stderr=is_stderr)) for is_stderr in (False, True)]
 
     def run(invoke: Invoke) -> Finished:
         sys.stdout, sys.stderr = streams
-        set_alarm(invoke.seconds)
+        set_kill_alarm(invoke.seconds)
         finished = runner.run(invoke)
-        clear_alarm()
+        clear_kill_alarm()
         if os.getpid() != pid:  # the function forked, and both processes returned
             os._exit(0)
-        if any(one.name != WATCH_THREAD for one in threading.enumerate()[1:]):
+        if any(one.name != PARENT_WATCH_THREAD_NAME for one in threading.enumerate()[1:]):
             return msgspec.structs.replace(finished, is_last=True)
         return finished
 
@@ -51,7 +58,7 @@ def main(config_json: str, parent: Parent) -> NoReturn:
     exit_child()
 
 
-class _Output(io.RawIOBase):
+class _ForwardedOutput(io.RawIOBase):
     def __init__(self, send: Callable[[bytes], None]) -> None:
         self._send = send
 
@@ -68,5 +75,5 @@ class _Output(io.RawIOBase):
 
 
 def _text_stream(send: Callable[[bytes], None]) -> io.TextIOWrapper[Any]:
-    output: Any = _Output(send)
+    output: Any = _ForwardedOutput(send)
     return io.TextIOWrapper(output, "utf-8", "backslashreplace", write_through=True)

@@ -13,14 +13,14 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from raylite.actors.features.calls.protocol import (
-    QUICK_SECONDS,
+    QUICK_FUNCTION_SECONDS,
     Finished,
     Invoke,
+    MessageToProcess,
     Printed,
     Step,
-    ToProcess,
 )
-from raylite.actors.platform.child import Channel
+from raylite.actors.platform.child import MessageChannel
 from raylite.actors.platform.machine import boottime
 from raylite.policies import limits
 from raylite.policies.config import Config
@@ -28,14 +28,19 @@ from raylite.policies.query import Answer, Failure, Mode, Statement
 from raylite.router.client.sessions import AsyncTransaction
 from raylite.router.client.sync.transaction import Transaction
 from raylite.router.features.calls.asker import FunctionAsker, run_unsuspended
-from raylite.router.features.calls.captures import CACHED_FUNCTIONS, Captures, are_same, captures_of
+from raylite.router.features.calls.captures import (
+    MAX_CACHED_FUNCTIONS,
+    Captures,
+    are_same_captures,
+    captures_of,
+)
 from raylite.router.features.calls.pickling import dump_response
 
-_MESSAGE_CHARACTERS: Final = 1000
+_MAX_MESSAGE_CHARACTERS: Final = 1000
 _TRACEBACK_CHARACTERS: Final = 8000
-_EXCEPTION_BYTES: Final = 1 << 20
+_MAX_PICKLED_EXCEPTION_BYTES: Final = 1 << 20
 _CACHED_CODE_BYTES: Final = 256 << 10
-_INSTALL: Final = (
+_INSTALL_MODULE_ADVICE: Final = (
     "Install the module on every node: raylite's actors do not have your job's `runtime_env`. Code from your own "
     "modules travels with the function, unless the function imports it in its body or it cannot be pickled."
 )
@@ -56,72 +61,74 @@ class FunctionTransaction(Transaction):
         self._inner.leave()
 
 
-class _Loaded(NamedTuple):
+class _LoadedFunction(NamedTuple):
     function: Callable[..., Any]
     is_async: bool
     captures: Captures | None
 
 
-class _Failed(Exception):
+class _FunctionPickleError(Exception):
     """The function cannot be loaded, or its result cannot be pickled. The arguments are a reason and advice."""
 
 
-class Runner:
+class FunctionRunner:
     """Runs functions for the primary at the other end of a channel. A function's threads may share its transaction."""
 
-    def __init__(self, channel: Channel[ToProcess], config: Config) -> None:
+    def __init__(self, channel: MessageChannel[MessageToProcess], config: Config) -> None:
         self._channel, self._config = channel, config
         self._lock = threading.RLock()
-        self._cache: dict[bytes, _Loaded] = {}
-        self._output_room = -1
-        self._offered: Invoke | None = None
+        self._function_cache: dict[bytes, _LoadedFunction] = {}
+        self._output_bytes_left = -1
+        self._next_invoke: Invoke | None = None
 
     def serve(self, run: Callable[[Invoke], Finished]) -> None:
-        """Pass each call to `run`, which wraps `Runner.run`, until the channel fails."""
-        while isinstance(invoke := self._offered or self._channel.receive(), Invoke):
-            self._offered, began = None, boottime()
+        """Pass each call to `run`, which wraps `FunctionRunner.run`, until the channel fails."""
+        while isinstance(invoke := self._next_invoke or self._channel.receive(), Invoke):
+            self._next_invoke, began = None, boottime()
             finished = run(invoke)
             is_usual = not (
                 finished.failure or finished.is_last or len(finished.pickled) > limits.OUTCOME_BYTES
             )
-            if self._offered is not None and is_usual and boottime() < began + QUICK_SECONDS:
+            if self._next_invoke is not None and is_usual and boottime() < began + QUICK_FUNCTION_SECONDS:
                 finished = msgspec.structs.replace(finished, continues=True)
             else:
-                self._offered = None  # the primary may end the group
+                self._next_invoke = None  # the primary may end the group
             self._channel.send(finished)
             del invoke, finished  # they may be large, and the next call far off
 
     def run(self, invoke: Invoke) -> Finished:
         """Run a function. Return the message that tells the primary how it ended."""
         asker = FunctionAsker(
-            invoke.database, invoke.database_id, invoke.recalls, self._config, self._exchange
+            invoke.database, invoke.database_id, invoke.recalls, self._config, self._query_primary
         )
-        self._output_room = limits.CALL_OUTPUT_BYTES
+        self._output_bytes_left = limits.CALL_OUTPUT_BYTES
         try:
             try:
                 pickled = self._call(invoke, asker)
             finally:
                 with self._lock:  # waits for a query of another thread
-                    asker.is_over, self._output_room = True, -1
-        except _Failed as failed:
+                    asker.is_over, self._output_bytes_left = True, -1
+        except _FunctionPickleError as failed:
             reason, advice = failed.args
-            failure = reason, _traceback(failed.__cause__), advice
-            return Finished(b"", asker.ending is Mode.COMMIT, asker.recalls, failure)
+            failure = reason, _format_traceback(failed.__cause__), advice
+            return Finished(b"", asker.requested_end_mode is Mode.COMMIT, asker.recalls, failure)
         except MemoryError:
             return Finished(b"", False, asker.recalls, ("ran out of memory", "", ""), is_out_of_memory=True)
         except BaseException as error:  # noqa: BLE001 - it belongs to the caller
-            failure = f"raised {_describe(error)}", _traceback(error), _advice(error)
-            return Finished(_dump_exception(error), asker.ending is Mode.COMMIT, asker.recalls, failure)
-        return Finished(pickled, asker.ending is not Mode.ROLLBACK, asker.recalls)
+            failure = f"raised {_describe(error)}", _format_traceback(error), _advice_for_error(error)
+            return Finished(
+                _dump_exception(error), asker.requested_end_mode is Mode.COMMIT, asker.recalls, failure
+            )
+        return Finished(pickled, asker.requested_end_mode is not Mode.ROLLBACK, asker.recalls)
 
     def print(self, data: bytes, *, is_stderr: bool) -> None:
         """Send the function's printed output to the primary, which reports it as truncated if it exceeds the limit."""
         with self._lock:
-            if self._output_room >= 0:
-                self._channel.send(Printed(data[: self._output_room + 1], is_stderr))
-                self._output_room -= len(data)
+            if self._output_bytes_left >= 0:
+                self._channel.send(Printed(data[: self._output_bytes_left + 1], is_stderr))
+                self._output_bytes_left -= len(data)
 
-    def _exchange(
+    def _query_primary(
         self, asker: FunctionAsker, mode: Mode, statements: tuple[Statement, ...], seconds: float
     ) -> Answer | Failure:
         step = Step(mode, statements, seconds, asker.recalls)
@@ -129,9 +136,9 @@ class Runner:
             asker.check_open()
             self._channel.send(step)
             while isinstance(response := self._channel.receive(), Invoke):
-                self._offered = response
+                self._next_invoke = response
             if isinstance(response, Failure):  # the transaction may be lost
-                self._offered = None
+                self._next_invoke = None
         return response
 
     def _call(self, invoke: Invoke, asker: FunctionAsker) -> bytes:
@@ -140,8 +147,8 @@ class Runner:
         except MemoryError:
             raise
         except Exception as error:
-            raise _Failed(
-                f"cannot be loaded on the primary's node: {_describe(error)}", _advice(error)
+            raise _FunctionPickleError(
+                f"cannot be loaded on the primary's node: {_describe(error)}", _advice_for_error(error)
             ) from error
         inner = AsyncTransaction(asker)
         if loaded.is_async:
@@ -157,22 +164,24 @@ class Runner:
             if inspect.iscoroutine(result):
                 result.close()
                 advice = "Pass the `async def` function itself to `call`, with its arguments."
-            raise _Failed(f"returned a result that cannot be pickled: {_describe(error)}", advice) from None
+            raise _FunctionPickleError(
+                f"returned a result that cannot be pickled: {_describe(error)}", advice
+            ) from None
 
-    def _load(self, invoke: Invoke) -> _Loaded:
+    def _load(self, invoke: Invoke) -> _LoadedFunction:
         """Return the function as the caller sent it, even if an earlier call has changed the cached copy."""
-        loaded = self._cache.get(invoke.digest)
-        if loaded is not None and are_same(loaded.captures, captures_of(loaded.function)):
+        loaded = self._function_cache.get(invoke.digest)
+        if loaded is not None and are_same_captures(loaded.captures, captures_of(loaded.function)):
             return loaded
         function = pickle.loads(invoke.code)
         is_async = inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(
             type(function).__call__
         )
-        loaded = _Loaded(function, is_async, captures_of(function))
-        if len(self._cache) >= CACHED_FUNCTIONS:
-            self._cache.clear()
+        loaded = _LoadedFunction(function, is_async, captures_of(function))
+        if len(self._function_cache) >= MAX_CACHED_FUNCTIONS:
+            self._function_cache.clear()
         if loaded.captures is not None and len(invoke.code) <= _CACHED_CODE_BYTES:
-            self._cache[invoke.digest] = loaded
+            self._function_cache[invoke.digest] = loaded
         return loaded
 
 
@@ -182,7 +191,7 @@ def _dump_exception(error: BaseException) -> bytes:
         pickled = dump_response(error) if isinstance(error, Exception) else b""
     except Exception:  # noqa: BLE001 - the caller gets a `FunctionError` with the traceback
         return b""
-    return pickled if len(pickled) <= _EXCEPTION_BYTES else b""
+    return pickled if len(pickled) <= _MAX_PICKLED_EXCEPTION_BYTES else b""
 
 
 def _describe(error: BaseException) -> str:
@@ -190,14 +199,16 @@ def _describe(error: BaseException) -> str:
         message = str(getattr(error, "summary", error))
     except Exception:  # noqa: BLE001 - a broken `__str__`
         message = ""
-    return _encodable(f"{type(error).__name__}: {message[:_MESSAGE_CHARACTERS]}".removesuffix(": "))
+    return _escape_surrogates(
+        f"{type(error).__name__}: {message[:_MAX_MESSAGE_CHARACTERS]}".removesuffix(": ")
+    )
 
 
-def _advice(error: BaseException) -> str:
-    return _INSTALL if isinstance(error, ImportError) else ""
+def _advice_for_error(error: BaseException) -> str:
+    return _INSTALL_MODULE_ADVICE if isinstance(error, ImportError) else ""
 
 
-def _traceback(error: BaseException | None) -> str:
+def _format_traceback(error: BaseException | None) -> str:
     if error is None:
         return ""
     frames = error.__traceback__
@@ -206,8 +217,8 @@ def _traceback(error: BaseException | None) -> str:
     text = "".join(traceback.format_exception(type(error), error, frames)).rstrip()
     if len(text) > _TRACEBACK_CHARACTERS:
         text = f"{text[: _TRACEBACK_CHARACTERS // 2]}\n...\n{text[-_TRACEBACK_CHARACTERS // 2 :]}"
-    return _encodable(text)
+    return _escape_surrogates(text)
 
 
-def _encodable(text: str) -> str:
+def _escape_surrogates(text: str) -> str:
     return text.encode(errors="backslashreplace").decode()

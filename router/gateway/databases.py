@@ -6,7 +6,7 @@ from collections import OrderedDict
 
 from raylite.actors.cluster import ray_calls
 from raylite.actors.ports.listing import fetch_page
-from raylite.actors.ports.rpc import changing
+from raylite.actors.ports.rpc import outcome_unknown_if_unreachable
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, DatabasePage
 from raylite.router.client.admin import open_handle
@@ -62,7 +62,7 @@ class GatewayDatabases:
 
     async def create(self, name: str, location_hint: str, replication: str) -> DatabaseEntry:
         """Create a database. See `Management.create`."""
-        with changing(name):
+        with outcome_unknown_if_unreachable(name):
             return await ray_calls.peers.registry(limits.START_SECONDS).create(
                 name, location_hint, self._region, replication
             )
@@ -82,7 +82,7 @@ class GatewayDatabases:
     async def replicate(self, name: str, replication: str) -> DatabaseEntry:
         """Change a database's read replication. See `Management.replicate`."""
         known = await self.lookup(name)
-        with changing(known.name):
+        with outcome_unknown_if_unreachable(known.name):
             return await ray_calls.peers.registry(limits.START_SECONDS).replicate(
                 known.name, replication, known.database_id
             )
@@ -90,11 +90,11 @@ class GatewayDatabases:
     async def delete(self, name: str) -> None:
         """Delete a database. See `Management.delete`."""
         known = await self.lookup(name)
-        with changing(known.name):
+        with outcome_unknown_if_unreachable(known.name):
             await ray_calls.peers.registry(limits.START_SECONDS).delete(known.name, known.database_id)
 
     async def undelete(self, name: str, new_name: str) -> DatabaseEntry:
         """Recover a deleted database. See `Management.undelete`."""
         seconds = limits.COLD_FLUSH_SECONDS + 2 * limits.START_SECONDS
-        with changing(new_name or name):
+        with outcome_unknown_if_unreachable(new_name or name):
             return await ray_calls.peers.registry(seconds).undelete(name, new_name)

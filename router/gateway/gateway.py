@@ -16,9 +16,9 @@ from starlette.types import ASGIApp
 
 from raylite.actors.cluster import gateways, nodes, scheduling
 from raylite.actors.cluster.gateways import Listen
-from raylite.actors.cluster.head import via_head
+from raylite.actors.cluster.head import run_head_request
 from raylite.actors.platform import log
-from raylite.actors.platform.paths import node_directory
+from raylite.actors.platform.paths import node_data_directory
 from raylite.policies import limits
 from raylite.policies.errors import Error, NotAllowed, Unreachable
 from raylite.policies.status import ActorStatus
@@ -28,7 +28,7 @@ from raylite.router.client.regions import check_region
 from raylite.router.gateway.hosted import hosted
 from raylite.router.http.ports import AnyoneMay
 
-_BACKLOG: Final = 2048
+_LISTEN_BACKLOG: Final = 2048
 _LISTEN_ADVICE: Final = (
     "Check that the address belongs to the gateway's node, that the port is free, "
     "and that any TLS certificate and key are valid."
@@ -43,9 +43,9 @@ class Gateway:
 
     def __init__(self, name: str, listen: Listen, settings: Settings) -> None:
         self.name, self.listen, self.settings = name, listen, settings
-        log.start(node_directory(settings.data_dir, settings.virtual) / "logs", name)
+        log.start(node_data_directory(settings.data_dir, settings.virtual) / "logs", name)
         self._listen_attempted = asyncio.Event()
-        self._problem = ""
+        self._listen_error = ""
         self._server: uvicorn.Server | None = None
         self._task = asyncio.get_running_loop().create_task(self._run())
 
@@ -62,8 +62,8 @@ class Gateway:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(limits.START_SECONDS / 2):
                 await self._listen_attempted.wait()
-        if self._problem:
-            raise Unreachable(self.name, self._problem, _LISTEN_ADVICE)
+        if self._listen_error:
+            raise Unreachable(self.name, self._listen_error, _LISTEN_ADVICE)
         if not self._listen_attempted.is_set():
             raise Unreachable(self.name, f"the gateway did not start within {limits.START_SECONDS / 2:g} s")
         return self.url
@@ -76,12 +76,12 @@ class Gateway:
         return f"{kind}://{host}:{self.listen.port}"
 
     async def drain(self) -> None:
-        """Stop accepting connections, and wait for up to `DRAIN_SECONDS` for the requests in flight."""
+        """Stop accepting connections, and wait for up to `GATEWAY_DRAIN_SECONDS` for the requests in flight."""
         if self._server is not None:
             self._server.should_exit = True
         else:
             self._task.cancel()
-        await asyncio.wait([self._task], timeout=limits.DRAIN_SECONDS)
+        await asyncio.wait([self._task], timeout=limits.GATEWAY_DRAIN_SECONDS)
 
     async def hand_over(self, node: str) -> None:
         """Stop serving, because this node is being drained.
@@ -90,7 +90,7 @@ class Gateway:
         """
         draining = asyncio.create_task(self.drain())
         try:
-            staying = (one.id for one in await via_head(nodes.live_nodes) if not one.draining)
+            staying = (one.id for one in await run_head_request(nodes.live_nodes) if not one.draining)
             others = {gateways.gateway_name(one, self.listen.port) for one in staying}
             if not _is_loopback(self.listen.host) and others.isdisjoint(await gateways.all_names()):
                 await gateways.start(Gateway, node, self.listen, self.settings)
@@ -107,7 +107,7 @@ class Gateway:
         """Return the gateway's state, and the reason if it cannot listen."""
         is_serving = self._server is not None and self._server.started
         state = "draining" if self._is_draining else "serving" if is_serving else "starting"
-        problems = (f"{self._problem}. {_LISTEN_ADVICE}",) if self._problem else ()
+        problems = (f"{self._listen_error}. {_LISTEN_ADVICE}",) if self._listen_error else ()
         return ActorStatus(self.name, "gateway", self.listen.region, os.getpid(), state, problems=problems)
 
     @property
@@ -118,12 +118,12 @@ class Gateway:
         while True:
             try:
                 with _listening_socket(self.listen) as bound:
-                    self._problem = ""
+                    self._listen_error = ""
                     await self._serve(bound)
                 return
             except (OSError, Error) as error:
                 reason = error.summary if isinstance(error, Error) else error
-                self._problem = f"the gateway cannot listen at {self.url}: {reason}"
+                self._listen_error = f"the gateway cannot listen at {self.url}: {reason}"
                 self._listen_attempted.set()
             await asyncio.sleep(limits.PERIODIC_CHECK_SECONDS)
 
@@ -131,7 +131,7 @@ class Gateway:
         """Serve requests on the socket until the gateway is drained."""
         listen = self.listen
         anyone = AnyoneMay() if listen.insecure else None
-        data = node_directory(self.settings.data_dir, self.settings.virtual)
+        data = node_data_directory(self.settings.data_dir, self.settings.virtual)
         spool = data / "gateways" / str(listen.port)
         async with hosted(
             self.settings,
@@ -141,14 +141,14 @@ class Gateway:
             authorizer=anyone,
             is_stopping=lambda: self._is_draining,
         ) as application:
-            configuration = _configuration(application, listen)
+            configuration = _uvicorn_config(application, listen)
             configuration.load()
             self._server = uvicorn.Server(configuration)
             self._listen_attempted.set()
             await self._server.serve(sockets=[bound])
 
 
-def _configuration(application: ASGIApp, listen: Listen) -> uvicorn.Config:
+def _uvicorn_config(application: ASGIApp, listen: Listen) -> uvicorn.Config:
     return uvicorn.Config(
         application,
         lifespan="off",
@@ -163,7 +163,7 @@ def _configuration(application: ASGIApp, listen: Listen) -> uvicorn.Config:
 def _listening_socket(listen: Listen) -> socket.socket:
     """Return a listening socket. Raises `OSError` if the address cannot be bound."""
     family = socket.AF_INET6 if ":" in listen.host else socket.AF_INET
-    return socket.create_server((listen.host, listen.port), family=family, backlog=_BACKLOG)
+    return socket.create_server((listen.host, listen.port), family=family, backlog=_LISTEN_BACKLOG)
 
 
 async def serve(listen: Listen, *, every_node: bool = False) -> list[str]:
@@ -184,9 +184,11 @@ async def serve(listen: Listen, *, every_node: bool = False) -> list[str]:
     settings = await asyncio.to_thread(api.settings)
     if listen.region:
         await check_region(settings, listen.region)
-    chosen = await via_head(scheduling.storage_nodes) if every_node else await _nodes(every_node=False)
+    chosen = (
+        await run_head_request(scheduling.storage_nodes) if every_node else await _nodes(every_node=False)
+    )
     return [
-        await gateways.start(Gateway, node.id, _listen_for_node(node, listen, settings), settings)
+        await gateways.start(Gateway, node.id, _listen_options_for_node(node, listen, settings), settings)
         for node in chosen
     ]
 
@@ -200,12 +202,12 @@ async def stop(port: int, *, every_node: bool = False) -> list[str]:
 
 
 async def _nodes(*, every_node: bool) -> Sequence[Node]:
-    alive = await via_head(nodes.live_nodes)
-    own = await via_head(nodes.own_node)
+    alive = await run_head_request(nodes.live_nodes)
+    own = await run_head_request(nodes.own_node_id)
     return alive if every_node else [one for one in alive if one.id == own]
 
 
-def _listen_for_node(node: Node, listen: Listen, settings: Settings) -> Listen:
+def _listen_options_for_node(node: Node, listen: Listen, settings: Settings) -> Listen:
     own = settings.virtual[0] if settings.virtual else node.region
     return msgspec.structs.replace(listen, region=listen.region or own)
 

@@ -25,7 +25,7 @@ from raylite.policies.tokens import Scope as TokenScope
 from raylite.policies.tokens import Token
 from raylite.router.client import api
 from raylite.router.client.regions import check_region
-from raylite.router.client.runtime import Runtime, own_region
+from raylite.router.client.runtime import Runtime, client_region
 from raylite.router.gateway.databases import GatewayDatabases
 from raylite.router.http.application import application
 from raylite.router.http.gate import Gate
@@ -69,7 +69,10 @@ async def hosted(
         app.add_api_route("/health", _health, include_in_schema=False)
 
         async def ready() -> Response:
-            return JSONResponse({"ready": runtime.routing.follows}, 200 if runtime.routing.follows else 503)
+            return JSONResponse(
+                {"ready": runtime.routing.is_receiving_changes},
+                200 if runtime.routing.is_receiving_changes else 503,
+            )
 
         async def metrics(request: Request) -> Response:
             if await authorize(authorizer, bearer_token(request), TokenScope.READ, "") is None:
@@ -77,7 +80,7 @@ async def hosted(
                     "/metrics requires a token with read access to all databases.\n", 401
                 )
             return PlainTextResponse(
-                exposition(await _collect_metrics()), media_type="text/plain; version=0.0.4"
+                format_prometheus_metrics(await _collect_metrics()), media_type="text/plain; version=0.0.4"
             )
 
         app.add_api_route("/ready", ready, include_in_schema=False)
@@ -108,7 +111,7 @@ def own_application(
         settings = await asyncio.to_thread(api.settings)
         if region:
             await check_region(settings, region)
-        where = region or own_region(settings)
+        where = region or client_region(settings)
         with TemporaryDirectory(prefix="raylite-http-") as spool:
             async with hosted(
                 settings, where, Path(spool) / "files", rate=rate, authorizer=authorizer
@@ -137,7 +140,7 @@ async def _collect_metrics() -> list[Metric]:
     return [metric for one in answers if not isinstance(one, BaseException) for metric in one]
 
 
-def exposition(metrics: Iterable[Metric]) -> str:
+def format_prometheus_metrics(metrics: Iterable[Metric]) -> str:
     """Format metrics in Prometheus's text exposition format."""
     lines: list[str] = []
     for name, number, tags in sorted(metrics, key=itemgetter(0)):

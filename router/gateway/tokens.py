@@ -9,16 +9,16 @@ from contextlib import suppress
 
 from raylite.actors.cluster import ray_calls
 from raylite.actors.ports.listing import list_databases
-from raylite.actors.ports.rpc import changing
+from raylite.actors.ports.rpc import outcome_unknown_if_unreachable
 from raylite.policies.errors import DatabaseNotFound, ParameterError
 from raylite.policies.tokens import (
     ID_BYTES,
     SECRET_BYTES,
     Scope,
     Token,
+    checked_token_name,  # fmt: skip
     format_token,
     secret_digest,
-    token_name,  # fmt: skip
 )
 
 _MAX_SINGLE_LOOKUPS = 100
@@ -54,14 +54,14 @@ async def create(name: str, scope: Scope, database: str = "", days: float = 0.0)
     expires_us = now_us + round(days * _DAY_US) if days else 0
     token = Token(
         secrets.token_hex(ID_BYTES),
-        token_name(name),
+        checked_token_name(name),
         secret_digest(secret),
         scope,
         database_id,
         now_us,
         expires_us,
     )
-    with changing(f"token {name!r}"):
+    with outcome_unknown_if_unreachable(f"token {name!r}"):
         await ray_calls.peers.registry().add_token(token)
     return token, format_token(token.token_id, secret)
 
@@ -76,7 +76,7 @@ async def revoke(name: str) -> None:
 
     Every gateway rejects it after its next refresh. Raises `NotAllowed` for an unknown name.
     """
-    with changing(f"token {name!r}"):
+    with outcome_unknown_if_unreachable(f"token {name!r}"):
         await ray_calls.peers.registry().revoke_token(name)
 
 

@@ -17,15 +17,15 @@ from starlette.responses import Response
 from starlette.routing import Match, Route
 from starlette.types import Receive, Scope, Send
 
-from raylite.router.http.binding import Binding
+from raylite.router.http.binding import D1BindingRoutes
 from raylite.router.http.database_routes import DatabaseRoutes
-from raylite.router.http.endpoints import Endpoints
+from raylite.router.http.endpoints import EndpointRegistry
 from raylite.router.http.envelope import error_response
-from raylite.router.http.event_stream import Streams
+from raylite.router.http.event_stream import OpenEventStreams
 from raylite.router.http.events import EventRoutes
 from raylite.router.http.exports import ExportRoutes
 from raylite.router.http.graphql import GraphqlRoutes
-from raylite.router.http.guard import Guard
+from raylite.router.http.guard import EndpointGuard
 from raylite.router.http.imports import ImportRoutes
 from raylite.router.http.ports import Authorizer, Databases, Management
 from raylite.router.http.queries import QueryRoutes
@@ -40,7 +40,7 @@ _DESCRIPTION: Final = (
 )
 
 
-class Application(FastAPI):
+class D1Application(FastAPI):
     """A FastAPI application that documents status 400 for an invalid request, like Cloudflare's API, instead of 422.
 
     Attributes:
@@ -98,11 +98,11 @@ def application(
         yield
         await rest.close()
 
-    app = Application(
+    app = D1Application(
         title="raylite", description=_DESCRIPTION, docs_url=None, redoc_url=None, lifespan=lifespan
     )
     app.include_router(rest.router)
-    app.fast_routes = Binding(databases, authorizer, stats).routes()
+    app.fast_routes = D1BindingRoutes(databases, authorizer, stats).routes()
     app.router.routes.extend(app.fast_routes)
     app.add_exception_handler(HTTPException, _routing_error_response)
     return app
@@ -126,13 +126,13 @@ class RestApi:
         is_stopping: Callable[[], bool],
     ) -> None:
         self._is_closed = False
-        guard, self._spool = Guard(authorizer), Spool(spool_dir)
+        guard, self._spool = EndpointGuard(authorizer), Spool(spool_dir)
         self._exports = ExportRoutes(management, guard, self._spool)
         self._imports = ImportRoutes(management, guard, self._spool)
-        endpoints = Endpoints(guard)
+        endpoints = EndpointRegistry(guard)
         DatabaseRoutes(management).register(endpoints)
         QueryRoutes(databases, authorizer, stats).register(endpoints)
-        streams = Streams(lambda: self._is_closed or is_stopping())
+        streams = OpenEventStreams(lambda: self._is_closed or is_stopping())
         EventRoutes(databases, authorizer, stats, streams).register(endpoints)
         TimeTravelRoutes(management).register(endpoints)
         self._exports.register(endpoints)

@@ -45,7 +45,7 @@ DATABASE_HEADER: Final = "x-d1-database-id"
 _ACTIONS: Final = ("query", "execute", "dump")
 _MINIFLARE_URL_HEADER: Final = "mf-url"
 _MINIFLARE_HEADER_PREFIX: Final = "mf-header-"
-_DUMP_UNSUPPORTED: Final = "dump() is not supported. Nothing was run. Use `raylite export` instead."
+_DUMP_UNSUPPORTED_MESSAGE: Final = "dump() is not supported. Nothing was run. Use `raylite export` instead."
 _ACCESS_DENIED: Final = (
     "the API token is missing, is invalid, or does not permit access to this database. Nothing was run. "
     "Send a valid token in the header `Authorization: Bearer TOKEN`."
@@ -66,7 +66,7 @@ class BindingRequest(msgspec.Struct, frozen=True):
     token: str | None
 
 
-class Binding:
+class D1BindingRoutes:
     """The routes of the D1 binding's protocol, as an ASGI application."""
 
     def __init__(self, databases: Databases, authorizer: Authorizer, stats: QueryStats) -> None:
@@ -108,7 +108,7 @@ class Binding:
         self, request: Request, call: BindingRequest, target: Target, body: bytes, *, may_write: bool
     ) -> Response:
         if call.action == "dump":
-            return _json_response(failure_body(_DUMP_UNSUPPORTED), 501)
+            return _json_response(failure_body(_DUMP_UNSUPPORTED_MESSAGE), 501)
         try:
             groups, is_array = await run_off_loop_if_large(partial(decode_request, body), len(body))
             request_session = RequestSession(target, call.token, may_write=may_write)

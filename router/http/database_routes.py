@@ -11,12 +11,12 @@ from starlette.responses import Response
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import InvalidName, NotAllowed, ParameterError
-from raylite.policies.features.vectors import NOT_INTERNAL
-from raylite.policies.names import region_name
-from raylite.policies.patterns import containing
+from raylite.policies.features.vectors import NOT_VECTOR_OBJECT_SQL
+from raylite.policies.names import checked_region_name
+from raylite.policies.patterns import substring_pattern
 from raylite.policies.tokens import Scope
-from raylite.router.client.moments import as_text
-from raylite.router.http.endpoints import DATABASE, DATABASES, Endpoints
+from raylite.router.client.moments import format_time_us
+from raylite.router.http.endpoints import DATABASE, DATABASES, EndpointRegistry
 from raylite.router.http.envelope import Answered, success_response
 from raylite.router.http.guard import AccessRule
 from raylite.router.http.models import (
@@ -31,19 +31,19 @@ from raylite.router.http.models import (
     Update,
 )
 from raylite.router.http.ports import Management
-from raylite.router.http.reading import new_name, normalize_database, uuid_of
+from raylite.router.http.reading import new_name, normalize_name_or_id, uuid_of
 
 _COUNT_TABLES_SQL: Final = (
     "SELECT count(*) FROM sqlite_schema WHERE type = 'table' AND name NOT LIKE 'sqlite~_%' ESCAPE '~' "
-    f"AND {NOT_INTERNAL}"
+    f"AND {NOT_VECTOR_OBJECT_SQL}"
 )
 _FIELDS_NEEDING_QUERY: Final = frozenset({"num_tables", "file_size"})
 
-Page = Annotated[int, Query(ge=1, le=1_000_000, description="The page number, starting at 1.")]
-PerPage = Annotated[
+PageParameter = Annotated[int, Query(ge=1, le=1_000_000, description="The page number, starting at 1.")]
+PerPageParameter = Annotated[
     int, Query(ge=1, le=limits.HTTP_PAGE_MOST, description="The number of databases per page.")
 ]
-Fields = Annotated[
+FieldsParameter = Annotated[
     str, Query(description="Comma-separated names of the fields to return. Default: all fields.")
 ]
 
@@ -60,7 +60,7 @@ class DatabaseRoutes:
     def __init__(self, management: Management) -> None:
         self._management = management
 
-    def register(self, endpoints: Endpoints) -> None:
+    def register(self, endpoints: EndpointRegistry) -> None:
         """Register the endpoints that manage databases."""
         shown, read_rule = Answered[Database], AccessRule(Scope.READ)
         update_rule = AccessRule(Scope.ADMIN, "update")
@@ -77,15 +77,19 @@ class DatabaseRoutes:
         )
 
     async def list_databases(
-        self, account: Account, page: Page = 1, per_page: PerPage = limits.HTTP_PAGE, name: str = ""
+        self,
+        account: Account,
+        page: PageParameter = 1,
+        per_page: PerPageParameter = limits.HTTP_PAGE,
+        name: str = "",
     ) -> Response:
         """List databases.
 
         The list is sorted by name. The `name` parameter selects databases whose names contain that string.
         Requires the `read` scope for all databases.
         """
-        found = await self._management.page(containing(name), (page - 1) * per_page, per_page)
-        shown = [_summary(one) for one in found.entries]
+        found = await self._management.page(substring_pattern(name), (page - 1) * per_page, per_page)
+        shown = [_database_summary(one) for one in found.entries]
         info = {"count": len(shown), "page": page, "per_page": per_page, "total_count": found.total}
         return success_response(shown, result_info=info)
 
@@ -101,15 +105,15 @@ class DatabaseRoutes:
         hint = _checked_location_hint(body.primary_location_hint)
         mode = body.read_replication.mode if body.read_replication else "auto"
         created = await self._management.create(new_name(body.name), hint, mode)
-        return success_response({**_summary(created), "created_in_region": created.region.upper()})
+        return success_response({**_database_summary(created), "created_in_region": created.region.upper()})
 
-    async def get_database(self, account: Account, database: Name, fields: Fields = "") -> Response:
+    async def get_database(self, account: Account, database: Name, fields: FieldsParameter = "") -> Response:
         """Get the details of a database.
 
         The fields `num_tables` and `file_size` come from a query, which wakes a hibernating database. Use `fields` to
         omit them. Requires the `read` scope.
         """
-        entry = await self._management.lookup(normalize_database(database))
+        entry = await self._management.lookup(normalize_name_or_id(database))
         return success_response(
             await self._details(entry, {one.strip() for one in fields.split(",") if one.strip()})
         )
@@ -134,7 +138,7 @@ class DatabaseRoutes:
 
         You can undelete the database for as long as cold storage retains its data. Requires the `admin` scope.
         """
-        await self._management.delete(normalize_database(database))
+        await self._management.delete(normalize_name_or_id(database))
         return success_response(None)
 
     async def undelete_database(
@@ -145,16 +149,18 @@ class DatabaseRoutes:
         The recovered database has a new UUID, and its former UUID also continues to work. Requires the `admin` scope.
         """
         name = new_name(body.new_name) if body and body.new_name else ""
-        return success_response(_summary(await self._management.undelete(normalize_database(database), name)))
+        return success_response(
+            _database_summary(await self._management.undelete(normalize_name_or_id(database), name))
+        )
 
     async def _set_replication(self, database: str, mode: str) -> Response:
-        name = normalize_database(database)
+        name = normalize_name_or_id(database)
         if mode:
-            return success_response(_summary(await self._management.replicate(name, mode)))
-        return success_response(_summary(await self._management.lookup(name)))
+            return success_response(_database_summary(await self._management.replicate(name, mode)))
+        return success_response(_database_summary(await self._management.lookup(name)))
 
     async def _details(self, entry: DatabaseEntry, fields: set[str]) -> dict[str, Any]:
-        found = _summary(entry)
+        found = _database_summary(entry)
         if not fields or fields & _FIELDS_NEEDING_QUERY:
             database = await self._management.open(entry.database_id)
             counted = await database.prepare(_COUNT_TABLES_SQL).all()
@@ -163,12 +169,12 @@ class DatabaseRoutes:
         return {key: value for key, value in found.items() if key in fields} if fields else found
 
 
-def _summary(entry: DatabaseEntry) -> dict[str, Any]:
+def _database_summary(entry: DatabaseEntry) -> dict[str, Any]:
     return {
         "uuid": uuid_of(entry.database_id),
         "name": entry.name,
         "version": "production",
-        "created_at": as_text(entry.created_us),
+        "created_at": format_time_us(entry.created_us),
         "running_in_region": entry.region.upper(),
         "read_replication": {"mode": "disabled" if entry.replication == "disabled" else "auto"},
     }
@@ -178,6 +184,6 @@ def _checked_location_hint(hint: str | None) -> str:
     if not hint:
         return ""
     try:
-        return region_name(hint.lower())
+        return checked_region_name(hint.lower())
     except InvalidName as error:
         raise ParameterError(error.summary) from error

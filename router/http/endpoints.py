@@ -12,13 +12,13 @@ from pydantic import BaseModel
 from starlette.responses import JSONResponse, Response
 
 from raylite.router.http.envelope import Failed
-from raylite.router.http.guard import AccessRule, Guard
+from raylite.router.http.guard import AccessRule, EndpointGuard
 
-BASE: Final = "/client/v4"
+API_BASE_PATH: Final = "/client/v4"
 DATABASES: Final = "/accounts/{account}/d1/database"
 DATABASE: Final = DATABASES + "/{database}"
 
-_BEARER: Final = HTTPBearer(auto_error=False, description="An API token from `raylite token create`.")
+_BEARER_SCHEME: Final = HTTPBearer(auto_error=False, description="An API token from `raylite token create`.")
 _ERROR_DESCRIPTIONS: Final = {
     400: "The request or its SQL is invalid. Nothing was applied.",
     401: "The request has no API token.",
@@ -37,12 +37,12 @@ _BINARY_SCHEMA: Final = {"schema": {"type": "string", "format": "binary"}}
 Endpoint = Callable[..., Coroutine[Any, Any, Response]]
 
 
-class Endpoints:
+class EndpointRegistry:
     """Collects guarded REST endpoints in the FastAPI router `router`."""
 
-    def __init__(self, guard: Guard) -> None:
+    def __init__(self, guard: EndpointGuard) -> None:
         self._guard = guard
-        self.router = APIRouter(prefix=BASE)
+        self.router = APIRouter(prefix=API_BASE_PATH)
 
     def add(
         self,
@@ -60,7 +60,7 @@ class Endpoints:
 
         Args:
             method: The HTTP method.
-            path: The path below `BASE`.
+            path: The path below `API_BASE_PATH`.
             endpoint: The handler. Its name is the OpenAPI operation id. The first paragraph of its docstring
                 is the summary, and the rest is the description.
             rule: The access that the endpoint requires.
@@ -91,6 +91,6 @@ class Endpoints:
             description=description,
             openapi_extra=request_body,
             responses=responses,
-            dependencies=[] if signed else [Depends(_BEARER)],
+            dependencies=[] if signed else [Depends(_BEARER_SCHEME)],
             route_class_override=self._guard.route(rule),
         )

@@ -36,17 +36,22 @@ from raylite.router.http.reading import RejectedRequest
 
 T = TypeVar("T")
 
-FAILED: Final = 7500
-NOT_FOUND: Final = 7404
+CODE_FAILED: Final = 7500
+CODE_NOT_FOUND: Final = 7404
 EXISTS: Final = 7502
-INVALID: Final = 7400
-ACCESS_DENIED: Final = 10000
-NO_ROUTE: Final = 7003
-UNCERTAIN_STATUS: Final = 424
+CODE_INVALID_REQUEST: Final = 7400
+CODE_ACCESS_DENIED: Final = 10000
+CODE_NO_ROUTE: Final = 7003
+OUTCOME_UNKNOWN_STATUS: Final = 424
 
 _RETRY_AFTER: Final = {"retry-after": "1"}
 _HEADERS_BY_STATUS: Final = {401: {"www-authenticate": "Bearer"}, 429: _RETRY_AFTER, 503: _RETRY_AFTER}
-_CODES_BY_STATUS: Final = {401: ACCESS_DENIED, 403: ACCESS_DENIED, 404: NOT_FOUND, 405: NO_ROUTE}
+_CODES_BY_STATUS: Final = {
+    401: CODE_ACCESS_DENIED,
+    403: CODE_ACCESS_DENIED,
+    404: CODE_NOT_FOUND,
+    405: CODE_NO_ROUTE,
+}
 
 
 class Message(BaseModel):
@@ -112,13 +117,25 @@ def classify_error(error: Exception) -> tuple[int, int, str]:
     """Return the HTTP status, the Cloudflare API code and the message for an error."""
     match error:
         case RejectedRequest():
-            return error.status, error.code or _CODES_BY_STATUS.get(error.status, INVALID), error.text
+            return (
+                error.status,
+                error.code or _CODES_BY_STATUS.get(error.status, CODE_INVALID_REQUEST),
+                error.text,
+            )
         case RefusedQuery():
-            return 400, FAILED, str(error)
+            return 400, CODE_FAILED, str(error)
         case RequestValidationError():
-            return 400, INVALID, f"invalid request: {_validation_problems(error)}. Nothing was run."
+            return (
+                400,
+                CODE_INVALID_REQUEST,
+                f"invalid request: {_validation_problems(error)}. Nothing was run.",
+            )
         case HTTPException():
-            return error.status_code, _CODES_BY_STATUS.get(error.status_code, INVALID), error.detail
+            return (
+                error.status_code,
+                _CODES_BY_STATUS.get(error.status_code, CODE_INVALID_REQUEST),
+                error.detail,
+            )
         case Error():
             return *_status_and_code(error), error_text(error)
         case _:
@@ -127,20 +144,20 @@ def classify_error(error: Exception) -> tuple[int, int, str]:
 
 def _status_and_code(error: Error) -> tuple[int, int]:
     if error.may_have_applied:
-        return UNCERTAIN_STATUS, FAILED
+        return OUTCOME_UNKNOWN_STATUS, CODE_FAILED
     match error:
         case DatabaseNotFound() | InvalidName():
-            return 404, NOT_FOUND
+            return 404, CODE_NOT_FOUND
         case DatabaseExists():
             return 400, EXISTS
         case Invalid():
-            return 400, FAILED
+            return 400, CODE_FAILED
         case Overloaded():
-            return 429, FAILED
+            return 429, CODE_FAILED
         case Unavailable():
-            return 503, FAILED
+            return 503, CODE_FAILED
         case _:
-            return 500, FAILED
+            return 500, CODE_FAILED
 
 
 def _validation_problems(error: RequestValidationError) -> str:

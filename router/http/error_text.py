@@ -20,18 +20,18 @@ from raylite.policies.errors import (
     Unreachable,
 )
 
-NO_STATEMENT: Final = "No SQL statements detected."
-WRONG_COUNT: Final = "Wrong number of parameter bindings for SQL query."
-TOO_LONG: Final = "statement too long: SQLITE_TOOBIG"
-NO_VACUUM: Final = "cannot VACUUM from within a transaction: SQLITE_ERROR"
-TOO_BIG: Final = "string or blob too big: SQLITE_TOOBIG"
-RETRYABLE: Final = "Network connection lost."
+NO_STATEMENT_MESSAGE: Final = "No SQL statements detected."
+WRONG_PARAMETER_COUNT_MESSAGE: Final = "Wrong number of parameter bindings for SQL query."
+STATEMENT_TOO_LONG_MESSAGE: Final = "statement too long: SQLITE_TOOBIG"
+NO_VACUUM_MESSAGE: Final = "cannot VACUUM from within a transaction: SQLITE_ERROR"
+VALUE_TOO_BIG_MESSAGE: Final = "string or blob too big: SQLITE_TOOBIG"
+RETRYABLE_ERROR_PREFIX: Final = "Network connection lost."
 """The prefix of a temporary error. D1's documentation tells Workers to retry an error that contains this text."""
 
-_WRONG_COUNT_PREFIX: Final = "Incorrect number of bindings"
+_WRONG_PARAMETER_COUNT_PREFIX: Final = "Incorrect number of bindings"
 _ABSOLUTE_PATH: Final = re.compile(r"(?<![^\s'\"(])(?:/[^\s/]+)+/([^\s/]+)")
 _TRANSACTION_KEYWORDS: Final = frozenset({"BEGIN", "COMMIT", "ROLLBACK", "SAVEPOINT", "RELEASE"})
-_NO_TRANSACTION: Final = (
+_NO_TRANSACTION_MESSAGE: Final = (
     "To execute a transaction, please use the state.storage.transaction() or state.storage.transactionSync() APIs "
     "instead of the SQL BEGIN TRANSACTION or SAVEPOINT statements. The JavaScript API is safer because it will "
     "automatically roll back on exceptions, and because it interacts correctly with Durable Objects' automatic atomic "
@@ -47,12 +47,12 @@ def query_error_text(error: Error) -> str:
     """Return the text for a failed query. D1 has its own words for the statements that it does not allow."""
     if isinstance(error, NotAllowed):
         return (
-            _NO_TRANSACTION
+            _NO_TRANSACTION_MESSAGE
             if error.what.split()[0] in _TRANSACTION_KEYWORDS
             else "not authorized: SQLITE_AUTH"
         )
     if isinstance(error, NoQuorum | NotPrimary | Unreachable):  # temporary, and nothing was applied
-        return f"{RETRYABLE} {error_text(error)}"
+        return f"{RETRYABLE_ERROR_PREFIX} {error_text(error)}"
     return error_text(error)
 
 
@@ -61,8 +61,8 @@ def error_text(error: Error) -> str:
     match error:
         case StatementError():
             return _sqlite_error_text(error)
-        case ParameterError() if error.message.startswith(_WRONG_COUNT_PREFIX):
-            return WRONG_COUNT
+        case ParameterError() if error.message.startswith(_WRONG_PARAMETER_COUNT_PREFIX):
+            return WRONG_PARAMETER_COUNT_MESSAGE
         case _:
             return without_paths(str(error))
 

@@ -13,8 +13,8 @@ from starlette.types import Message, Scope, Send
 
 from raylite.router.http.event_stream import MEDIA_TYPE, event
 
-_ROUTES: Final = ("/watch", "/changes")
-_TEMPORARY: Final = (429, 503)
+_STREAM_PATH_SUFFIXES: Final = ("/watch", "/changes")
+_RETRYABLE_STATUSES: Final = (429, 503)
 _HEADERS: Final = [(b"content-type", MEDIA_TYPE.encode()), (b"cache-control", b"no-store")]
 
 
@@ -24,7 +24,7 @@ def is_event_source(scope: Scope) -> bool:
     An `EventSource` fetches with the cache mode `no-store`, for which the Fetch standard adds `Pragma: no-cache`.
     `Accept` alone would also match clients that parse the stream themselves.
     """
-    if not scope["path"].endswith(_ROUTES):
+    if not scope["path"].endswith(_STREAM_PATH_SUFFIXES):
         return False
     headers = Headers(scope=scope)
     return headers.get("accept") == MEDIA_TYPE and headers.get("pragma") == "no-cache"
@@ -37,7 +37,7 @@ def with_retryable_refusals(send: Send) -> Send:
 
     async def adapted(message: Message) -> None:
         nonlocal refusal
-        if message["type"] == "http.response.start" and message["status"] in _TEMPORARY:
+        if message["type"] == "http.response.start" and message["status"] in _RETRYABLE_STATUSES:
             refusal = message
         elif refusal is None:
             await send(message)
@@ -45,12 +45,12 @@ def with_retryable_refusals(send: Send) -> Send:
             body.extend(message.get("body", b""))
             if not message.get("more_body"):
                 await send({**refusal, "status": 200, "headers": _HEADERS})
-                await send({**message, "body": _as_stream(refusal, body)})
+                await send({**message, "body": _refusal_as_events(refusal, body)})
 
     return adapted
 
 
-def _as_stream(start: Message, body: bytearray) -> bytes:
+def _refusal_as_events(start: Message, body: bytearray) -> bytes:
     retry_ms = 1000 * int(Headers(raw=[*start["headers"]]).get("retry-after", "1"))
     error = msgspec.json.decode(body)["errors"][0]
     return b"retry: %d\n%b" % (retry_ms, event("error", {"status": start["status"], **error}))

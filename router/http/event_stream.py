@@ -20,14 +20,14 @@ from raylite.router.http.reading import RejectedRequest, cancel_on_disconnect, c
 
 MEDIA_TYPE: Final = "text/event-stream"
 
-Events = AsyncGenerator[bytes]
+EncodedEvents = AsyncGenerator[bytes]
 """A stream of encoded events. Its first item, which may be empty, confirms the request and must not wait."""
 
 _HEADERS: Final = {"cache-control": "no-store", "x-accel-buffering": "no"}
 """The response headers of an event stream. `x-accel-buffering` keeps nginx from holding events back."""
 _HEARTBEAT: Final = b": heartbeat\n\n"
-_STOPPING: Final = "the gateway is stopping. Reconnect with the header Last-Event-ID to continue."
-_INTERNAL: Final = "the gateway had an internal error, and its log has the traceback"
+_STOPPING_MESSAGE: Final = "the gateway is stopping. Reconnect with the header Last-Event-ID to continue."
+_INTERNAL_ERROR_MESSAGE: Final = "the gateway had an internal error, and its log has the traceback"
 _LOGGER: Final = logging.getLogger(__name__)
 
 
@@ -37,7 +37,7 @@ def event(name: str, data: object, event_id: str = "") -> bytes:
     return b"%bdata: %b\n\n" % (head.encode(), msgspec.json.encode(data))
 
 
-class Streams:
+class OpenEventStreams:
     """Counts and limits an application's open event streams, which all end soon after `is_stopping` returns true."""
 
     def __init__(self, is_stopping: Callable[[], bool]) -> None:
@@ -47,10 +47,10 @@ class Streams:
     def check_running(self) -> None:
         """Raise `RejectedRequest` if the gateway is stopping."""
         if self._is_stopping():
-            raise RejectedRequest(503, _STOPPING)
+            raise RejectedRequest(503, _STOPPING_MESSAGE)
 
     @contextmanager
-    def slot(self, caller: str) -> Generator[None]:
+    def reserve_slot(self, caller: str) -> Generator[None]:
         """Count a stream as open until the block exits. Raises `RejectedRequest` beyond the limit."""
         self.check_running()
         max_streams = limits.HTTP_STREAMS
@@ -83,7 +83,9 @@ class EventStream(Response):
 
     media_type = MEDIA_TYPE
 
-    def __init__(self, streams: Streams, events: Events, check_access: Callable[[], Awaitable[None]]) -> None:
+    def __init__(
+        self, streams: OpenEventStreams, events: EncodedEvents, check_access: Callable[[], Awaitable[None]]
+    ) -> None:
         self.status_code, self.background = 200, None
         self.init_headers(_HEADERS)
         self._streams, self._events, self._check_access = streams, events, check_access
@@ -93,7 +95,7 @@ class EventStream(Response):
         request = Request(scope, receive)
         try:
             async with aclosing(self._events):
-                with self._streams.slot(client_key(scope)):
+                with self._streams.reserve_slot(client_key(scope)):
                     first = await cancel_on_disconnect(request, self._next())
                     await send({"type": "http.response.start", "status": 200, "headers": self.raw_headers})
                     last = await self._send_until_error(request, send, first or _HEARTBEAT)
@@ -133,7 +135,7 @@ class EventStream(Response):
                     return _error_event(error)
                 except Exception:
                     _LOGGER.exception("internal error in an event stream")
-                    return _error_event(RejectedRequest(500, _INTERNAL))
+                    return _error_event(RejectedRequest(500, _INTERNAL_ERROR_MESSAGE))
         finally:
             tasks = [task for task in (disconnect, producing) if task is not None]
             for task in tasks:

@@ -19,15 +19,15 @@ from raylite.policies.query import Dialect
 from raylite.policies.tokens import Scope
 from raylite.router.execution.results import TimedAnswer
 from raylite.router.execution.session_order import SessionAsker
-from raylite.router.features.feed.filter import NOW, TableFilter
+from raylite.router.features.feed.filter import NOW_CURSOR, TableFilter
 from raylite.router.features.feed.reader import Change
 from raylite.router.features.feed.settings import feed_info
 from raylite.router.features.feed.streams import AsyncChanges
 from raylite.router.features.live.queries import ResultPoller
-from raylite.router.http.endpoints import DATABASE, Endpoints
+from raylite.router.http.endpoints import DATABASE, EndpointRegistry
 from raylite.router.http.error_text import RefusedQuery
 from raylite.router.http.event_source import is_event_source
-from raylite.router.http.event_stream import MEDIA_TYPE, Events, EventStream, Streams, event
+from raylite.router.http.event_stream import MEDIA_TYPE, EncodedEvents, EventStream, OpenEventStreams, event
 from raylite.router.http.guard import AccessRule
 from raylite.router.http.models import Account, Name, Sql
 from raylite.router.http.ports import Authorizer, Databases, authorize_query
@@ -36,7 +36,7 @@ from raylite.router.http.query_stats import QueryStats
 from raylite.router.http.reading import (
     RejectedRequest,
     bearer_token,
-    normalize_database,
+    normalize_name_or_id,
     run_off_loop_if_large,
 )
 from raylite.router.http.request_session import (
@@ -59,20 +59,23 @@ LastEventId = Annotated[
     str, Header(alias="last-event-id", description="The id of the last event that the client has received.")
 ]
 SqlText = Annotated[str, Query(description="One statement that only reads.")]
-Params = Annotated[str, Query(description="The values to bind, as a JSON array.")]
+ParamsParameter = Annotated[str, Query(description="The values to bind, as a JSON array.")]
 After = Annotated[
     str,
     Query(
-        description=f"The cursor after which to start, or `{NOW}`. The default is the oldest change that is kept."
+        description=(
+            f"The cursor after which to start, or `{NOW_CURSOR}`. The "
+            "default is the oldest change that is kept."
+        )
     ),
 ]
 Tables = Annotated[
     list[str] | None, Query(description="Send only this table's changes. Repeat it for more tables.")
 ]
 
-_RESULT_ID: Final = re.compile(rf"([0-9a-f-]+)\.([0-9a-f]{{{2 * DIGEST_BYTES}}})")
-_NO_ACCESS: Final = "the API token was revoked, has expired, or no longer permits this stream"
-_CHANGE_BYTES: Final = 1000
+_RESULT_ID_PATTERN: Final = re.compile(rf"([0-9a-f-]+)\.([0-9a-f]{{{2 * DIGEST_BYTES}}})")
+_ACCESS_LOST_MESSAGE: Final = "the API token was revoked, has expired, or no longer permits this stream"
+_CHANGE_OVERHEAD_BYTES: Final = 1000
 """The estimated cost of encoding one change, in bytes, apart from its text and blobs."""
 
 
@@ -80,7 +83,7 @@ class EventRoutes:
     """The routes of live queries and of the change feed."""
 
     def __init__(
-        self, databases: Databases, authorizer: Authorizer, stats: QueryStats, streams: Streams
+        self, databases: Databases, authorizer: Authorizer, stats: QueryStats, streams: OpenEventStreams
     ) -> None:
         self._databases, self._authorizer, self._stats, self._streams = (
             databases,
@@ -89,7 +92,7 @@ class EventRoutes:
             streams,
         )
 
-    def register(self, endpoints: Endpoints) -> None:
+    def register(self, endpoints: EndpointRegistry) -> None:
         """Add the routes."""
         rule = AccessRule(Scope.READ, alternatives=(Scope.WRITE,))
         endpoints.add("GET", f"{DATABASE}/watch", self.watch, rule, response_media_type=MEDIA_TYPE)
@@ -102,7 +105,7 @@ class EventRoutes:
         account: Account,
         database: Name,
         sql: SqlText,
-        params: Params = "[]",
+        params: ParamsParameter = "[]",
         session: Session = None,
         last_event_id: LastEventId = "",
     ) -> Response:
@@ -149,8 +152,8 @@ class EventRoutes:
         """
         # The D1 dialect hides the feed's tables, and the client sends no SQL here.
         asker, may_write = await self._open(request, database, session, Dialect.RAYLITE)
-        position = _position_event if is_event_source(request.scope) else _bare_id
-        events = _changes(asker, last_event_id or after, TableFilter(table or ()), position)
+        position = _position_event if is_event_source(request.scope) else _encode_id_field
+        events = _stream_changes(asker, last_event_id or after, TableFilter(table or ()), position)
         return self._stream(request, database, events, may_write=may_write)
 
     async def _watch(
@@ -162,16 +165,16 @@ class EventRoutes:
         asker, may_write = await self._open(request, database, session, Dialect.D1)
         digest = b""
         if last_event_id:
-            if (parts := _RESULT_ID.fullmatch(last_event_id)) is None:
+            if (parts := _RESULT_ID_PATTERN.fullmatch(last_event_id)) is None:
                 raise RejectedRequest(
                     400, "Last-Event-ID is not the id of a `result` event. Nothing was run."
                 )
             asker.see(parts[1])
             digest = bytes.fromhex(parts[2])
         poller = ResultPoller(asker, groups[0].statements[0], asker.seconds, digest)
-        return self._stream(request, database, self._results(poller, groups), may_write=may_write)
+        return self._stream(request, database, self._stream_results(poller, groups), may_write=may_write)
 
-    async def _results(self, poller: ResultPoller, groups: Sequence[StatementGroup]) -> Events:
+    async def _stream_results(self, poller: ResultPoller, groups: Sequence[StatementGroup]) -> EncodedEvents:
         idle_seconds = 0.0  # the first item must not wait for a change
         while True:
             asked, idle_seconds = await poller.wait(idle_seconds), math.inf
@@ -192,19 +195,19 @@ class EventRoutes:
     ) -> tuple[SessionAsker, bool]:
         """Return the stream's session, and whether the client may write. If not, its queries run isolated."""
         _, may_write = await authorize_query(
-            self._authorizer, bearer_token(request), normalize_database(database)
+            self._authorizer, bearer_token(request), normalize_name_or_id(database)
         )
-        target = await self._databases.find(normalize_database(database))
+        target = await self._databases.find(normalize_name_or_id(database))
         return open_session(target, session, dialect, may_write=may_write), may_write
 
-    def _stream(self, request: Request, database: str, events: Events, *, may_write: bool) -> Response:
-        token, named = bearer_token(request), normalize_database(request.state.database)
+    def _stream(self, request: Request, database: str, events: EncodedEvents, *, may_write: bool) -> Response:
+        token, named = bearer_token(request), normalize_name_or_id(request.state.database)
 
         async def check_access() -> None:
             leave, still_may_write = await authorize_query(self._authorizer, token, named)
             # A client that may no longer write must reconnect, so that its queries run isolated.
             if leave is None or leave.database != database or (may_write and not still_may_write):
-                raise RejectedRequest(403, _NO_ACCESS)
+                raise RejectedRequest(403, _ACCESS_LOST_MESSAGE)
 
         return EventStream(self._streams, events, check_access)
 
@@ -215,10 +218,10 @@ def _result_event(poller: ResultPoller, asked: TimedAnswer, groups: Sequence[Sta
     return event("result", data, f"{bookmark}.{poller.digest.hex()}")
 
 
-async def _changes(
+async def _stream_changes(
     asker: SessionAsker, after: str, tables: TableFilter, position: Callable[[str], bytes]
-) -> Events:
-    if after == NOW:
+) -> EncodedEvents:
+    if after == NOW_CURSOR:
         after = (await feed_info(asker)).cursor or ""
     async with AsyncChanges(asker, after or None, timeout=asker.seconds) as feed:
         await feed.start()
@@ -226,7 +229,7 @@ async def _changes(
         while True:
             changes = tables.apply(await feed.read(limits.HTTP_HEARTBEAT_SECONDS))
             encoded = await run_off_loop_if_large(
-                partial(_change_events, changes), _estimate_change_bytes(changes)
+                partial(_encode_changes, changes), _estimate_change_bytes(changes)
             )
             if tables.cursor not in ("", changes[-1].cursor if changes else after):
                 encoded += position(tables.cursor)
@@ -234,7 +237,7 @@ async def _changes(
             yield encoded
 
 
-def _bare_id(cursor: str) -> bytes:
+def _encode_id_field(cursor: str) -> bytes:
     """Encode a cursor as an `id` field without data, which advances the point at which the client would resume."""
     return f"id: {cursor}\n\n".encode()
 
@@ -246,12 +249,12 @@ def _position_event(cursor: str) -> bytes:
 
 def _estimate_change_bytes(changes: Sequence[Change]) -> int:
     values = (value for one in changes for row in (one.old, one.new) if row for value in row.values())
-    return _CHANGE_BYTES * len(changes) + sum(
+    return _CHANGE_OVERHEAD_BYTES * len(changes) + sum(
         len(value) for value in values if isinstance(value, str | bytes)
     )
 
 
-def _change_events(changes: Sequence[Change]) -> bytes:
+def _encode_changes(changes: Sequence[Change]) -> bytes:
     encoded: list[bytes] = []
     for change in changes:
         data = msgspec.structs.asdict(change)

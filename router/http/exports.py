@@ -20,12 +20,12 @@ from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Overloaded
 from raylite.policies.tokens import Scope
 from raylite.router.features.files.transfer.common import Exported, ProgressCallback
-from raylite.router.http.endpoints import BASE, DATABASE, Endpoints
+from raylite.router.http.endpoints import API_BASE_PATH, DATABASE, EndpointRegistry
 from raylite.router.http.envelope import Answered, success_response
-from raylite.router.http.guard import AccessRule, Guard, audited
+from raylite.router.http.guard import AccessRule, EndpointGuard, audited
 from raylite.router.http.models import Account, DumpOptions, ExportBody, ExportState, Name
 from raylite.router.http.ports import Management
-from raylite.router.http.reading import RejectedRequest, external_base_url, normalize_database
+from raylite.router.http.reading import RejectedRequest, external_base_url, normalize_name_or_id
 from raylite.router.http.transfers import Spool, TransferJob, TransferTable
 
 _AUDIT_ACTION: Final = "export"
@@ -64,11 +64,11 @@ class Export:
 class ExportRoutes:
     """The endpoints that start, poll and download exports."""
 
-    def __init__(self, management: Management, guard: Guard, spool: Spool) -> None:
+    def __init__(self, management: Management, guard: EndpointGuard, spool: Spool) -> None:
         self._management, self._guard, self._spool = management, guard, spool
         self._transfers: TransferTable[Export] = TransferTable("export", "Start a new export.")
 
-    def register(self, endpoints: Endpoints) -> None:
+    def register(self, endpoints: EndpointRegistry) -> None:
         """Register the export endpoints."""
         rule = AccessRule(Scope.READ, _AUDIT_ACTION, audit_denials_only=True)
         endpoints.add("POST", f"{DATABASE}/export", self.export_database, rule, Answered[ExportState])
@@ -93,7 +93,7 @@ class ExportRoutes:
         To poll, send the `at_bookmark` of the previous response as `current_bookmark`. The gateway cancels an export
         that is not polled for a minute. Unlike D1's, the export includes virtual tables. Requires the `read` scope.
         """
-        entry = await self._management.lookup(normalize_database(database))
+        entry = await self._management.lookup(normalize_name_or_id(database))
         key = body.current_bookmark or await self._start_export(
             request, entry, body.dump_options or DumpOptions()
         )
@@ -171,7 +171,7 @@ def _export_state(export: Export, key: str, base: str) -> dict[str, object]:
         "error": export.job.error_message,
     }
     if export.job.status == "complete":
-        url = f"{base.rstrip('/')}{BASE}{_FILES_PATH}/{key}"
+        url = f"{base.rstrip('/')}{API_BASE_PATH}{_FILES_PATH}/{key}"
         state["result"] = {"filename": _file_name(export.entry), "signed_url": url}
     return state
 

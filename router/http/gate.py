@@ -17,26 +17,28 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from raylite.policies import limits
 from raylite.policies.rate import RateLimiter
-from raylite.router.http.envelope import FAILED, UNCERTAIN_STATUS
+from raylite.router.http.envelope import CODE_FAILED, OUTCOME_UNKNOWN_STATUS
 from raylite.router.http.event_source import is_event_source, with_retryable_refusals
 from raylite.router.http.event_stream import MEDIA_TYPE
 from raylite.router.http.reading import client_key
 
-_OVERLOADED: Final = "D1 DB is overloaded. Too many requests queued. Nothing was run. Try again."
-_PART_BYTES: Final = 64 << 10
+_OVERLOADED_MESSAGE: Final = "D1 DB is overloaded. Too many requests queued. Nothing was run. Try again."
+_SEND_CHUNK_BYTES: Final = 64 << 10
 _CROSS_SITE_VALUES: Final = ("cross-site", "same-site")
 _CROSS_SITE_MESSAGE: Final = (
     "the gateway does not accept browser requests from pages of another origin. Nothing was run."
 )
-_NOT_LOCAL: Final = (
+_NOT_LOCAL_MESSAGE: Final = (
     "the gateway runs without tokens, so the Host header must be localhost or a loopback address, and any Origin "
     "header must match it. Nothing was run."
 )
-_STOPPED: Final = (
+_STOPPED_MESSAGE: Final = (
     "the gateway stopped while the request was in flight. A write may or may not have taken effect. "
     "Check whether it did before you retry the request."
 )
-_RATE_LIMITED: Final = "this client has exceeded the gateway's rate limit. Nothing was run. Try again later."
+_RATE_LIMITED_MESSAGE: Final = (
+    "this client has exceeded the gateway's rate limit. Nothing was run. Try again later."
+)
 
 
 class Gate:
@@ -68,8 +70,8 @@ class Gate:
         local: bool = False,
     ) -> None:
         self._application, self._max_requests, self._local = application, max_requests, local
-        self._rates = RateLimiter(rate, limits.HTTP_CALLERS) if rate else None
-        self.in_flight = 0
+        self._rate_limiter = RateLimiter(rate, limits.HTTP_RATE_LIMITED_CLIENTS) if rate else None
+        self.requests_in_flight = 0
         self._requests_by_client = Counter[str]()
         self._unsent_bytes = Counter[str]()
 
@@ -108,12 +110,15 @@ class Gate:
             """
             nonlocal has_begun
             body: bytes = message.get("body", b"")
-            for at in range(0, len(body) - _PART_BYTES, _PART_BYTES):
-                part = {"type": message["type"], "body": body[at : at + _PART_BYTES], "more_body": True}
+            for at in range(0, len(body) - _SEND_CHUNK_BYTES, _SEND_CHUNK_BYTES):
+                part = {"type": message["type"], "body": body[at : at + _SEND_CHUNK_BYTES], "more_body": True}
                 async with asyncio.timeout(limits.HTTP_SENDING_SECONDS):
                     await send(part)
-            if len(body) > _PART_BYTES:
-                message = {**message, "body": body[(len(body) - 1) // _PART_BYTES * _PART_BYTES :]}
+            if len(body) > _SEND_CHUNK_BYTES:
+                message = {
+                    **message,
+                    "body": body[(len(body) - 1) // _SEND_CHUNK_BYTES * _SEND_CHUNK_BYTES :],
+                }
             async with asyncio.timeout(limits.HTTP_SENDING_SECONDS):
                 await send(message)
             has_begun = True
@@ -128,12 +133,12 @@ class Gate:
         except asyncio.CancelledError:
             if has_begun:
                 raise
-            await _rejection(UNCERTAIN_STATUS, _STOPPED)(scope, receive, send)
+            await _rejection_response(OUTCOME_UNKNOWN_STATUS, _STOPPED_MESSAGE)(scope, receive, send)
         finally:
             slot.close()
 
     def _count_request(self, caller: str, change: int) -> None:
-        self.in_flight += change
+        self.requests_in_flight += change
         self._requests_by_client[caller] += change
         if not self._requests_by_client[caller]:
             del self._requests_by_client[caller]
@@ -141,27 +146,30 @@ class Gate:
     def _check_admission(self, scope: Scope, caller: str) -> Response | None:
         headers = Headers(scope=scope)
         if headers.get("sec-fetch-site") in _CROSS_SITE_VALUES:
-            return _rejection(403, _CROSS_SITE_MESSAGE)
-        if self._local and not _is_local(headers):
-            return _rejection(403, _NOT_LOCAL)
+            return _rejection_response(403, _CROSS_SITE_MESSAGE)
+        if self._local and not _is_local_request(headers):
+            return _rejection_response(403, _NOT_LOCAL_MESSAGE)
         if scope["path"] == "/health":
             return None
-        is_full = self.in_flight >= self._max_requests or self._unsent_bytes.total() >= limits.HTTP_HELD_BYTES
+        is_full = (
+            self.requests_in_flight >= self._max_requests
+            or self._unsent_bytes.total() >= limits.HTTP_HELD_BYTES
+        )
         is_over_client_share = (
             self._requests_by_client[caller] >= -(-self._max_requests // 2)
             or self._unsent_bytes[caller] >= limits.HTTP_HELD_BYTES // 2
         )
         if is_full or is_over_client_share:
-            return _rejection(503, _OVERLOADED, 1.0)
-        wait = self._rates.try_acquire(caller, time.monotonic()) if self._rates else 0.0
-        return _rejection(429, _RATE_LIMITED, wait) if wait > 0 else None
+            return _rejection_response(503, _OVERLOADED_MESSAGE, 1.0)
+        wait = self._rate_limiter.try_acquire(caller, time.monotonic()) if self._rate_limiter else 0.0
+        return _rejection_response(429, _RATE_LIMITED_MESSAGE, wait) if wait > 0 else None
 
 
 def _is_event_stream(start: Message) -> bool:
     return Headers(raw=[*start.get("headers", ())]).get("content-type", "").startswith(MEDIA_TYPE)
 
 
-def _is_local(headers: Headers) -> bool:
+def _is_local_request(headers: Headers) -> bool:
     """Return whether a request names a loopback host, and does not come from a page of another origin.
 
     Other host names are rejected even if they resolve to loopback now. They may have resolved to another
@@ -182,12 +190,12 @@ def _is_loopback(name: str) -> bool:
         return False
 
 
-def _rejection(status: int, text: str, seconds: float = 0.0) -> Response:
+def _rejection_response(status: int, text: str, seconds: float = 0.0) -> Response:
     content = {
         "success": False,
         "error": text,
         "result": None,
-        "errors": [{"code": FAILED, "message": text}],
+        "errors": [{"code": CODE_FAILED, "message": text}],
         "messages": [],
     }
     headers = {"retry-after": f"{max(1, round(seconds))}"} if seconds else {}

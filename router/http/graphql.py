@@ -18,21 +18,21 @@ from raylite.policies import limits
 from raylite.policies.errors import Error, ParameterError
 from raylite.policies.tokens import Scope
 from raylite.router.client.moments import time_us
-from raylite.router.http.endpoints import Endpoints
+from raylite.router.http.endpoints import EndpointRegistry
 from raylite.router.http.envelope import without_surrogates
-from raylite.router.http.guard import AccessRule, Guard
+from raylite.router.http.guard import AccessRule, EndpointGuard
 from raylite.router.http.models import GraphqlAnswer, GraphqlBody
 from raylite.router.http.ports import Management
 from raylite.router.http.query_stats import QueryStats, QueryTotals
-from raylite.router.http.reading import normalize_database, uuid_of
+from raylite.router.http.reading import normalize_name_or_id, uuid_of
 
 _QUERY_GROUPS: Final = "d1QueriesAdaptiveGroups"
 _HOURLY_GROUPS: Final = "d1AnalyticsAdaptiveGroups"
-_LIMIT: Final = re.compile(r"\blimit:\s*(\d{1,9})")
-_ORDER: Final = re.compile(
+_LIMIT_PATTERN: Final = re.compile(r"\blimit:\s*(\d{1,9})")
+_ORDER_BY_PATTERN: Final = re.compile(
     r"\borderBy:\s*\[\s*(?:(sum|avg)_(queryDurationMs|rowsRead|rowsWritten|rowsReturned)|(count))_(ASC|DESC)"
 )
-_FIELDS: Final = {
+_TOTALS_FIELD_BY_GRAPHQL_NAME: Final = {
     "queryDurationMs": "duration_ms",
     "rowsRead": "rows_read",
     "rowsWritten": "rows_written",
@@ -54,10 +54,10 @@ class StatsFilter(msgspec.Struct, frozen=True):
 class GraphqlRoutes:
     """The GraphQL endpoint for query statistics."""
 
-    def __init__(self, management: Management, guard: Guard, stats: QueryStats) -> None:
+    def __init__(self, management: Management, guard: EndpointGuard, stats: QueryStats) -> None:
         self._management, self._guard, self._stats = management, guard, stats
 
-    def register(self, endpoints: Endpoints) -> None:
+    def register(self, endpoints: EndpointRegistry) -> None:
         """Register the GraphQL endpoint."""
         rule = AccessRule(None, max_body_bytes=limits.HTTP_GRAPHQL_BYTES, needs_known_client=True)
         endpoints.add("POST", "/graphql", self.graphql, rule, GraphqlAnswer)
@@ -81,10 +81,16 @@ class GraphqlRoutes:
 
     def _groups(self, query: str, stats_filter: StatsFilter) -> dict[str, list[dict[str, object]]]:
         if _QUERY_GROUPS in query:
-            found = self._stats.by_sql(stats_filter.database, stats_filter.start_time, stats_filter.end_time)
-            return {_QUERY_GROUPS: _ordered([_sql_group(*key, one) for key, one in found.items()], query)}
+            found = self._stats.totals_by_sql(
+                stats_filter.database, stats_filter.start_time, stats_filter.end_time
+            )
+            return {
+                _QUERY_GROUPS: _sort_and_limit([_sql_group(*key, one) for key, one in found.items()], query)
+            }
         if _HOURLY_GROUPS in query:
-            hours = self._stats.by_hour(stats_filter.database, stats_filter.start_time, stats_filter.end_time)
+            hours = self._stats.totals_by_hour(
+                stats_filter.database, stats_filter.start_time, stats_filter.end_time
+            )
             return {_HOURLY_GROUPS: [_hour_group(hour, one) for hour, one in sorted(hours.items())]}
         raise ParameterError(
             f"unsupported GraphQL query: raylite supports only {_QUERY_GROUPS} and {_HOURLY_GROUPS}"
@@ -97,16 +103,16 @@ def _parse_filter(variables: Mapping[str, Any]) -> StatsFilter:
         start_time, end_time = (
             time_us(str(found[f"datetimeHour_{end}"])) / 1_000_000 for end in ("geq", "leq")
         )
-        return StatsFilter(normalize_database(str(found.get("databaseId", ""))), start_time, end_time)
+        return StatsFilter(normalize_name_or_id(str(found.get("databaseId", ""))), start_time, end_time)
     except (KeyError, IndexError, TypeError, AttributeError) as error:
         raise ParameterError(
             "invalid GraphQL variables: filter.AND[0] must contain datetimeHour_geq and datetimeHour_leq"
         ) from error
 
 
-def _ordered(groups: list[dict[str, Any]], query: str) -> list[dict[str, Any]]:
+def _sort_and_limit(groups: list[dict[str, Any]], query: str) -> list[dict[str, Any]]:
     """Apply the query's `orderBy` and `limit`. By default, return all groups by descending total duration."""
-    order, most = _ORDER.search(query), _LIMIT.search(query)
+    order, most = _ORDER_BY_PATTERN.search(query), _LIMIT_PATTERN.search(query)
     kind, field, count, direction = order.groups() if order else ("sum", "queryDurationMs", None, "DESC")
     ordered = sorted(
         groups, key=lambda one: one["count"] if count else one[kind][field], reverse=direction == "DESC"
@@ -115,7 +121,7 @@ def _ordered(groups: list[dict[str, Any]], query: str) -> list[dict[str, Any]]:
 
 
 def _sql_group(database_id: str, text: str, totals: QueryTotals) -> dict[str, object]:
-    sums = {name: getattr(totals, field) for name, field in _FIELDS.items()}
+    sums = {name: getattr(totals, field) for name, field in _TOTALS_FIELD_BY_GRAPHQL_NAME.items()}
     averages = {name: value / totals.runs for name, value in sums.items()}
     return {
         "sum": sums,

@@ -20,22 +20,22 @@ from raylite.policies.errors import Error, OutcomeUnknown
 from raylite.policies.tokens import Scope
 from raylite.router.http.envelope import EXPECTED_ERRORS, classify_error, error_response, without_surrogates
 from raylite.router.http.ports import Authorizer, authorize
-from raylite.router.http.reading import RejectedRequest, bearer_token, normalize_database, read_body
+from raylite.router.http.reading import RejectedRequest, bearer_token, normalize_name_or_id, read_body
 
 Handler = Callable[[Request], Coroutine[Any, Any, Response]]
 
-_NO_TOKEN: Final = (
+_NO_TOKEN_MESSAGE: Final = (
     "the request has no API token. Nothing was run. Send the header `Authorization: Bearer TOKEN`."
 )
 _ACCESS_DENIED: Final = (
     "the API token is invalid, has expired, or does not permit this request. Nothing was run. "
     "Check the token with `raylite token list`."
 )
-_INTERRUPTED: Final = "the request was interrupted and may or may not have taken effect"
-_STOPPED: Final = "the operation was stopped and may or may not have taken effect"
+_INTERRUPTED_OUTCOME: Final = "the request was interrupted and may or may not have taken effect"
+_STOPPED_OUTCOME: Final = "the operation was stopped and may or may not have taken effect"
 _DENIED_STATUSES: Final = (401, 403)
-_DATABASE_CHARACTERS: Final = 100
-_OUTCOME_CHARACTERS: Final = 1000
+_MAX_AUDITED_NAME_CHARACTERS: Final = 100
+_MAX_AUDITED_OUTCOME_CHARACTERS: Final = 1000
 _LOGGER: Final = logging.getLogger(__name__)
 
 
@@ -43,13 +43,13 @@ class AccessRule(msgspec.Struct, frozen=True):
     """The access that an endpoint requires, and how its requests are audited.
 
     Attributes:
-        scope: The required scope. None if the endpoint calls `Guard.admit` itself, or needs no permission.
+        scope: The required scope. None if the endpoint calls `EndpointGuard.admit` itself, or needs no permission.
         audit_action: The action's name in the audit log, or "" if the endpoint is not audited.
         audit_denials_only: Whether the guard audits only denied requests, because the endpoint audits the
             others.
         max_body_bytes: The limit on the request body, or 0 if the endpoint reads the body itself.
         needs_known_client: Whether the body is read only for a client that the authorizer knows. This is for
-            an endpoint that needs the body before it can call `Guard.admit`.
+            an endpoint that needs the body before it can call `EndpointGuard.admit`.
         alternatives: Other scopes that also admit a request.
     """
 
@@ -73,7 +73,7 @@ class BufferedRequest(Request):
         return self._buffered_body
 
 
-class Guard:
+class EndpointGuard:
     """Authorizes and audits the requests to REST endpoints, and turns their errors into responses."""
 
     def __init__(self, authorizer: Authorizer) -> None:
@@ -111,14 +111,14 @@ class Guard:
             leave = await authorize(self._authorizer, token, sufficient, database)
             if leave is not None:
                 return leave.database
-        raise RejectedRequest(403, _ACCESS_DENIED) if token else RejectedRequest(401, _NO_TOKEN)
+        raise RejectedRequest(403, _ACCESS_DENIED) if token else RejectedRequest(401, _NO_TOKEN_MESSAGE)
 
     async def who(self, request: Request) -> str:
         """Return the client's name for the audit log, or "" if its token is not known."""
         return await self._authorizer.who(bearer_token(request))
 
     async def _respond(self, request: Request, rule: AccessRule, handler: Handler) -> Response:
-        outcome, is_denied = _INTERRUPTED, False
+        outcome, is_denied = _INTERRUPTED_OUTCOME, False
         try:
             response, outcome = await self._authorize_and_run(request, rule, handler), log.DONE
         except EXPECTED_ERRORS as error:
@@ -146,7 +146,7 @@ class Guard:
         """
         if rule.scope is not None:
             named = request.path_params.get("database", "")
-            admitted = await self.admit(request, rule.scope, normalize_database(named), *rule.alternatives)
+            admitted = await self.admit(request, rule.scope, normalize_name_or_id(named), *rule.alternatives)
             if named:
                 request.state.database, request.path_params["database"] = named, admitted
         if rule.needs_known_client:
@@ -164,7 +164,7 @@ class Guard:
 @contextlib.contextmanager
 def audited(who: str, audit_action: str, database: str) -> Generator[None]:
     """Write an audit record when the block exits. This is for an action that outlives its request."""
-    outcome = _STOPPED
+    outcome = _STOPPED_OUTCOME
     try:
         yield
         outcome = log.DONE
@@ -176,7 +176,11 @@ def audited(who: str, audit_action: str, database: str) -> Generator[None]:
 
 
 def _write_audit_record(who: str, audit_action: str, database: str, outcome: str) -> None:
-    log.audit(log.AuditRecord(who, audit_action, database, without_surrogates(outcome[:_OUTCOME_CHARACTERS])))
+    log.audit(
+        log.AuditRecord(
+            who, audit_action, database, without_surrogates(outcome[:_MAX_AUDITED_OUTCOME_CHARACTERS])
+        )
+    )
 
 
 def _audited_database(request: Request) -> str:
@@ -185,4 +189,4 @@ def _audited_database(request: Request) -> str:
     An endpoint that takes it from the body sets `request.state`.
     """
     named = str(getattr(request.state, "database", "") or request.path_params.get("database", ""))
-    return without_surrogates(named[:_DATABASE_CHARACTERS])
+    return without_surrogates(named[:_MAX_AUDITED_NAME_CHARACTERS])

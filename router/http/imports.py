@@ -18,31 +18,33 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from raylite.actors.platform import threads
-from raylite.actors.platform.transfer_files import translated
+from raylite.actors.platform.transfer_files import translate_file_errors
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
-from raylite.policies.features.transfer import UNNAMED
+from raylite.policies.features.transfer import UNNAMED_FILE_LABEL
 from raylite.policies.tokens import Scope
 from raylite.router.client.database import AsyncDatabase
 from raylite.router.features.files.transfer.common import ImportedFile, ProgressCallback
-from raylite.router.http.endpoints import BASE, DATABASE, Endpoints
+from raylite.router.http.endpoints import API_BASE_PATH, DATABASE, EndpointRegistry
 from raylite.router.http.envelope import Answered, success_response
 from raylite.router.http.error_text import error_text
-from raylite.router.http.guard import AccessRule, Guard, audited
+from raylite.router.http.guard import AccessRule, EndpointGuard, audited
 from raylite.router.http.models import Account, ImportBody, ImportState, Ingest, Init, Name, Poll, UploadPlace
 from raylite.router.http.ports import Management
 from raylite.router.http.reading import (
     RejectedRequest,
     external_base_url,
-    in_blocks,
-    normalize_database,
+    normalize_name_or_id,
+    regroup_into_blocks,
     stream_body,
 )
 from raylite.router.http.transfers import Spool, TransferJob, TransferTable
 
 _AUDIT_ACTION: Final = "import"
 _FILES_PATH: Final = "/d1-uploads"
-_MISSING_ADVICE: Final = "The file may have been applied. Check the database before you start a new import."
+_UNKNOWN_IMPORT_ADVICE: Final = (
+    "The file may have been applied. Check the database before you start a new import."
+)
 _BLOCK_BYTES: Final = 1 << 20
 """The size of the blocks in which a thread writes an upload to its file."""
 
@@ -93,11 +95,11 @@ class Upload:
 class ImportRoutes:
     """The endpoints that upload, start and poll imports."""
 
-    def __init__(self, management: Management, guard: Guard, spool: Spool) -> None:
+    def __init__(self, management: Management, guard: EndpointGuard, spool: Spool) -> None:
         self._management, self._guard, self._spool = management, guard, spool
-        self._transfers: TransferTable[Upload] = TransferTable("import", _MISSING_ADVICE)
+        self._transfers: TransferTable[Upload] = TransferTable("import", _UNKNOWN_IMPORT_ADVICE)
 
-    def register(self, endpoints: Endpoints) -> None:
+    def register(self, endpoints: EndpointRegistry) -> None:
         """Register the import endpoints."""
         rule, answers = (
             AccessRule(Scope.ADMIN, _AUDIT_ACTION, audit_denials_only=True),
@@ -122,7 +124,7 @@ class ImportRoutes:
         `poll` reports the progress. If the same file is already uploaded and waiting, `init` starts its import
         instead. Requires the `admin` scope.
         """
-        entry = await self._management.lookup(normalize_database(database))
+        entry = await self._management.lookup(normalize_name_or_id(database))
         match body:
             case Poll():
                 return success_response(await self._poll(entry, body))
@@ -151,7 +153,7 @@ class ImportRoutes:
             )
         upload.is_receiving, upload.is_uploaded = True, False
         try:
-            await _receive(request, upload)
+            await _receive_upload(request, upload)
             upload.is_uploaded = True
         finally:
             try:
@@ -165,7 +167,7 @@ class ImportRoutes:
     async def _create_upload(self, entry: DatabaseEntry, body: Init, base: str) -> dict[str, str]:
         path = await self._spool.new_path()
         key = self._transfers.add(lambda: Upload(entry, body.etag.lower(), path, self._spool))
-        return {"filename": key, "upload_url": f"{base.rstrip('/')}{BASE}{_FILES_PATH}/{key}"}
+        return {"filename": key, "upload_url": f"{base.rstrip('/')}{API_BASE_PATH}{_FILES_PATH}/{key}"}
 
     def _find_waiting_upload(self, entry: DatabaseEntry, etag: str) -> str | None:
         """Return the key of an uploaded file with this database and etag whose import has not started, or None."""
@@ -191,7 +193,7 @@ class ImportRoutes:
                     400,
                     "the file has not been uploaded. Nothing was applied. Upload it to `upload_url` first.",
                 )
-            upload.job = self._spool.start_job(lambda watch: _apply(database, upload, who, watch))
+            upload.job = self._spool.start_job(lambda watch: _apply_upload(database, upload, who, watch))
         return await self._import_state(upload, upload.job, key)
 
     async def _poll(self, entry: DatabaseEntry, body: Poll) -> dict[str, object]:
@@ -216,7 +218,7 @@ class ImportRoutes:
             "error": error_message,
         }
         if job.status == "complete":
-            state["result"] = _result(job.task.result())
+            state["result"] = _format_import_result(job.task.result())
         return state
 
     def _get_for_database(self, entry: DatabaseEntry, key: str) -> Upload:
@@ -226,7 +228,7 @@ class ImportRoutes:
         return found
 
 
-async def _receive(request: Request, upload: Upload) -> None:
+async def _receive_upload(request: Request, upload: Upload) -> None:
     """Write the request body to the upload's file. Raises `RejectedRequest` on a timeout or a wrong MD5."""
     digest = hashlib.md5(usedforsecurity=False)
 
@@ -234,11 +236,13 @@ async def _receive(request: Request, upload: Upload) -> None:
         digest.update(block)
         file.write(block)
 
-    with translated(upload.path):
+    with translate_file_errors(upload.path):
         file = await threads.run(lambda: upload.path.open("wb"), discard=lambda opened: opened.close())
         try:
             async with asyncio.timeout(limits.HTTP_FILE_SECONDS):
-                async for block in in_blocks(stream_body(request, limits.HTTP_UPLOAD_BYTES), _BLOCK_BYTES):
+                async for block in regroup_into_blocks(
+                    stream_body(request, limits.HTTP_UPLOAD_BYTES), _BLOCK_BYTES
+                ):
                     await threads.run(write, block)
         except TimeoutError:
             raise RejectedRequest(
@@ -255,20 +259,20 @@ async def _receive(request: Request, upload: Upload) -> None:
         )
 
 
-async def _apply(
+async def _apply_upload(
     database: AsyncDatabase, upload: Upload, who: str, watch: ProgressCallback
 ) -> CompletedImport:
     """Have the primary apply the uploaded file, and then remove the file."""
     began = time.perf_counter()
     try:
         with audited(who, _AUDIT_ACTION, upload.entry.name):
-            found = await database.import_file(upload.path, name=UNNAMED, progress=watch)
+            found = await database.import_file(upload.path, name=UNNAMED_FILE_LABEL, progress=watch)
     finally:
         await asyncio.to_thread(upload.path.unlink, missing_ok=True)
     return CompletedImport(found, 1000 * (time.perf_counter() - began))
 
 
-def _result(applied: CompletedImport) -> dict[str, object]:
+def _format_import_result(applied: CompletedImport) -> dict[str, object]:
     file = applied.file
     meta = {
         "served_by": file.served_by,

@@ -12,7 +12,7 @@ from starlette.responses import Response
 
 from raylite.policies.errors import Error, NotAllowed
 from raylite.policies.tokens import Scope
-from raylite.router.http.endpoints import DATABASE, Endpoints
+from raylite.router.http.endpoints import DATABASE, EndpointRegistry
 from raylite.router.http.envelope import Answered, error_response, success_response
 from raylite.router.http.error_text import RefusedQuery, query_error_text
 from raylite.router.http.guard import AccessRule
@@ -22,7 +22,7 @@ from raylite.router.http.query_stats import QueryStats
 from raylite.router.http.reading import (
     bearer_token,
     cancel_on_disconnect,
-    normalize_database,
+    normalize_name_or_id,
     run_off_loop_if_large,
 )
 from raylite.router.http.request_session import (
@@ -52,7 +52,7 @@ class QueryRoutes:
     def __init__(self, databases: Databases, authorizer: Authorizer, stats: QueryStats) -> None:
         self._databases, self._authorizer, self._stats = databases, authorizer, stats
 
-    def register(self, endpoints: Endpoints) -> None:
+    def register(self, endpoints: EndpointRegistry) -> None:
         """Register the `query` and `raw` endpoints."""
         # READ admits read-only statements. A custom authorizer may grant WRITE without READ.
         rule = AccessRule(Scope.READ, alternatives=(Scope.WRITE,))
@@ -83,9 +83,9 @@ class QueryRoutes:
         self, request: Request, database: str, body: Sql | Batch, session: str | None, results_format: str
     ) -> Response:
         _, may_write = await authorize_query(
-            self._authorizer, bearer_token(request), normalize_database(database)
+            self._authorizer, bearer_token(request), normalize_name_or_id(database)
         )
-        target = await self._databases.find(normalize_database(database))
+        target = await self._databases.find(normalize_name_or_id(database))
         sent = body.batch if isinstance(body, Batch) else [body]
         groups = await run_off_loop_if_large(
             partial(_one_group_per_statement, sent), sum(len(one.sql) for one in sent)
@@ -94,12 +94,12 @@ class QueryRoutes:
         try:
             asked = await cancel_on_disconnect(request, request_session.run(groups))
         except NotAllowed as error:
-            return error_response(RefusedQuery(query_error_text(error)), _headers(request_session))
+            return error_response(RefusedQuery(query_error_text(error)), _bookmark_headers(request_session))
         except Error as error:
-            return error_response(error, _headers(request_session))
+            return error_response(error, _bookmark_headers(request_session))
         statements = [one.statements[0] for one in groups]
         self._stats.add(target.database_id, statements, asked.answer.results)
-        headers = _headers(request_session)
+        headers = _bookmark_headers(request_session)
         return await run_off_loop_if_large(
             lambda: success_response(format_results(asked, groups, results_format), headers),
             estimate_response_bytes(asked),
@@ -112,5 +112,5 @@ def _one_group_per_statement(sent: Sequence[Sql]) -> list[StatementGroup]:
     return [StatementGroup((statement,)) for group in groups for statement in group.statements]
 
 
-def _headers(request_session: RequestSession) -> dict[str, str]:
+def _bookmark_headers(request_session: RequestSession) -> dict[str, str]:
     return {BOOKMARK_HEADER: request_session.bookmark} if request_session.bookmark else {}

@@ -54,7 +54,7 @@ class QueryStats:
             if len(self._totals) > limits.HTTP_STATS_ENTRIES:
                 self._totals.popitem(last=False)
 
-    def by_sql(
+    def totals_by_sql(
         self, database_id: str, start_time: float, end_time: float
     ) -> dict[tuple[str, str], QueryTotals]:
         """Return the totals by database id and SQL, over every hour that overlaps the time range.
@@ -62,21 +62,21 @@ class QueryStats:
         An empty `database_id` selects all databases.
         """
         totals: dict[tuple[str, str], QueryTotals] = {}
-        for (database, _, sql), one in self._between(database_id, start_time, end_time):
+        for (database, _, sql), one in self._totals_in_range(database_id, start_time, end_time):
             totals[database, sql] = totals.get((database, sql), QueryTotals()) + one
         return totals
 
-    def by_hour(self, database_id: str, start_time: float, end_time: float) -> dict[int, QueryTotals]:
+    def totals_by_hour(self, database_id: str, start_time: float, end_time: float) -> dict[int, QueryTotals]:
         """Return the totals of each hour that overlaps the time range.
 
         An empty `database_id` selects all databases.
         """
         totals: dict[int, QueryTotals] = {}
-        for (_, hour, _), one in self._between(database_id, start_time, end_time):
+        for (_, hour, _), one in self._totals_in_range(database_id, start_time, end_time):
             totals[hour] = totals.get(hour, QueryTotals()) + one
         return totals
 
-    def _between(
+    def _totals_in_range(
         self, database_id: str, start_time: float, end_time: float
     ) -> Iterable[tuple[StatsKey, QueryTotals]]:
         for key, one in self._totals.items():

@@ -69,11 +69,11 @@ async def read_body(request: Request, max_body_bytes: int = limits.HTTP_BODY_BYT
             async for part in request.stream():
                 body += part
                 if len(body) > max_body_bytes:
-                    raise _too_large(max_body_bytes)
+                    raise _body_too_large_error(max_body_bytes)
     except TimeoutError:
-        raise _timed_out() from None
+        raise _body_timeout_error() from None
     except ClientDisconnect:
-        raise _incomplete() from None
+        raise _incomplete_body_error() from None
     return bytes(body)
 
 
@@ -125,11 +125,11 @@ async def stream_body(request: Request, max_body_bytes: int) -> AsyncGenerator[b
             return
         size += len(part)
         if size > max_body_bytes:
-            raise _too_large(max_body_bytes)
+            raise _body_too_large_error(max_body_bytes)
         yield part
 
 
-async def in_blocks(parts: AsyncGenerator[bytes], size: int) -> AsyncGenerator[bytes]:
+async def regroup_into_blocks(parts: AsyncGenerator[bytes], size: int) -> AsyncGenerator[bytes]:
     """Regroup a byte stream into blocks of at least `size` bytes. The last block can be smaller."""
     block = bytearray()
     async for part in parts:
@@ -146,32 +146,32 @@ async def _next_part(stream: AsyncGenerator[bytes]) -> bytes | None:
         async with asyncio.timeout(limits.HTTP_BODY_SECONDS):
             return await anext(stream, None)
     except TimeoutError:
-        raise _timed_out() from None
+        raise _body_timeout_error() from None
     except ClientDisconnect:
-        raise _incomplete() from None
+        raise _incomplete_body_error() from None
 
 
-def _too_large(max_body_bytes: int) -> RejectedRequest:
+def _body_too_large_error(max_body_bytes: int) -> RejectedRequest:
     return RejectedRequest(
         413, f"the request body is over the limit of {max_body_bytes:,} bytes. Nothing was run."
     )
 
 
-def _incomplete() -> RejectedRequest:
+def _incomplete_body_error() -> RejectedRequest:
     return RejectedRequest(
         400, "the client disconnected before it sent the whole request body. Nothing was run."
     )
 
 
-def _timed_out() -> RejectedRequest:
+def _body_timeout_error() -> RejectedRequest:
     return RejectedRequest(
         408,
         f"timed out after {limits.HTTP_BODY_SECONDS:g} s waiting for the request body. Nothing was run. Try again.",
     )
 
 
-_UUID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
-_ID: Final = re.compile(r"[0-9a-f]{32}", re.IGNORECASE)
+_UUID_PATTERN: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
+_DATABASE_ID_PATTERN: Final = re.compile(r"[0-9a-f]{32}", re.IGNORECASE)
 _UUID_OFFSETS: Final = (0, 8, 12, 16, 20, 32)
 
 
@@ -180,12 +180,12 @@ def uuid_of(database_id: str) -> str:
     return "-".join(database_id[begin:end] for begin, end in pairwise(_UUID_OFFSETS))
 
 
-def normalize_database(text: str) -> str:
+def normalize_name_or_id(text: str) -> str:
     """Return a database id in its internal form if `text` is one, with or without dashes.
 
     Return a name unchanged.
     """
-    return text.replace("-", "").lower() if _is_id(text) else text
+    return text.replace("-", "").lower() if _is_database_id(text) else text
 
 
 def new_name(text: str) -> str:
@@ -193,7 +193,7 @@ def new_name(text: str) -> str:
 
     Raises `ParameterError`, also if the name looks like an id.
     """
-    if _is_id(text):
+    if _is_database_id(text):
         raise ParameterError(
             f"{text!r} is not a valid database name, because it has the form of a database id"
         )
@@ -203,5 +203,5 @@ def new_name(text: str) -> str:
         raise ParameterError(error.summary) from error
 
 
-def _is_id(text: str) -> bool:
-    return bool(_UUID.fullmatch(text) or _ID.fullmatch(text))
+def _is_database_id(text: str) -> bool:
+    return bool(_UUID_PATTERN.fullmatch(text) or _DATABASE_ID_PATTERN.fullmatch(text))

@@ -9,7 +9,7 @@ import msgspec
 
 from raylite.policies import limits
 from raylite.policies.query import Answer, Dialect, Mode, Rows, Statement, Value
-from raylite.policies.session import FIRST_PRIMARY, PRIMARY_ONLY, SessionState, begin
+from raylite.policies.session import FIRST_PRIMARY, PRIMARY_ONLY_STATE, SessionState, begin
 from raylite.router.execution.results import TimedAnswer
 from raylite.router.execution.session_order import SessionAsker
 from raylite.router.http.ports import Target
@@ -38,7 +38,9 @@ class RequestSession:
         Raises the query's error.
         """
         statements = tuple([statement for group in groups for statement in group.statements])
-        mode = Mode.RUN if len(statements) == 1 and not _may_use_or_fail(statements[0]) else Mode.BATCH
+        mode = (
+            Mode.RUN if len(statements) == 1 and not _may_have_or_fail_clause(statements[0]) else Mode.BATCH
+        )
         return await self._asker.ask(mode, statements, None)
 
     @property
@@ -62,7 +64,7 @@ def open_session(
     return SessionAsker(target.router, target.database_id, seconds, state, dialect, only_reads=not may_write)
 
 
-def _may_use_or_fail(statement: Statement) -> bool:
+def _may_have_or_fail_clause(statement: Statement) -> bool:
     """Return whether the statement may use OR FAIL.
 
     After a failure, SQLite keeps the rows that such a statement has already changed, but D1 keeps none.
@@ -72,7 +74,7 @@ def _may_use_or_fail(statement: Statement) -> bool:
 
 def _initial_state(constraint: str | None) -> SessionState:
     if constraint is None:
-        return PRIMARY_ONLY
+        return PRIMARY_ONLY_STATE
     return begin(constraint.strip()) if constraint.strip() else begin()
 
 

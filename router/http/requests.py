@@ -18,26 +18,27 @@ from raylite.policies.query import Statement, Value
 from raylite.policies.sql.splitting import statements
 from raylite.policies.sql.tokens import trimmed
 from raylite.router.http.error_text import (
-    NO_STATEMENT,
-    NO_VACUUM,
-    TOO_BIG,
-    TOO_LONG,
-    WRONG_COUNT,
+    NO_STATEMENT_MESSAGE,
+    NO_VACUUM_MESSAGE,
+    STATEMENT_TOO_LONG_MESSAGE,
+    VALUE_TOO_BIG_MESSAGE,
+    WRONG_PARAMETER_COUNT_MESSAGE,
     RefusedQuery,
 )
 
-_BYTE: Final = range(256)
+_BYTE_RANGE: Final = range(256)
 _SURROGATE: Final = re.compile("[\ud800-\udfff]")
-_HIGH_ESCAPE: Final = rb"\\u[dD][89abAB][0-9a-fA-F]{2}"
-_LOW_ESCAPE: Final = rb"\\u[dD][c-fC-F][0-9a-fA-F]{2}"
-_LONE_ESCAPE: Final = re.compile(
-    rb"%b(?!%b)|%b(?<!%b.{6})" % (_HIGH_ESCAPE, _LOW_ESCAPE, _LOW_ESCAPE, _HIGH_ESCAPE)
+_HIGH_SURROGATE_ESCAPE: Final = rb"\\u[dD][89abAB][0-9a-fA-F]{2}"
+_LOW_SURROGATE_ESCAPE: Final = rb"\\u[dD][c-fC-F][0-9a-fA-F]{2}"
+_LONE_SURROGATE_ESCAPE: Final = re.compile(
+    rb"%b(?!%b)|%b(?<!%b.{6})"
+    % (_HIGH_SURROGATE_ESCAPE, _LOW_SURROGATE_ESCAPE, _LOW_SURROGATE_ESCAPE, _HIGH_SURROGATE_ESCAPE)
 )
-_TOO_MANY: Final = (
+_TOO_MANY_STATEMENTS_MESSAGE: Final = (
     f"the request has more than {limits.BATCH_STATEMENTS:,} statements. Nothing was run. "
     "Split it into smaller requests."
 )
-_BAD_PARAMETER: Final = (
+_BAD_PARAMETER_MESSAGE: Final = (
     "a parameter has an unsupported type. Nothing was run. "
     "Use null, a boolean, a number, a string, or an array of integers from 0 to 255."
 )
@@ -68,7 +69,7 @@ def decode_request(body: bytes) -> tuple[list[StatementGroup], bool]:
     Raises `RefusedQuery`.
     """
     try:
-        with gc_paused():
+        with pause_gc():
             sent_json: SqlEntry | list[SqlEntry] = _DECODER.decode(_without_lone_surrogates(body))
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise RefusedQuery(
@@ -85,7 +86,7 @@ _gc_was_enabled: Final[list[bool]] = []
 
 
 @contextmanager
-def gc_paused() -> Generator[None]:
+def pause_gc() -> Generator[None]:
     """Disable the garbage collector within the block. Several threads may use this at once.
 
     Decoding can create millions of small objects, and the collector would scan the heap after every few
@@ -111,34 +112,34 @@ def split_entries(sent: Iterable[SqlEntry]) -> list[StatementGroup]:
     """
     entries, groups, remaining = list(sent), list[StatementGroup](), limits.BATCH_STATEMENTS
     if len(entries) > remaining:
-        raise RefusedQuery(_TOO_MANY)
+        raise RefusedQuery(_TOO_MANY_STATEMENTS_MESSAGE)
     for entry in entries:
         group = _split_entry(entry, remaining)
         if group is not None:
             groups.append(group)
             remaining -= len(group.statements)
     if not groups:
-        raise RefusedQuery(NO_STATEMENT)
+        raise RefusedQuery(NO_STATEMENT_MESSAGE)
     return groups
 
 
 def _split_entry(entry: SqlEntry, max_statements: int) -> StatementGroup | None:
-    sql = _well_formed(entry.sql)
+    sql = _replace_lone_surrogates(entry.sql)
     if len(sql.encode()) > limits.SQL_BYTES:  # check before splitting, which costs time for each statement
-        raise RefusedQuery(TOO_LONG)
+        raise RefusedQuery(STATEMENT_TOO_LONG_MESSAGE)
     if len(entry.params or ()) > limits.PARAMETERS:
-        raise RefusedQuery(WRONG_COUNT)
+        raise RefusedQuery(WRONG_PARAMETER_COUNT_MESSAGE)
     split = list(islice(statements(sql), max_statements + 1))
     if len(split) > max_statements:
-        raise RefusedQuery(_TOO_MANY)
+        raise RefusedQuery(_TOO_MANY_STATEMENTS_MESSAGE)
     first, *rest = map(trimmed, split or [""])
     if not first:
         return None
     sqls = [first, *[one.lstrip() for one in rest]]
     if any(len(one.encode()) > limits.D1_SQL_BYTES for one in sqls):
-        raise RefusedQuery(TOO_LONG)
+        raise RefusedQuery(STATEMENT_TOO_LONG_MESSAGE)
     if any(map(is_vacuum, sqls)):
-        raise RefusedQuery(NO_VACUUM)
+        raise RefusedQuery(NO_VACUUM_MESSAGE)
     params = entry.params or []
     last = Statement(sqls[-1], tuple([_to_sqlite_value(one) for one in params]))
     return StatementGroup((*[Statement(one) for one in sqls[:-1]], last))
@@ -155,31 +156,31 @@ def _to_sqlite_value(value: object) -> Value:
         case bool():
             return "true" if value else "false"
         case int() | float():
-            return _real(value)
+            return _to_real(value)
         case str():
-            text = _well_formed(value)
+            text = _replace_lone_surrogates(value)
             return _checked_size(text, len(text.encode()))
         case _:
-            return _blob(value)
+            return _to_blob(value)
 
 
-def _blob(value: object) -> Value:
+def _to_blob(value: object) -> Value:
     if not _is_list(value):
-        raise RefusedQuery(_BAD_PARAMETER)
-    numbers = [one for one in value if type(one) is int and one in _BYTE]
+        raise RefusedQuery(_BAD_PARAMETER_MESSAGE)
+    numbers = [one for one in value if type(one) is int and one in _BYTE_RANGE]
     if len(numbers) != len(value):
-        raise RefusedQuery(_BAD_PARAMETER)
+        raise RefusedQuery(_BAD_PARAMETER_MESSAGE)
     return _checked_size(bytes(numbers), len(value))
 
 
-def _real(value: float) -> float:
+def _to_real(value: float) -> float:
     try:
         return float(value)
     except OverflowError as error:
         raise RefusedQuery("a numeric parameter is too large for a 64-bit float. Nothing was run.") from error
 
 
-def _well_formed(text: str) -> str:
+def _replace_lone_surrogates(text: str) -> str:
     """Replace each lone surrogate with U+FFFD. JavaScript makes one when it cuts a string inside an emoji."""
     return text if text.isascii() else _SURROGATE.sub("\ufffd", text)
 
@@ -189,12 +190,12 @@ def _without_lone_surrogates(body: bytes) -> bytes:
     if rb"\ud" not in body and rb"\uD" not in body:
         return body
     # With escaped backslashes spelled as numbers, each remaining backslash starts an escape.
-    return _LONE_ESCAPE.sub(rb"\\ufffd", body.replace(rb"\\", rb"\u005c"))
+    return _LONE_SURROGATE_ESCAPE.sub(rb"\\ufffd", body.replace(rb"\\", rb"\u005c"))
 
 
 def _checked_size(value: str | bytes, size: int) -> str | bytes:
     if size > limits.D1_VALUE_BYTES:
-        raise RefusedQuery(TOO_BIG)
+        raise RefusedQuery(VALUE_TOO_BIG_MESSAGE)
     return value
 
 

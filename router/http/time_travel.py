@@ -11,16 +11,16 @@ from raylite.policies.errors import OutcomeUnknown, ParameterError, Unreachable
 from raylite.policies.session import FIRST_PRIMARY
 from raylite.policies.tokens import Scope
 from raylite.router.client.database import AsyncDatabase
-from raylite.router.client.moments import bookmark_in, describe, time_us
-from raylite.router.http.endpoints import DATABASE, Endpoints
+from raylite.router.client.moments import describe, parse_bookmark_or_none, time_us
+from raylite.router.http.endpoints import DATABASE, EndpointRegistry
 from raylite.router.http.envelope import Answered, success_response
 from raylite.router.http.guard import AccessRule
 from raylite.router.http.models import Account, Moment, Name, Restored
 from raylite.router.http.ports import Management
-from raylite.router.http.reading import normalize_database
+from raylite.router.http.reading import normalize_name_or_id
 
 Timestamp = Annotated[str, Query(description="An ISO 8601 time, such as 2026-01-31T12:00:00Z.")]
-GivenBookmark = Annotated[
+BookmarkParameter = Annotated[
     str, Query(alias="bookmark", description="The bookmark to restore the database to.")
 ]
 
@@ -31,7 +31,7 @@ class TimeTravelRoutes:
     def __init__(self, management: Management) -> None:
         self._management = management
 
-    def register(self, endpoints: Endpoints) -> None:
+    def register(self, endpoints: EndpointRegistry) -> None:
         """Register the Time Travel endpoints."""
         endpoints.add(
             "GET",
@@ -48,14 +48,14 @@ class TimeTravelRoutes:
 
         With `timestamp`, the bookmark identifies the last write at or before that time. Requires the `read` scope.
         """
-        opened = await self._management.open(normalize_database(database))
+        opened = await self._management.open(normalize_name_or_id(database))
         if not timestamp:
             return success_response({"bookmark": await _current_bookmark(opened)})
         time_us(timestamp)
         return success_response({"bookmark": (await opened.at(timestamp)).bookmark})
 
     async def restore(
-        self, account: Account, database: Name, given: GivenBookmark = "", timestamp: Timestamp = ""
+        self, account: Account, database: Name, given: BookmarkParameter = "", timestamp: Timestamp = ""
     ) -> Response:
         """Restore a database to a bookmark or a past time.
 
@@ -63,7 +63,7 @@ class TimeTravelRoutes:
         `previous_bookmark` in the response. Requires the `admin` scope.
         """
         moment = _restore_target(given, timestamp)
-        opened = await self._management.open(normalize_database(database))
+        opened = await self._management.open(normalize_name_or_id(database))
         restored = await opened.restore(moment)
         message = f"Restored the database to {describe(moment)}. To undo this, restore it to bookmark {restored.undo}."
         return success_response(
@@ -74,7 +74,7 @@ class TimeTravelRoutes:
 def _restore_target(bookmark: str, timestamp: str) -> str:
     if bool(bookmark) == bool(timestamp):
         raise ParameterError("a restore requires either `bookmark` or `timestamp`, but not both")
-    if bookmark and bookmark_in(bookmark) is None:
+    if bookmark and parse_bookmark_or_none(bookmark) is None:
         raise ParameterError(f"{bookmark[:80]!r} is not a valid bookmark")
     if timestamp:
         time_us(timestamp)

@@ -36,7 +36,7 @@ class TokenAuthorizer:
         self._tokens: dict[str, Token] = {}
         self._has_fetched = False
         self._fetch_started_at = float("-inf")
-        self._fetching = asyncio.Lock()
+        self._fetch_lock = asyncio.Lock()
         self._waiting: Counter[str] = Counter()
 
     async def refresh_forever(self) -> None:
@@ -51,7 +51,7 @@ class TokenAuthorizer:
         parts = parse_token(token)
         if parts is not None and parts[0] not in self._tokens:
             await self._refresh(parts[0])
-        valid = self.valid_token(token)
+        valid = self.find_valid_token(token)
         if valid is None or not valid.scope.includes(scope):
             return None
         if valid.database_id in ("", database) or await self._is_same_database(database, valid.database_id):
@@ -60,10 +60,10 @@ class TokenAuthorizer:
 
     async def who(self, token: str) -> str:
         """Return the name of a valid token, or "" for any other."""
-        valid = self.valid_token(token)
+        valid = self.find_valid_token(token)
         return valid.name if valid else ""
 
-    def valid_token(self, text: str) -> Token | None:
+    def find_valid_token(self, text: str) -> Token | None:
         """Return the cached token that matches the bearer token `text`, or None if it is unknown, wrong or expired."""
         parts = parse_token(text)
         token = self._tokens.get(parts[0]) if parts else None
@@ -98,7 +98,7 @@ class TokenAuthorizer:
         called_at = time.monotonic()
         self._waiting[token_id] += 1
         try:
-            async with self._fetching:
+            async with self._fetch_lock:
                 if self._fetch_started_at > called_at:
                     if not self._has_fetched:
                         raise Unreachable("the registry", "the gateway could not load the list of API tokens")

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Final, Generic, Protocol, TypeVar
 
 from raylite.actors.platform import threads
-from raylite.actors.platform.transfer_files import translated
+from raylite.actors.platform.transfer_files import translate_file_errors
 from raylite.policies import limits
 from raylite.policies.errors import Error, OutcomeUnknown, Overloaded
 from raylite.router.features.files.transfer.common import ProgressCallback, Step
@@ -43,7 +43,7 @@ class Spool:
         self._has_folder = False
         self._lock = asyncio.Lock()
         self._tasks: set[asyncio.Task[object]] = set()
-        self._removing: set[asyncio.Task[None]] = set()
+        self._removal_tasks: set[asyncio.Task[None]] = set()
 
     async def new_path(self) -> Path:
         """Return a path for a new file.
@@ -63,12 +63,12 @@ class Spool:
     def remove(self, path: Path) -> None:
         """Remove a file in the background."""
         removing = asyncio.get_running_loop().create_task(asyncio.to_thread(_unlink, path))
-        self._removing.add(removing)
-        removing.add_done_callback(self._removing.discard)
+        self._removal_tasks.add(removing)
+        removing.add_done_callback(self._removal_tasks.discard)
 
     async def wait_for_removals(self) -> None:
         """Wait until the removals that `remove` has started are complete."""
-        await asyncio.gather(*self._removing, return_exceptions=True)
+        await asyncio.gather(*self._removal_tasks, return_exceptions=True)
 
     async def close(self) -> None:
         """Cancel all jobs, and remove the directory."""
@@ -83,11 +83,11 @@ class Spool:
                 await threads.run(lambda: shutil.rmtree(self._folder, ignore_errors=True))
 
     def _new_path(self) -> Path:
-        with translated(self._folder):
+        with translate_file_errors(self._folder):
             if not self._has_folder:
                 self._folder.mkdir(mode=0o700, parents=True)
                 self._has_folder = True
-            used_bytes = sum(map(_size, self._folder.iterdir()))
+            used_bytes = sum(map(_file_size, self._folder.iterdir()))
         if used_bytes > limits.HTTP_SPOOL_BYTES:
             raise Overloaded(
                 f"the gateway has used its quota of {limits.HTTP_SPOOL_BYTES:,} bytes for import and export files",
@@ -102,7 +102,7 @@ def _unlink(path: Path) -> None:
         path.unlink()
 
 
-def _size(path: Path) -> int:
+def _file_size(path: Path) -> int:
     try:
         return path.stat().st_size
     except FileNotFoundError:  # removed since the folder was listed

@@ -11,11 +11,11 @@ from raylite.policies import limits
 from raylite.policies.cursor import CloseCursor, CursorBatch, CursorRequest, FetchCursor, RenewCursor
 from raylite.policies.errors import CursorLost, Error, LimitExceeded, OutcomeUnknown, Unavailable
 from raylite.policies.query import from_failure
-from raylite.router.query.request import SHUT_DOWN
+from raylite.router.query.request import SHUTDOWN_REASON
 from raylite.router.query.router import Router
 
 _RENEWALS_PER_LEASE: Final = 4
-_tasks: Final[set[asyncio.Task[None]]] = set()
+_cursor_tasks: Final[set[asyncio.Task[None]]] = set()
 """References to the running tasks of all cursors, because an event loop holds its tasks only weakly."""
 
 
@@ -28,23 +28,24 @@ class BatchFetcher:
         cursor: The cursor's id.
 
     Attributes:
-        is_used: Any thread sets this when the program reads a row. An unused cursor is renewed only for a while.
+        was_recently_read: Any thread sets this when the program reads a row. An unused cursor is renewed only for a
+            while.
     """
 
     def __init__(self, router: Router, actor: str, cursor: str) -> None:
         self._database, self._actor, self._cursor = router.name, actor, cursor
-        self._transport, self._directory = router.current_ports()
-        self.is_used = False
+        self._transport, self._directory = router.transport_and_directory()
+        self.was_recently_read = False
         self._batch: CursorBatch | None = None
         self._error: Error | None = None
-        self._arrived, self._taken = asyncio.Event(), asyncio.Event()
-        self._fetching: asyncio.Task[None] | None = None
+        self._batch_arrived_event, self._taken = asyncio.Event(), asyncio.Event()
+        self._fetch_task: asyncio.Task[None] | None = None
         self._release: asyncio.Task[None] | None = None
 
     def start(self) -> None:
         """Begin to fetch in the background, unless the cursor is already closed."""
         if self._error is None:
-            self._fetching = _keep_referenced(asyncio.get_running_loop().create_task(self._run()))
+            self._fetch_task = _keep_referenced(asyncio.get_running_loop().create_task(self._run()))
 
     async def take(self, seconds: float) -> CursorBatch:
         """Return the next batch. Do not call this after the last one.
@@ -57,7 +58,7 @@ class BatchFetcher:
         if self._batch is None and self._error is None:
             try:
                 async with asyncio.timeout(seconds):
-                    await self._arrived.wait()
+                    await self._batch_arrived_event.wait()
             except TimeoutError:
                 advice = "Add an index or set a longer timeout. If the query is usually fast, run `raylite status`."
                 what = "the wait for the cursor's next rows"
@@ -65,7 +66,7 @@ class BatchFetcher:
         batch, self._batch = self._batch, None
         if batch is None:
             raise self._error or CursorLost(self._database, "the cursor was closed")
-        self._arrived.clear()
+        self._batch_arrived_event.clear()
         self._taken.set()
         return batch
 
@@ -73,15 +74,15 @@ class BatchFetcher:
         """Stop fetching. Return the task that tells the server, which never fails. Safe to repeat."""
         self._batch = None
         self._fail(CursorLost(self._database, "the cursor was closed"))
-        if self._fetching is not None:
-            self._fetching.cancel()
-        return self._start_release()
+        if self._fetch_task is not None:
+            self._fetch_task.cancel()
+        return self._start_close_task()
 
     def _fail(self, error: Error) -> None:
         self._error = self._error or error
-        self._arrived.set()
+        self._batch_arrived_event.set()
 
-    def _start_release(self) -> asyncio.Task[None]:
+    def _start_close_task(self) -> asyncio.Task[None]:
         if self._release is None:
             self._release = _keep_referenced(asyncio.get_running_loop().create_task(self._send_close()))
         return self._release
@@ -99,16 +100,16 @@ class BatchFetcher:
             for number in count():
                 self._batch = batch = await self._fetch(number)
                 self._taken.clear()
-                self._arrived.set()
+                self._batch_arrived_event.set()
                 if batch.is_last:
                     break
                 await self._renew_until_taken()
         except Error as error:
             self._fail(error)
         except BaseException:  # the event loop is ending, or `close` has set its own error
-            self._fail(CursorLost(self._database, SHUT_DOWN))
+            self._fail(CursorLost(self._database, SHUTDOWN_REASON))
             raise
-        self._start_release()
+        self._start_close_task()
 
     async def _fetch(self, number: int) -> CursorBatch:
         """Fetch a batch. A broken connection loses no rows, so the request is repeated for a while."""
@@ -138,7 +139,7 @@ class BatchFetcher:
                 async with asyncio.timeout(interval):
                     await self._taken.wait()
                 return
-            idle, self.is_used = 0.0 if self.is_used else idle + interval, False
+            idle, self.was_recently_read = 0.0 if self.was_recently_read else idle + interval, False
             if idle >= limits.CURSOR_IDLE_SECONDS:
                 reason = f"the program read no row from it for {limits.CURSOR_IDLE_SECONDS:g} s"
                 raise CursorLost(self._database, reason)
@@ -147,6 +148,6 @@ class BatchFetcher:
 
 
 def _keep_referenced(task: asyncio.Task[None]) -> asyncio.Task[None]:
-    _tasks.add(task)
-    task.add_done_callback(_tasks.discard)
+    _cursor_tasks.add(task)
+    task.add_done_callback(_cursor_tasks.discard)
     return task

@@ -32,7 +32,7 @@ class Route(msgspec.Struct, frozen=True):
     on_demand: str = ""
 
     @classmethod
-    def ranked(
+    def from_candidates(
         cls, database_id: str, primary: str, copies: Sequence[Candidate], policy: RoutingPolicy, region: str
     ) -> Route:
         """Build a route in the policy's order. Ignore actors that the policy invents, and always keep the primary."""
@@ -107,7 +107,7 @@ class ReplicaFile(Protocol):
         ...
 
 
-class Directory(Protocol):
+class RouteDirectory(Protocol):
     """Maps database names to routes."""
 
     def known(self, name: str) -> Route | None:

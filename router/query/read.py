@@ -29,12 +29,19 @@ from raylite.policies.errors import (
 )
 from raylite.policies.query import NEEDS_WRITER, Answer, Failure, Query, from_failure
 from raylite.router.query.ports import Reply, Route
-from raylite.router.query.request import RETRY, SHUT_DOWN, Attempt, Destination, Request, query_numbers
+from raylite.router.query.request import (
+    RETRY,
+    SHUTDOWN_REASON,
+    Attempt,
+    DatabaseTarget,
+    QueryRequest,
+    query_numbers,
+)
 from raylite.router.query.write import WritePermit, WriteRequest
 
 
 def read_directly(
-    query: Query, destination: Destination, region: str, seen: Bookmark | None, *, may_block: bool
+    query: Query, destination: DatabaseTarget, region: str, seen: Bookmark | None, *, may_block: bool
 ) -> Reply | None:
     """Run a fast read on the calling thread. Return None if the query needs a `ReadRequest`. See `Router.read`."""
     route = destination.directory.known(destination.name)
@@ -59,7 +66,7 @@ def read_directly(
             destination.directory.open_replica(destination.name, route)
         actor = route.primary if query.primary else route.nearest[0]
         # The server gets the short timeout too, so that it stops the read when this thread gives up.
-        seconds = min(query.seconds, limits.BLOCKING_SECONDS)
+        seconds = min(query.seconds, limits.BLOCKING_READ_SECONDS)
         brief = msgspec.structs.replace(query, seconds=seconds)
         answer = destination.transport.ask_blocking(actor, brief, seconds + limits.RESPONSE_GRACE_SECONDS)
     if answer is None:
@@ -72,35 +79,35 @@ def read_directly(
     return Reply(answer, attempts, took_ms)
 
 
-class ReadRequest(Request):
+class ReadRequest(QueryRequest):
     """A query that is expected to only read. If an actor is slow, the next is asked too. The first response wins."""
 
     _is_cancelled = False
-    _successor: Request | None = None
+    _successor_request: QueryRequest | None = None
 
     def __init__(
         self,
         query: Query,
-        destination: Destination,
+        destination: DatabaseTarget,
         permit: WritePermit | None = None,
         *,
         expect_read: bool = True,
     ) -> None:
         number = query.number or next(query_numbers)
         super().__init__(msgspec.structs.replace(query, number=number, expect_read=expect_read), destination)
-        self._permit = permit
+        self._write_permit = permit
         self._pending: dict[Attempt, str] = {}
 
     @property
     def query(self) -> Query:
         """The query as it is sent. It has an idempotency key only after it has moved to the write path."""
-        return self._query if self._successor is None else self._successor.query
+        return self._query if self._successor_request is None else self._successor_request.query
 
     def cancel(self) -> None:
         """Ask the server to interrupt the query, as `Request.cancel` does. It then never moves to the write path."""
         self._is_cancelled = True
-        if self._successor is not None:
-            self._successor.cancel()
+        if self._successor_request is not None:
+            self._successor_request.cancel()
         elif (
             self._query.watch is None or not self._query.watch.after
         ):  # a waiting poll has nothing to interrupt
@@ -108,9 +115,9 @@ class ReadRequest(Request):
 
     async def abandon(self) -> None:
         """Cancel the query and send no further attempt, even if it has moved to the write path."""
-        await (super().abandon() if self._successor is None else self._successor.abandon())
+        await (super().abandon() if self._successor_request is None else self._successor_request.abandon())
 
-    def _first_actor(self, route: Route) -> str:
+    def _choose_first_actor(self, route: Route) -> str:
         if self._query.primary:
             return route.primary
         if route.on_demand:
@@ -119,14 +126,14 @@ class ReadRequest(Request):
 
     def _open_replica(self, route: Route) -> None:
         if not (self._query.primary or self._query.at):
-            self._destination.directory.open_replica(self._destination.name, route)
+            self._target.directory.open_replica(self._target.name, route)
 
     async def _refresh_route(self) -> None:
         await super()._refresh_route()
         if self._route is not None and self._route.on_demand:
             self._open_replica(self._route)
 
-    def _actors(self) -> list[str]:
+    def _candidate_actors(self) -> list[str]:
         """Return the actors that may serve the read, best first."""
         if self._route is None:
             return []
@@ -136,14 +143,14 @@ class ReadRequest(Request):
         if isinstance(answer, Answer):
             super()._finish(answer)
             if self._query.expect_read and not self._query.at:
-                self._destination.hints.record(self._query.statements, answer.results)
+                self._target.hints.record(self._query.statements, answer.results)
         elif answer == NEEDS_WRITER:
             self._resend_to_writer()
         else:
             super()._finish(answer)
 
     def _resend_to_writer(self) -> None:
-        query, destination = self._query, self._destination
+        query, destination = self._query, self._target
         destination.hints.forget(query.statements)
         if self._is_cancelled or self.reply.done():
             self._fail(Cancelled("the query"))
@@ -154,28 +161,28 @@ class ReadRequest(Request):
         if query.at or query.only_reads:
             # The server rejects a write in such a query with or without the flag, so it is still a read.
             query = msgspec.structs.replace(query, primary=True)
-            self._successor = ReadRequest(query, destination, expect_read=False)
-        elif self._permit is None or self._permit.use():
-            self._successor = WriteRequest(query, destination)
+            self._successor_request = ReadRequest(query, destination, expect_read=False)
+        elif self._write_permit is None or self._write_permit.use():
+            self._successor_request = WriteRequest(query, destination)
         else:
             self._fail(Cancelled("the query"))
             return
-        self._successor.take_over(self)
+        self._successor_request.continue_from(self)
 
     async def _retry(self) -> Answer | Failure:
         answer = None
-        if self._first is None:
+        if self._first_attempt is None:
             await self._refresh_route()
-            actors = self._actors()
+            actors = self._candidate_actors()
         else:
             assert self._route is not None, "the first attempt used this route"
-            actor, *actors = self._actors()
+            actor, *actors = self._candidate_actors()
             if actor == self._route.primary:
-                self._watch_primary(self._began)
-            self._pending[self._first] = actor
+                self._schedule_silence_reports(self._began)
+            self._pending[self._first_attempt] = actor
             answer = await self._wait(0.0, has_next=bool(actors))
         for failures in count():
-            answer = answer or await self._try_in_order(actors)
+            answer = answer or await self._try_actors_in_order(actors)
             if answer is None and self._pending:
                 answer = await self._wait(RETRY.delay(failures, machine.here.random()), has_next=False)
             elif answer is None:
@@ -183,10 +190,10 @@ class ReadRequest(Request):
             if answer is not None:
                 return answer
             await self._refresh_route()
-            actors = self._actors()
+            actors = self._candidate_actors()
         raise AssertionError("unreachable: the deadline ends the loop")
 
-    async def _try_in_order(self, actors: Sequence[str]) -> Answer | Failure | None:
+    async def _try_actors_in_order(self, actors: Sequence[str]) -> Answer | Failure | None:
         """Send the read to each actor in turn, moving on when one fails or is slow. Return None if none responded."""
         for index, actor in enumerate(actors):
             if actor in self._pending.values():
@@ -235,10 +242,10 @@ class ReadRequest(Request):
         if not self._pending:
             return self._timeout_error()
         silent = ", ".join(self._pending.values())
-        return self._unreachable(f"{silent} did not respond within {self._query.seconds:g} s")
+        return self._unreachable_error(f"{silent} did not respond within {self._query.seconds:g} s")
 
     def _shutdown_error(self) -> Error:
-        return self._unreachable(SHUT_DOWN)
+        return self._unreachable_error(SHUTDOWN_REASON)
 
     async def _clean_up(self) -> None:
         for attempt in self._pending:

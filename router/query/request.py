@@ -30,19 +30,19 @@ from raylite.policies.errors import (
 )
 from raylite.policies.query import Answer, Failure, Query
 from raylite.policies.sql.hints import SpeedHints
-from raylite.router.query.ports import Directory, Reply, Route, Transport
+from raylite.router.query.ports import Reply, Route, RouteDirectory, Transport
 
 RETRY: Final = Backoff(0.02, 0.5)
-SEE_STATUS: Final = "Run `raylite status` to see why the database is unavailable"
-SHUT_DOWN: Final = "the client shut down before the response arrived"
+SEE_STATUS_ADVICE: Final = "Run `raylite status` to see why the database is unavailable"
+SHUTDOWN_REASON: Final = "the client shut down before the response arrived"
 
-_RETRIED_UNTIL_DEADLINE: Final = (Unreachable, NotPrimary, Interrupted)
-_RETRIED_BRIEFLY: Final = (NoQuorum, DatabaseNotFound)
+_ERRORS_RETRIED_UNTIL_DEADLINE: Final = (Unreachable, NotPrimary, Interrupted)
+_ERRORS_RETRIED_BRIEFLY: Final = (NoQuorum, DatabaseNotFound)
 """Errors that are retried briefly, because restarting followers or a stale route can cause them.
 
 Then they are raised.
 """
-_REPORTED_AS_TIMEOUT: Final = (Unreachable, NotPrimary, OutcomeUnknown)
+_ERRORS_REPORTED_AS_TIMEOUT: Final = (Unreachable, NotPrimary, OutcomeUnknown)
 
 query_numbers: Final = count(1 << 47 | secrets.randbits(47))
 """The ids that `raylite queries` shows. The random start keeps the ids of different processes apart."""
@@ -51,7 +51,7 @@ Attempt = asyncio.Future[Answer | Failure]
 
 
 @dataclass(slots=True)
-class Destination:
+class DatabaseTarget:
     """The state that all requests for one database share.
 
     Attributes:
@@ -64,12 +64,12 @@ class Destination:
 
     name: str
     transport: Transport
-    directory: Directory
+    directory: RouteDirectory
     hints: SpeedHints
     newest: str = ""
 
 
-class Request(abc.ABC):
+class QueryRequest(abc.ABC):
     """One query and all attempts to send it.
 
     Most queries need one message on an open connection. A callback handles that case, which is cheaper than a task.
@@ -83,18 +83,18 @@ class Request(abc.ABC):
     _retry_briefly_until = 0.0
     _was_unreachable = False
     _route: Route | None = None
-    _first: Attempt | None = None
-    _first_timer: asyncio.TimerHandle | None = None
+    _first_attempt: Attempt | None = None
+    _first_attempt_timer: asyncio.TimerHandle | None = None
     _task: asyncio.Task[None] | None = None
-    _report_timer: asyncio.TimerHandle | None = None
+    _silence_report_timer: asyncio.TimerHandle | None = None
     _report: asyncio.Task[None] | None = None
     _last_error: Error | None = None
     reply: asyncio.Future[Reply]
     _began: float
-    _began_precisely: float
+    _started_at_precise: float
 
-    def __init__(self, query: Query, destination: Destination) -> None:
-        self._query, self._destination = query, destination
+    def __init__(self, query: Query, destination: DatabaseTarget) -> None:
+        self._query, self._target = query, destination
         self._loop = asyncio.get_running_loop()
 
     @property
@@ -104,9 +104,9 @@ class Request(abc.ABC):
 
     def start(self) -> None:
         """Send the query. The request then continues even if its caller stops waiting."""
-        loop, destination = self._loop, self._destination
+        loop, destination = self._loop, self._target
         self._began = loop.time()
-        self._began_precisely = boottime()  # uvloop's clock has a resolution of one millisecond
+        self._started_at_precise = boottime()  # uvloop's clock has a resolution of one millisecond
         self.reply = loop.create_future()
         if tracing.SDK_MODULE in sys.modules:
             self._query, span = tracing.start_client_span(self._query, destination.name)
@@ -114,20 +114,22 @@ class Request(abc.ABC):
         query = self._query
         route = destination.directory.known(destination.name)
         if route is not None and route.database_id == query.database:
-            self._first = destination.transport.start(self._first_actor(route), query)
-        if self._first is None:
-            self._start_task()
+            self._first_attempt = destination.transport.start(self._choose_first_actor(route), query)
+        if self._first_attempt is None:
+            self._start_retry_task()
             return
         self._route, self._attempts = route, 1
-        self._first.add_done_callback(self._first_done)
-        self._first_timer = loop.call_later(min(query.seconds, limits.READ_ATTEMPT_SECONDS), self._start_task)
+        self._first_attempt.add_done_callback(self._on_first_attempt_done)
+        self._first_attempt_timer = loop.call_later(
+            min(query.seconds, limits.READ_ATTEMPT_SECONDS), self._start_retry_task
+        )
 
-    def take_over(self, previous: Request) -> None:
+    def continue_from(self, previous: QueryRequest) -> None:
         """Continue a read that needs the writer, with the same reply, deadline and count of attempts."""
         self.reply, self._attempts, self._route = previous.reply, previous._attempts, previous._route
-        self._began, self._began_precisely = previous._began, previous._began_precisely
+        self._began, self._started_at_precise = previous._began, previous._started_at_precise
         self._last_error = Unreachable("the primary", "no time was left to send the query to the writer")
-        self._start_task()
+        self._start_retry_task()
 
     def cancel(self) -> None:
         """Ask the server to interrupt the query once it counts as a long one. `reply` is still set.
@@ -139,25 +141,25 @@ class Request(abc.ABC):
         if self._loop.time() < (due := self._began + limits.LONG_QUERY_SECONDS):
             self._loop.call_at(due, self.cancel)
         elif self._route:
-            self._destination.transport.cancel(self._route.nearest, self._query.number)
+            self._target.transport.cancel(self._route.nearest, self._query.number)
 
     async def abandon(self) -> None:
         """Cancel the query and send no further attempt. A write that was sent may still take effect."""
         self.cancel()
-        if self._first_timer is not None:
-            self._first_timer.cancel()
+        if self._first_attempt_timer is not None:
+            self._first_attempt_timer.cancel()
         if self._task is not None:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
-        elif self._first is not None:
-            self._first_timer = None
-            self._first.cancel()
-            await asyncio.gather(self._first, return_exceptions=True)
+        elif self._first_attempt is not None:
+            self._first_attempt_timer = None
+            self._first_attempt.cancel()
+            await asyncio.gather(self._first_attempt, return_exceptions=True)
 
     # What reads and writes do differently
 
     @abc.abstractmethod
-    def _first_actor(self, route: Route) -> str:
+    def _choose_first_actor(self, route: Route) -> str:
         """Return the actor that gets the first attempt."""
 
     @abc.abstractmethod
@@ -174,25 +176,27 @@ class Request(abc.ABC):
 
     # Completion
 
-    def _first_done(self, first: Attempt) -> None:
-        if self._task is not None or self._first_timer is None:
+    def _on_first_attempt_done(self, first: Attempt) -> None:
+        if self._task is not None or self._first_attempt_timer is None:
             return
-        self._first_timer.cancel()
+        self._first_attempt_timer.cancel()
         if first.cancelled() or first.exception() is not None or not isinstance(first.result(), Answer):
-            self._start_task()
+            self._start_retry_task()
         else:
             self._finish(first.result())
 
     def _finish(self, answer: Answer | Failure) -> None:
         if not self.reply.done():
-            self.reply.set_result(Reply(answer, self._attempts, 1000 * (boottime() - self._began_precisely)))
-        self._destination.newest = max(self._destination.newest, answer.bookmark)
+            self.reply.set_result(
+                Reply(answer, self._attempts, 1000 * (boottime() - self._started_at_precise))
+            )
+        self._target.newest = max(self._target.newest, answer.bookmark)
 
     def _fail(self, error: Exception) -> None:
         if not self.reply.done():
             self.reply.set_exception(error)
 
-    def _start_task(self) -> None:
+    def _start_retry_task(self) -> None:
         self._task = self._loop.create_task(self._run())
 
     async def _run(self) -> None:
@@ -215,12 +219,12 @@ class Request(abc.ABC):
             self._fail(outcome)
         else:
             if self._was_unreachable:
-                self._destination.directory.responded(self._destination.name)
+                self._target.directory.responded(self._target.name)
             self._finish(outcome)
 
     async def _clean_up(self) -> None:
-        if self._report_timer is not None:
-            self._report_timer.cancel()
+        if self._silence_report_timer is not None:
+            self._silence_report_timer.cancel()
         if self._report is not None:
             self._report.cancel()
             await asyncio.gather(self._report, return_exceptions=True)
@@ -229,9 +233,9 @@ class Request(abc.ABC):
 
     async def _refresh_route(self) -> None:
         """Look up the newest route. Keep the previous route if the lookup fails or finds another database."""
-        name = self._destination.name
+        name = self._target.name
         try:
-            route = await self._destination.directory.route(name)
+            route = await self._target.directory.route(name)
         except (
             Unavailable,
             OutcomeUnknown,
@@ -248,42 +252,44 @@ class Request(abc.ABC):
     def _send(self, actor: str, *, repeated: bool = False) -> Coroutine[object, object, Answer | Failure]:
         self._attempts += 1
         if self._route is not None and actor == self._route.primary:
-            self._watch_primary(self._loop.time())
+            self._schedule_silence_reports(self._loop.time())
         left = self._seconds_left()
         query = msgspec.structs.replace(self._query, seconds=left, repeated=repeated)
-        return self._destination.transport.ask(actor, query, left)
+        return self._target.transport.ask(actor, query, left)
 
     def _is_transient(self, error: Error) -> bool:
         """Return whether the same actor is worth another attempt after it rejected the query with this error."""
-        if isinstance(error, _RETRIED_BRIEFLY):
+        if isinstance(error, _ERRORS_RETRIED_BRIEFLY):
             # The time counts from the first such error, because a slow start may have used it up otherwise.
             self._retry_briefly_until = (
                 self._retry_briefly_until or self._loop.time() + limits.CONFIRM_SECONDS
             )
             return self._loop.time() < self._retry_briefly_until
-        return isinstance(error, _RETRIED_UNTIL_DEADLINE)
+        return isinstance(error, _ERRORS_RETRIED_UNTIL_DEADLINE)
 
     async def _back_off(self, failures: int) -> None:
         """Wait before the next attempt. Raise the timeout error if no time would be left for it."""
         seconds = RETRY.delay(failures, machine.here.random())
         if self._seconds_left() <= seconds:
             raise self._timeout_error()
-        if isinstance(self._last_error, _REPORTED_AS_TIMEOUT):  # the database may have hibernated or moved
+        if isinstance(
+            self._last_error, _ERRORS_REPORTED_AS_TIMEOUT
+        ):  # the database may have hibernated or moved
             self._was_unreachable = True
-            await self._destination.directory.await_change(self._destination.name, self._route, seconds)
+            await self._target.directory.await_change(self._target.name, self._route, seconds)
         else:
             await asyncio.sleep(seconds)
 
     def _timeout_error(self) -> Error:
         """Return the error for a request that has no attempt in flight and no time for another."""
-        last = self._last_error or self._unreachable("the location of the primary is not known")
-        if not isinstance(last, _REPORTED_AS_TIMEOUT):
+        last = self._last_error or self._unreachable_error("the location of the primary is not known")
+        if not isinstance(last, _ERRORS_REPORTED_AS_TIMEOUT):
             return last
         reason = f"the query timed out after {self._query.seconds:g} s. Last error: {last.summary}"
-        return self._unreachable(reason, f"{SEE_STATUS}, then try again.")
+        return self._unreachable_error(reason, f"{SEE_STATUS_ADVICE}, then try again.")
 
-    def _unreachable(self, reason: str, advice: str = "") -> Unreachable:
-        return Unreachable(f"database {self._destination.name!r}", reason, advice)
+    def _unreachable_error(self, reason: str, advice: str = "") -> Unreachable:
+        return Unreachable(f"database {self._target.name!r}", reason, advice)
 
     @property
     def _deadline(self) -> float:
@@ -294,14 +300,16 @@ class Request(abc.ABC):
 
     # Failure detection
 
-    def _watch_primary(self, since: float) -> None:
+    def _schedule_silence_reports(self, since: float) -> None:
         """Report the primary to the registry at intervals, for as long as this request has no response."""
-        if self._report_timer is None:
-            self._report_timer = self._loop.call_at(
-                since + limits.PRIMARY_MISSING_SECONDS, self._report_primary
+        if self._silence_report_timer is None:
+            self._silence_report_timer = self._loop.call_at(
+                since + limits.PRIMARY_MISSING_SECONDS, self._report_silent_primary
             )
 
-    def _report_primary(self) -> None:
-        self._report_timer = self._loop.call_later(limits.PRIMARY_MISSING_SECONDS, self._report_primary)
+    def _report_silent_primary(self) -> None:
+        self._silence_report_timer = self._loop.call_later(
+            limits.PRIMARY_MISSING_SECONDS, self._report_silent_primary
+        )
         if self._report is None or self._report.done():
-            self._report = self._loop.create_task(self._destination.directory.missed(self._destination.name))
+            self._report = self._loop.create_task(self._target.directory.missed(self._target.name))

@@ -10,9 +10,9 @@ from raylite.policies.errors import Cancelled
 from raylite.policies.features.transfer import TransferReply, TransferRequest
 from raylite.policies.query import Query
 from raylite.policies.sql.hints import SpeedHints, looks_like_read
-from raylite.router.query.ports import Directory, Reply, Transport
+from raylite.router.query.ports import Reply, RouteDirectory, Transport
 from raylite.router.query.read import ReadRequest, read_directly
-from raylite.router.query.request import Destination, Request
+from raylite.router.query.request import DatabaseTarget, QueryRequest
 from raylite.router.query.write import WritePermit, WriteRequest
 
 
@@ -30,12 +30,12 @@ class Router:
         name: str,
         region: str,
         transport: Transport,
-        directory: Directory,
+        directory: RouteDirectory,
         config: Config = DEFAULT_CONFIG,
     ) -> None:
         self.name, self.region, self.config = name, region, config
         self._transport, self._directory = transport, directory
-        self._destination = Destination(name, transport, directory, SpeedHints())
+        self._target = DatabaseTarget(name, transport, directory, SpeedHints())
 
     async def ask(self, query: Query, permit: WritePermit | None = None) -> Reply:
         """Run a query within `query.seconds`. An error that an actor reports is returned as a `Failure`.
@@ -57,14 +57,14 @@ class Router:
             await request.abandon()
             raise
 
-    def begin(self, query: Query, permit: WritePermit | None = None) -> Request:
+    def begin(self, query: Query, permit: WritePermit | None = None) -> QueryRequest:
         """Start a query on the read path or the write path, and return the request without waiting for its reply."""
-        request: Request
+        request: QueryRequest
         needs_writer = query.transaction or query.key
         if not needs_writer and (query.at or query.only_reads or query.watch or looks_like_read(query)):
-            request = ReadRequest(query, self._destination, permit)
+            request = ReadRequest(query, self._target, permit)
         elif permit is None or permit.use():
-            request = WriteRequest(query, self._destination)
+            request = WriteRequest(query, self._target)
         else:
             raise Cancelled("the query")
         request.start()
@@ -83,9 +83,9 @@ class Router:
         Returns:
             The reply, or None if the caller must use `ask`.
         """
-        return read_directly(query, self._destination, self.region, seen, may_block=waits)
+        return read_directly(query, self._target, self.region, seen, may_block=waits)
 
-    def current_ports(self) -> tuple[Transport, Directory]:
+    def transport_and_directory(self) -> tuple[Transport, RouteDirectory]:
         """Return the current transport and directory. Background work keeps them, so it never reconnects the client."""
         return self._transport, self._directory
 

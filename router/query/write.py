@@ -35,7 +35,13 @@ from raylite.policies.errors import (
 from raylite.policies.query import KEY_BYTES, Answer, Failure, Mode, Query, from_failure
 from raylite.policies.retry import RetryEvent, RetryState
 from raylite.router.query.ports import Route
-from raylite.router.query.request import SEE_STATUS, SHUT_DOWN, Destination, Request, query_numbers
+from raylite.router.query.request import (
+    SEE_STATUS_ADVICE,
+    SHUTDOWN_REASON,
+    DatabaseTarget,
+    QueryRequest,
+    query_numbers,
+)
 
 FINAL_ERRORS: Final = (
     StatementError,
@@ -69,14 +75,14 @@ class WritePermit:
         return self._taken.acquire(blocking=False)
 
 
-class WriteRequest(Request):
+class WriteRequest(QueryRequest):
     """A query that may write. A query that already has a key is a further attempt at an in-doubt write."""
 
     _state = RetryState.NOT_APPLIED
-    _doubt_reason = "the response to an earlier attempt at this write was lost"
+    _in_doubt_reason = "the response to an earlier attempt at this write was lost"
     _awaited_actor = ""
 
-    def __init__(self, query: Query, destination: Destination) -> None:
+    def __init__(self, query: Query, destination: DatabaseTarget) -> None:
         key, since = query.key, query.since
         if key:
             self._state = RetryState.IN_DOUBT
@@ -86,17 +92,17 @@ class WriteRequest(Request):
         query = msgspec.structs.replace(query, key=key, since=since, number=number, expect_read=False)
         super().__init__(query, destination)
 
-    def _first_actor(self, route: Route) -> str:
+    def _choose_first_actor(self, route: Route) -> str:
         return route.primary
 
     async def _retry(self) -> Answer | Failure:
-        if self._first is not None:
+        if self._first_attempt is not None:
             assert self._route is not None, "the first attempt used this route"
-            self._watch_primary(self._began)
-            if (answer := await self._attempt(self._route.primary, self._first)) is not None:
+            self._schedule_silence_reports(self._began)
+            if (answer := await self._attempt(self._route.primary, self._first_attempt)) is not None:
                 return answer
             await self._back_off(0)
-        for failures in count(self._first is not None):
+        for failures in count(self._first_attempt is not None):
             await self._refresh_route()
             if self._route is not None and self._seconds_left():
                 primary = self._route.primary
@@ -111,7 +117,7 @@ class WriteRequest(Request):
             await super()._refresh_route()
         except Error as error:  # the database was deleted, or this process has disconnected
             if self._state is RetryState.IN_DOUBT:
-                raise self._unknown(self._doubt_reason) from error
+                raise self._unknown(self._in_doubt_reason) from error
             raise
 
     async def _attempt(self, actor: str, response: Awaitable[Answer | Failure]) -> Answer | Failure | None:
@@ -129,7 +135,7 @@ class WriteRequest(Request):
         error = from_failure(outcome) if isinstance(outcome, Failure) else outcome
         if isinstance(error, OutcomeUnknown):
             self._state = self._state.after(RetryEvent.LOST)
-            self._doubt_reason = error.reason if error.database == self._destination.name else error.summary
+            self._in_doubt_reason = error.reason if error.database == self._target.name else error.summary
             retry = bool(self._query.key or self._query.transaction)
             if not retry and isinstance(error, NoReply):
                 raise self._unknown(error.summary) from error
@@ -144,7 +150,7 @@ class WriteRequest(Request):
                 if isinstance(outcome, Failure):
                     self._query = msgspec.structs.replace(self._query, since=outcome.bookmark)
             if not retry and self._state is RetryState.IN_DOUBT:
-                raise self._unknown(self._doubt_reason) from error
+                raise self._unknown(self._in_doubt_reason) from error
 
         if retry:
             self._last_error = error
@@ -156,7 +162,7 @@ class WriteRequest(Request):
     def _timeout_error(self) -> Error:
         if not self._state.is_uncertain:
             return super()._timeout_error()
-        error = self._unknown(f"{self._doubt_reason}. {SEE_STATUS}")
+        error = self._unknown(f"{self._in_doubt_reason}. {SEE_STATUS_ADVICE}")
         error.__cause__ = self._last_error
         return error
 
@@ -164,11 +170,15 @@ class WriteRequest(Request):
         if not self._awaited_actor:
             return self._timeout_error()
         return self._unknown(
-            f"{self._awaited_actor} did not respond within {self._query.seconds:g} s. {SEE_STATUS}"
+            f"{self._awaited_actor} did not respond within {self._query.seconds:g} s. {SEE_STATUS_ADVICE}"
         )
 
     def _shutdown_error(self) -> Error:
-        return self._unknown(SHUT_DOWN) if self._state.is_uncertain else self._unreachable(SHUT_DOWN)
+        return (
+            self._unknown(SHUTDOWN_REASON)
+            if self._state.is_uncertain
+            else self._unreachable_error(SHUTDOWN_REASON)
+        )
 
     def _unknown(self, reason: str) -> OutcomeUnknown:
-        return OutcomeUnknown(self._destination.name, reason)
+        return OutcomeUnknown(self._target.name, reason)

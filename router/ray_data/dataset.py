@@ -13,21 +13,21 @@ from ray.data.datasource import Datasource, ReadTask
 
 from raylite.policies.query import Value
 from raylite.router.client import api
-from raylite.router.ray_data.partitions import Column, Kind, Part, Plan, read
+from raylite.router.ray_data.partitions import Column, ColumnKind, PartitionQuery, ReadPlan, read
 
-_TYPES: Final[dict[Kind, Any]] = {
-    Kind.NOTHING: pa.null(),
-    Kind.INTEGER: pa.int64(),
-    Kind.REAL: pa.float64(),
-    Kind.TEXT: pa.string(),
-    Kind.BLOB: pa.binary(),
+_ARROW_TYPES: Final[dict[ColumnKind, Any]] = {
+    ColumnKind.NOTHING: pa.null(),
+    ColumnKind.INTEGER: pa.int64(),
+    ColumnKind.REAL: pa.float64(),
+    ColumnKind.TEXT: pa.string(),
+    ColumnKind.BLOB: pa.binary(),
 }
 
 
-class PlannedSource(Datasource):
+class ReadPlanDatasource(Datasource):
     """A datasource with one read task for each part of a plan, whatever parallelism Ray would choose."""
 
-    def __init__(self, plan: Plan) -> None:
+    def __init__(self, plan: ReadPlan) -> None:
         super().__init__()  # type: ignore[no-untyped-call] # Ray leaves it untyped
         self._plan = plan
 
@@ -43,15 +43,15 @@ class PlannedSource(Datasource):
         """Return one task for each part of the plan."""
         return [self._task(part) for part in self._plan.parts]
 
-    def _task(self, part: Part) -> ReadTask:
+    def _task(self, part: PartitionQuery) -> ReadTask:
         metadata = BlockMetadata(num_rows=None, size_bytes=None, input_files=None, exec_stats=None)
-        return ReadTask(partial(_read, self._plan, part), metadata)
+        return ReadTask(partial(_read_part, self._plan, part), metadata)
 
 
-def dataset(plan: Plan, options: dict[str, Any]) -> ray.data.Dataset:
+def dataset(plan: ReadPlan, options: dict[str, Any]) -> ray.data.Dataset:
     """Return the dataset that reads a plan. `options` are passed to `ray.data.read_datasource`."""
     made: ray.data.Dataset = ray.data.read_datasource(  # pyright: ignore[reportUnknownMemberType]
-        PlannedSource(plan), override_num_blocks=len(plan.parts), **options
+        ReadPlanDatasource(plan), override_num_blocks=len(plan.parts), **options
     )
     return made
 
@@ -59,11 +59,11 @@ def dataset(plan: Plan, options: dict[str, Any]) -> ray.data.Dataset:
 def table(columns: tuple[Column, ...] | None, names: list[Value], rows: list[list[Value]]) -> pa.Table:
     """Convert rows to an Arrow table, with the plan's column types if it has any, and otherwise inferred types."""
     found = list(zip(*rows, strict=True)) or [()] * len(names)
-    types = [None] * len(names) if columns is None else [_TYPES[one.kind] for one in columns]
+    types = [None] * len(names) if columns is None else [_ARROW_TYPES[one.kind] for one in columns]
     arrays = [pa.array(values, kind) for values, kind in zip(found, types, strict=True)]
     return pa.Table.from_arrays(arrays, [str(one) for one in names])
 
 
-def _read(plan: Plan, part: Part) -> Iterable[pa.Table]:
+def _read_part(plan: ReadPlan, part: PartitionQuery) -> Iterable[pa.Table]:
     names, *rows = read(plan, part, api.connect(plan.database, region=part.region or None))
     return [table(plan.columns, names, rows)]

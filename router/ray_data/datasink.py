@@ -30,7 +30,7 @@ class StagingSink(Datasink[str]):
     def write(self, blocks: Iterable[Block], ctx: Any) -> str:
         """Store a task's blocks in the staging table. Return the receipt as JSON, because Ray puts it in a column."""
         source = ArrowSource(self._staging.target, self._staging.options)
-        batches = (batch for block in blocks for batch in _batches(source, block))
+        batches = (batch for block in blocks for batch in _block_to_batches(source, block))
         receipt = self._staging.stage(api.connect(self._database), batches)
         receipt.notes.update(source.notes)
         return msgspec.json.encode(receipt).decode()
@@ -40,7 +40,7 @@ class StagingSink(Datasink[str]):
         self.receipts = [msgspec.json.decode(one, type=Receipt) for one in write_result.write_returns]
 
 
-def _batches(source: ArrowSource, block: Block) -> Iterator[ColumnBatch]:
+def _block_to_batches(source: ArrowSource, block: Block) -> Iterator[ColumnBatch]:
     if isinstance(block, pd.DataFrame):  # Ray's conversion to Arrow would change values of mixed types
         return source.from_pandas(block.reset_index(drop=True))
     table = BlockAccessor.for_block(block).to_arrow()

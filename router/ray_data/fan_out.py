@@ -13,11 +13,17 @@ from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import DatabaseNotFound, Error
 from raylite.policies.query import Mode, Query, Rows, Statement, Value
 from raylite.policies.session import ALWAYS_PRIMARY
-from raylite.router.admin.matching import blocking, count_matches, map_databases, matches, with_retries
+from raylite.router.admin.matching import (
+    blocking,
+    count_matches,
+    map_databases,
+    matching_databases,
+    with_retries,
+)
 from raylite.router.client import api
 from raylite.router.execution.results import answer_or_raise
 from raylite.router.execution.session_order import SessionAsker
-from raylite.router.ray_data.schema import Summary, check_distinct
+from raylite.router.ray_data.schema import FanOutSummary, check_distinct_column_names
 
 CHUNK_BYTES: Final = 4 << 20
 """The encoded size of a chunk, unless one row is larger. Decoded rows take several times as much memory."""
@@ -52,7 +58,7 @@ class DatabaseRows(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Chunk(msgspec.Struct, frozen=True):
-    """One output of a read task: an encoded `Summary`, and an encoded list of `DatabaseRows`."""
+    """One output of a read task: an encoded `FanOutSummary`, and an encoded list of `DatabaseRows`."""
 
     summary: bytes
     pieces: bytes
@@ -79,9 +85,11 @@ def read(fan_out: FanOut, names: NameRange) -> Generator[Chunk]:
 
     A failure is recorded in the summary. It ends the range, unless `fan_out.skip_failed` is set.
     """
-    summary, pieces, size = Summary(), list[msgspec.Raw](), 0
-    entries = matches(fan_out.pattern, names.after, names.last)
-    with closing(blocking(map_databases(entries, partial(_query, fan_out), TASK_CONCURRENCY))) as results:
+    summary, pieces, size = FanOutSummary(), list[msgspec.Raw](), 0
+    entries = matching_databases(fan_out.pattern, names.after, names.last)
+    with closing(
+        blocking(map_databases(entries, partial(_query_database, fan_out), TASK_CONCURRENCY))
+    ) as results:
         for database, result in results:
             if isinstance(result, DatabaseNotFound):
                 continue
@@ -91,13 +99,13 @@ def read(fan_out: FanOut, names: NameRange) -> Generator[Chunk]:
                     continue
                 break
             summary.add_rows(database, result.columns, result.rows)
-            for piece in _encode(database, result.columns, result.rows):
+            for piece in _encode_rows(database, result.columns, result.rows):
                 if pieces and size + len(piece) > CHUNK_BYTES:
-                    yield _chunk(summary, pieces)
-                    summary, pieces, size = Summary(), [], 0
+                    yield _build_chunk(summary, pieces)
+                    summary, pieces, size = FanOutSummary(), [], 0
                 pieces.append(msgspec.Raw(piece))
                 size += len(piece)
-    yield _chunk(summary, pieces)
+    yield _build_chunk(summary, pieces)
 
 
 def decode_rows(encoded: bytes) -> list[DatabaseRows]:
@@ -105,7 +113,7 @@ def decode_rows(encoded: bytes) -> list[DatabaseRows]:
     return msgspec.msgpack.decode(encoded, type=list[DatabaseRows])
 
 
-async def _query(fan_out: FanOut, entry: DatabaseEntry) -> tuple[str, Rows | Error]:
+async def _query_database(fan_out: FanOut, entry: DatabaseEntry) -> tuple[str, Rows | Error]:
     # The server enforces `only_reads`. A read at the primary is current, and starts no on-demand replica.
     query = Query(
         entry.database_id, Mode.RUN, (fan_out.statement,), "", fan_out.seconds, primary=True, only_reads=True
@@ -115,7 +123,7 @@ async def _query(fan_out: FanOut, entry: DatabaseEntry) -> tuple[str, Rows | Err
 
     async def attempt() -> Rows:
         rows = answer_or_raise(await session.router.ask(query)).answer.results[0]
-        check_distinct(rows.columns)
+        check_distinct_column_names(rows.columns)
         return rows
 
     try:
@@ -124,7 +132,7 @@ async def _query(fan_out: FanOut, entry: DatabaseEntry) -> tuple[str, Rows | Err
         return entry.name, error
 
 
-def _encode(database: str, columns: tuple[str, ...], rows: list[tuple[Value, ...]]) -> Iterator[bytes]:
+def _encode_rows(database: str, columns: tuple[str, ...], rows: list[tuple[Value, ...]]) -> Iterator[bytes]:
     """Yield a database's rows as encoded `DatabaseRows`, each of which fits in a chunk or has only one row."""
     if not rows:
         return
@@ -135,8 +143,8 @@ def _encode(database: str, columns: tuple[str, ...], rows: list[tuple[Value, ...
     step = max(1, len(rows) // (len(encoded) // CHUNK_BYTES + 1))
     del encoded
     for start in range(0, len(rows), step):
-        yield from _encode(database, columns, rows[start : start + step])
+        yield from _encode_rows(database, columns, rows[start : start + step])
 
 
-def _chunk(summary: Summary, pieces: Sequence[msgspec.Raw]) -> Chunk:
+def _build_chunk(summary: FanOutSummary, pieces: Sequence[msgspec.Raw]) -> Chunk:
     return Chunk(msgspec.msgpack.encode(summary), msgspec.msgpack.encode(pieces))

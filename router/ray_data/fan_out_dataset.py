@@ -20,7 +20,7 @@ from raylite.policies.query import Value
 from raylite.router.ray_data.dataset import table
 from raylite.router.ray_data.fan_out import FanOut, NameRange, decode_rows, read
 from raylite.router.ray_data.partitions import Column
-from raylite.router.ray_data.schema import Summary
+from raylite.router.ray_data.schema import FanOutSummary
 
 
 class FanOutSource(Datasource):
@@ -46,15 +46,15 @@ class FanOutSource(Datasource):
 
 def execute(
     fan_out: FanOut, ranges: Sequence[NameRange], options: dict[str, Any]
-) -> tuple[ray.data.Dataset, Summary]:
+) -> tuple[ray.data.Dataset, FanOutSummary]:
     """Run the read tasks. Return their materialized chunks and the summary of all databases."""
     source = FanOutSource(fan_out, ranges)
     chunks: ray.data.Dataset = ray.data.read_datasource(
         source, override_num_blocks=len(ranges), **options
     ).materialize()
-    summary = Summary()
-    for row in _map_blocks(chunks, _summaries, options).iter_rows():
-        summary.merge(msgspec.msgpack.decode(row["summary"], type=Summary))
+    summary = FanOutSummary()
+    for row in _map_blocks(chunks, _select_summaries, options).iter_rows():
+        summary.merge(msgspec.msgpack.decode(row["summary"], type=FanOutSummary))
     return chunks, summary
 
 
@@ -65,7 +65,7 @@ def typed(
     if not rows:  # a dataset without blocks would have no schema
         empty: ray.data.Dataset = ray.data.from_arrow(table(columns, [one.name for one in columns], []))
         return empty
-    return _map_blocks(chunks, partial(to_tables, columns), options)
+    return _map_blocks(chunks, partial(chunks_to_tables, columns), options)
 
 
 def read_chunks(fan_out: FanOut, names: NameRange) -> Iterator[pa.Table]:
@@ -75,7 +75,7 @@ def read_chunks(fan_out: FanOut, names: NameRange) -> Iterator[pa.Table]:
         yield pa.Table.from_arrays(arrays, ["summary", "pieces"])
 
 
-def to_tables(columns: tuple[Column, ...], chunks: pa.Table) -> Iterator[pa.Table]:
+def chunks_to_tables(columns: tuple[Column, ...], chunks: pa.Table) -> Iterator[pa.Table]:
     """Convert each chunk to a table. A column that a database did not return is NULL in that database's rows."""
     for encoded in chunks["pieces"]:
         rows: list[list[Value]] = []
@@ -89,7 +89,7 @@ def to_tables(columns: tuple[Column, ...], chunks: pa.Table) -> Iterator[pa.Tabl
             yield table(columns, [one.name for one in columns], rows)
 
 
-def _summaries(chunks: pa.Table) -> pa.Table:
+def _select_summaries(chunks: pa.Table) -> pa.Table:
     return chunks.select(["summary"])
 
 

@@ -23,12 +23,12 @@ from raylite.router.client.sync import Database, Past, Session
 Number = int | float
 _COLUMNS_PER_STATEMENT = 400
 """The number of columns that one statement summarizes, because a SQLite result has at most 2,000 columns."""
-_REAL, _LARGE = 1, 2
+_HAS_REAL_FLAG, _HAS_LARGE_INTEGER_FLAG = 1, 2
 """Flags for a column that has REAL values, and for one with integers too large to convert to REAL exactly."""
-_CAST = "Use CAST in the query to give the column a single type."
+_CAST_ADVICE = "Use CAST in the query to give the column a single type."
 
 
-class Kind(enum.StrEnum):
+class ColumnKind(enum.StrEnum):
     """The common type of a column's values other than NULL."""
 
     NOTHING = "null"
@@ -42,12 +42,12 @@ class Column(msgspec.Struct, frozen=True):
     """A result column. `low` and `high` are the minimum and maximum of a numeric column, and otherwise None."""
 
     name: str
-    kind: Kind
+    kind: ColumnKind
     low: Number | None = None
     high: Number | None = None
 
 
-class Part(msgspec.Struct, frozen=True):
+class PartitionQuery(msgspec.Struct, frozen=True):
     """The query for one part of the rows. `region` is where to read it, or "" for the region nearest to the reader."""
 
     sql: str
@@ -55,7 +55,7 @@ class Part(msgspec.Struct, frozen=True):
     region: str
 
 
-class Plan(msgspec.Struct, frozen=True):
+class ReadPlan(msgspec.Struct, frozen=True):
     """The queries that together read all rows of a result from one database.
 
     Attributes:
@@ -65,13 +65,13 @@ class Plan(msgspec.Struct, frozen=True):
 
     database: str
     bookmark: str
-    parts: tuple[Part, ...]
+    parts: tuple[PartitionQuery, ...]
     columns: tuple[Column, ...] | None = None
 
 
 def plan(
     database: Database, sql: str, params: Sequence[Value], count: int, column: str, regions: Sequence[str]
-) -> Plan:
+) -> ReadPlan:
     """Split the current result of `sql` into at most `count` parts, assigned to `regions` in rotation.
 
     `column` names the partition column, or is "" for the first numeric one. For several parts, the primary scans the
@@ -86,17 +86,21 @@ def plan(
     bookmark, given = _newest_bookmark(database), tuple(params)
     inner = f"SELECT * FROM (\n{sql.rstrip().rstrip(';')}\n)"
     if count == 1:
-        return Plan(database.name, bookmark, (Part(inner, given, regions[0] if regions else ""),))
+        return ReadPlan(
+            database.name, bookmark, (PartitionQuery(inner, given, regions[0] if regions else ""),)
+        )
     # The primary uploads this state to cold storage, where the replicas find it.
-    columns = _columns(database.at(bookmark), inner, given)
+    columns = _describe_columns(database.at(bookmark), inner, given)
     parts = [
-        Part(f"{inner} {condition}".rstrip(), (*given, *bounds), regions[index % len(regions)])
-        for index, (condition, bounds) in enumerate(conditions(_partition_column(columns, column), count))
+        PartitionQuery(f"{inner} {condition}".rstrip(), (*given, *bounds), regions[index % len(regions)])
+        for index, (condition, bounds) in enumerate(
+            partition_conditions(_partition_column(columns, column), count)
+        )
     ]
-    return Plan(database.name, bookmark, tuple(parts), columns)
+    return ReadPlan(database.name, bookmark, tuple(parts), columns)
 
 
-def read(plan: Plan, part: Part, database: Database) -> list[list[Value]]:
+def read(plan: ReadPlan, part: PartitionQuery, database: Database) -> list[list[Value]]:
     """Return the column names and the rows of a part, from the primary or replica nearest to the handle's region."""
     source: Session | Past = (
         database.with_session(plan.bookmark)
@@ -112,7 +116,7 @@ def _newest_bookmark(database: Database) -> str:
     return session.bookmark
 
 
-def _columns(source: Past, inner: str, params: Sequence[Value]) -> tuple[Column, ...]:
+def _describe_columns(source: Past, inner: str, params: Sequence[Value]) -> tuple[Column, ...]:
     """Return the columns of the result, with their types and ranges."""
     names = [str(one) for one in source.prepare(f"{inner} LIMIT 0").bind(*params).raw(column_names=True)[0]]
     found: list[Column] = []
@@ -120,35 +124,39 @@ def _columns(source: Past, inner: str, params: Sequence[Value]) -> tuple[Column,
         some = names[start : start + _COLUMNS_PER_STATEMENT]
         facts = OwnSql(f"SELECT {', '.join(map(_summary_sql, some))} FROM ({inner})")
         row = source.prepare(facts).bind(*params).raw()[0]
-        found += [_column(name, row[5 * index : 5 * index + 5]) for index, name in enumerate(some)]
+        found += [
+            _column_from_summary(name, row[5 * index : 5 * index + 5]) for index, name in enumerate(some)
+        ]
     return tuple(found)
 
 
 def _summary_sql(name: str) -> str:
-    """Return SQL for a column's lowest and highest type, its `_REAL` and `_LARGE` flags, and its numeric range."""
+    """Return SQL for a column's lowest and highest type, its `_HAS_REAL_FLAG` and `_HAS_LARGE_INTEGER_FLAG` flags, and
+    its numeric range.
+    """
     it, exact = quoted(name), 1 << 53
     number = f"CASE WHEN typeof({it}) IN ('integer', 'real') THEN {it} END"
     large = f"max(typeof({it}) = 'integer' AND {it} NOT BETWEEN -{exact} AND {exact})"
-    kinds = f"max(typeof({it}) = 'real') * {_REAL} + {large} * {_LARGE}"
+    kinds = f"max(typeof({it}) = 'real') * {_HAS_REAL_FLAG} + {large} * {_HAS_LARGE_INTEGER_FLAG}"
     return f"typeof(min({it})), typeof(max({it})), {kinds}, min({number}), max({number})"
 
 
-def _column(name: str, facts: Sequence[Value]) -> Column:
+def _column_from_summary(name: str, facts: Sequence[Value]) -> Column:
     kinds = {str(facts[0]), str(facts[1])}
     low, high = facts[3], facts[4]
-    if kinds <= {Kind.INTEGER, Kind.REAL}:
+    if kinds <= {ColumnKind.INTEGER, ColumnKind.REAL}:
         assert isinstance(low, Number), "its type says so"
         assert isinstance(high, Number), "its type says so"
-        if facts[2] == _REAL + _LARGE:
+        if facts[2] == _HAS_REAL_FLAG + _HAS_LARGE_INTEGER_FLAG:
             raise ParameterError(
                 f"column {name!r} mixes REAL values with integers that are too large to convert to REAL exactly",
-                _CAST,
+                _CAST_ADVICE,
             )
-        return Column(name, Kind.REAL if facts[2] == _REAL else Kind.INTEGER, low, high)
+        return Column(name, ColumnKind.REAL if facts[2] == _HAS_REAL_FLAG else ColumnKind.INTEGER, low, high)
     if len(kinds) == 1:
-        return Column(name, Kind(kinds.pop()))
+        return Column(name, ColumnKind(kinds.pop()))
     raise ParameterError(
-        f"column {name!r} has values of several types ({' and '.join(sorted(kinds))})", _CAST
+        f"column {name!r} has values of several types ({' and '.join(sorted(kinds))})", _CAST_ADVICE
     )
 
 
@@ -157,7 +165,7 @@ def _partition_column(columns: Sequence[Column], name: str) -> Column:
 
     Raise `ParameterError` if there is none to partition by.
     """
-    usable = [one for one in columns if one.kind in {Kind.INTEGER, Kind.REAL, Kind.NOTHING}]
+    usable = [one for one in columns if one.kind in {ColumnKind.INTEGER, ColumnKind.REAL, ColumnKind.NOTHING}]
     usable = [
         one for one in usable if one.low is None or math.isfinite(float(one.high or 0) - float(one.low))
     ]
@@ -174,7 +182,7 @@ def _partition_column(columns: Sequence[Column], name: str) -> Column:
     return min(found, key=lambda one: one.low is None)
 
 
-def conditions(column: Column, count: int) -> list[tuple[str, tuple[Number, ...]]]:
+def partition_conditions(column: Column, count: int) -> list[tuple[str, tuple[Number, ...]]]:
     """Return at most `count` SQL conditions with their parameters. Each row meets exactly one of them."""
     it, cuts = quoted(column.name), _range_bounds(column, count)
     if not cuts:

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 MAX_TASKS: Final = 64
 """With `TASK_CONCURRENCY`, this keeps the databases in use well below the default capacity of a host."""
-_QUOTED_FAILURES: Final = 5
+_MAX_FAILURES_IN_WARNING: Final = 5
 
 
 def query_all(
@@ -89,7 +89,7 @@ def query_all(
     from raylite.router.ray_data import fan_out_dataset  # noqa: PLC0415 - Ray Data is an extra, and slow to import
 
     chunks, summary = fan_out_dataset.execute(fan_out, ranges, options)
-    _report(summary.errors(), skip=skip_failed and bool(summary.columns))
+    _raise_or_warn(summary.errors(), skip=skip_failed and bool(summary.columns))
     return fan_out_dataset.typed(chunks, summary.schema(database_column), summary.rows, options)
 
 
@@ -97,7 +97,7 @@ class _SkippedDatabases(RuntimeWarning):
     errors: Mapping[str, Error]
 
 
-def _report(errors: Mapping[str, Error], *, skip: bool) -> None:
+def _raise_or_warn(errors: Mapping[str, Error], *, skip: bool) -> None:
     """Raise the first database's error with its own class, or warn about all of them."""
     if not errors:
         return
@@ -105,7 +105,9 @@ def _report(errors: Mapping[str, Error], *, skip: bool) -> None:
         database, error = next(iter(errors.items()))
         error.advice = f"The query failed on database {database!r}. {error.advice}".rstrip()
         raise error
-    causes = [f"{database}: {error.summary}" for database, error in islice(errors.items(), _QUOTED_FAILURES)]
+    causes = [
+        f"{database}: {error.summary}" for database, error in islice(errors.items(), _MAX_FAILURES_IN_WARNING)
+    ]
     if len(errors) > len(causes):
         causes.append(f"and {len(errors) - len(causes):,} more")
     warning = _SkippedDatabases(

@@ -9,12 +9,17 @@ import msgspec
 
 from raylite.policies.errors import Error, ParameterError, decode, encode
 from raylite.policies.query import Value
-from raylite.router.ray_data.partitions import Column, Kind
+from raylite.router.ray_data.partitions import Column, ColumnKind
 
-_KINDS: Final = {int: Kind.INTEGER, float: Kind.REAL, str: Kind.TEXT, bytes: Kind.BLOB}
-_EXACT_INTEGER: Final = 1 << 53
+_KIND_BY_PYTHON_TYPE: Final = {
+    int: ColumnKind.INTEGER,
+    float: ColumnKind.REAL,
+    str: ColumnKind.TEXT,
+    bytes: ColumnKind.BLOB,
+}
+_MAX_EXACT_INTEGER: Final = 1 << 53
 """Every integer up to this magnitude converts to a REAL exactly."""
-_CAST: Final = "Use CAST in the query to give the column a single type."
+_CAST_ADVICE: Final = "Use CAST in the query to give the column a single type."
 
 
 class ColumnTypes(msgspec.Struct):
@@ -23,11 +28,11 @@ class ColumnTypes(msgspec.Struct):
     `kinds` maps each type to a database that returned it. `large` names a database with an integer beyond 2^53.
     """
 
-    kinds: dict[Kind, str] = {}
+    kinds: dict[ColumnKind, str] = {}
     large: str = ""
 
 
-class Summary(msgspec.Struct):
+class FanOutSummary(msgspec.Struct):
     """The columns, row count and errors of some databases. `failures` has each error in the form of `encode`."""
 
     columns: dict[str, ColumnTypes] = {}
@@ -41,17 +46,17 @@ class Summary(msgspec.Struct):
             column = self.columns.setdefault(name, ColumnTypes())
             values = [row[index] for row in rows]
             types = set(map(type, values))
-            for python_type, kind in _KINDS.items():
+            for python_type, kind in _KIND_BY_PYTHON_TYPE.items():
                 if python_type in types:
                     column.kinds.setdefault(kind, database)
-            if int in types and any(isinstance(one, int) and abs(one) > _EXACT_INTEGER for one in values):
+            if int in types and any(isinstance(one, int) and abs(one) > _MAX_EXACT_INTEGER for one in values):
                 column.large = database
 
     def add_failure(self, database: str, error: Error) -> None:
         """Record the error of one database."""
         self.failures[database] = encode(error)
 
-    def merge(self, other: Summary) -> None:
+    def merge(self, other: FanOutSummary) -> None:
         """Add another summary to this one."""
         self.rows += other.rows
         self.failures |= other.failures
@@ -76,26 +81,26 @@ class Summary(msgspec.Struct):
                 "Rename the column with AS, or choose another name with the `database_column` argument.",
             )
         columns = (Column(name, _common_kind(name, found)) for name, found in self.columns.items())
-        return (Column(database_column, Kind.TEXT), *columns)
+        return (Column(database_column, ColumnKind.TEXT), *columns)
 
 
-def check_distinct(names: Sequence[str]) -> None:
+def check_distinct_column_names(names: Sequence[str]) -> None:
     """Raise `ParameterError` if two columns of a result have the same name."""
     if len(set(names)) < len(names):
         name = next(one for one in names if names.count(one) > 1)
         raise ParameterError(f"the query returns several columns named {name!r}", "Rename them with AS.")
 
 
-def _common_kind(name: str, column: ColumnTypes) -> Kind:
+def _common_kind(name: str, column: ColumnTypes) -> ColumnKind:
     if len(column.kinds) <= 1:
-        return next(iter(column.kinds), Kind.NOTHING)
-    if set(column.kinds) != {Kind.INTEGER, Kind.REAL}:
+        return next(iter(column.kinds), ColumnKind.NOTHING)
+    if set(column.kinds) != {ColumnKind.INTEGER, ColumnKind.REAL}:
         found = ", ".join(f"{kind} in {database!r}" for kind, database in sorted(column.kinds.items()))
-        raise ParameterError(f"column {name!r} has values of several types ({found})", _CAST)
+        raise ParameterError(f"column {name!r} has values of several types ({found})", _CAST_ADVICE)
     if column.large:
         raise ParameterError(
-            f"column {name!r} mixes REAL values (in {column.kinds[Kind.REAL]!r}) with integers "
+            f"column {name!r} mixes REAL values (in {column.kinds[ColumnKind.REAL]!r}) with integers "
             f"that are too large to convert to REAL exactly (in {column.large!r})",
-            _CAST,
+            _CAST_ADVICE,
         )
-    return Kind.REAL
+    return ColumnKind.REAL

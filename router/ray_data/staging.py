@@ -33,9 +33,9 @@ T = TypeVar("T")
 
 _RETRY: Final = Backoff(0.1, 2.0)
 _ID_BYTES: Final = 12
-_NAME_PATTERN: Final = STAGING_PREFIX + "[0-9a-f]" * (2 * _ID_BYTES)
-_STAGING_TABLES: Final = (
-    f"SELECT name FROM sqlite_schema WHERE type = 'table' AND name GLOB '{_NAME_PATTERN}'"
+_STAGING_TABLE_GLOB: Final = STAGING_PREFIX + "[0-9a-f]" * (2 * _ID_BYTES)
+_STAGING_TABLES_SQL: Final = (
+    f"SELECT name FROM sqlite_schema WHERE type = 'table' AND name GLOB '{_STAGING_TABLE_GLOB}'"
 )
 
 
@@ -56,12 +56,14 @@ class Staging:
         """Create the staging table, and drop those that other drivers have abandoned."""
         check_table_name(table)
         self.name = STAGING_PREFIX + machine.token_hex(_ID_BYTES)
-        self.target = TargetTable(table, _retried(database.prepare(OwnSql(COLUMNS_SQL)).bind(table).raw))
+        self.target = TargetTable(
+            table, _call_with_retries(database.prepare(OwnSql(COLUMNS_SQL)).bind(table).raw)
+        )
         self.options = options or ReadOptions()
-        _drop_abandoned(database)
+        _drop_abandoned_staging_tables(database)
         create = database.prepare(f"CREATE TABLE IF NOT EXISTS {self.name} {STAGING_COLUMNS}")
         date = database.prepare(f"INSERT OR IGNORE INTO {self.name} (attempt, number) VALUES ('started', 0)")
-        _retried(partial(database.batch, [create, date]))
+        _call_with_retries(partial(database.batch, [create, date]))
 
     def stage(self, database: Database, batches: Iterable[ColumnBatch]) -> Receipt:
         """Store the rows of one task attempt in the staging table, and return its receipt.
@@ -74,7 +76,7 @@ class Staging:
         )
         for batch in batches:
             for chunk in encoder.encode(batch):
-                _retried(insert.bind(attempt, chunks, chunk).run)
+                _call_with_retries(insert.bind(attempt, chunks, chunk).run)
                 chunks += 1
         return Receipt(attempt, chunks, encoder.rows, encoder.kinds, encoder.notes)
 
@@ -85,11 +87,11 @@ class Staging:
         for receipt in [
             one for one in chosen if one.rows
         ] or chosen:  # the types of an empty block are arbitrary
-            encoder.declare(receipt.kinds)
+            encoder.declare_columns(receipt.kinds)
         columns = encoder.column_types()
         staged = StagedChunks(self.name, {one.attempt: one.chunks for one in chosen})
         load = TableLoad(self.target.table, columns, staged)
-        imported = _retried(
+        imported = _call_with_retries(
             lambda: background.run(
                 loading.load_staged(database.inner.asker, load, seconds),
                 seconds + limits.THREAD_GRACE_SECONDS,
@@ -98,29 +100,29 @@ class Staging:
         )
         notes = {kind: note for one in chosen for kind, note in one.notes.items()}
         rows = sum(one.rows for one in chosen)
-        return loading.load_result(self.target, columns, rows, list(notes.values()), imported)
+        return loading.build_load_result(self.target, columns, rows, list(notes.values()), imported)
 
     def close(self, database: Database) -> None:
         """Drop the staging table. If that fails, a later write drops it."""
         with contextlib.suppress(Error):
-            _retried(partial(_drop, database, self.name))
+            _call_with_retries(partial(_drop_table, database, self.name))
 
 
-def _drop_abandoned(database: Database) -> None:
-    for (name,) in _retried(database.prepare(OwnSql(_STAGING_TABLES)).raw):
+def _drop_abandoned_staging_tables(database: Database) -> None:
+    for (name,) in _call_with_retries(database.prepare(OwnSql(_STAGING_TABLES_SQL)).raw):
         is_idle = database.prepare(f"SELECT max(written_at) < unixepoch() - ? FROM {name!s}")
         with contextlib.suppress(Error):  # its own driver, or another driver, may have dropped it just now
             if is_idle.bind(limits.STAGING_IDLE_SECONDS).raw() == [[1]]:
-                _drop(database, str(name))
+                _drop_table(database, str(name))
 
 
-def _drop(database: Database, name: str) -> None:
+def _drop_table(database: Database, name: str) -> None:
     database.prepare(f"DROP TABLE IF EXISTS {name}").run(
         timeout=database.inner.asker.config.max_query_seconds
     )
 
 
-def _retried(call: Callable[[], T], timeout_seconds: float = math.inf) -> T:
+def _call_with_retries(call: Callable[[], T], timeout_seconds: float = math.inf) -> T:
     """Repeat an idempotent call while the database fails over or is overloaded.
 
     A call that its own timeout interrupted is not repeated, because it would block other writes for as long again.

@@ -30,13 +30,13 @@ _POLL_SECONDS: Final = (0.05, 0.5)
 """The shortest and the longest interval between polls for a task. The interval grows while the queue is empty."""
 _LEASE_SECONDS: Final = 30.0
 """How long an attempt keeps its task without renewing the lease."""
-_BACKOFF_SECONDS: Final = 60.0
+_MAX_BACKOFF_SECONDS: Final = 60.0
 """The longest wait before another attempt."""
 _RETENTION_SECONDS: Final = 24 * 3600.0
 """How long the result of a finished task is kept."""
-_CLEANUP_SECONDS: Final = 600.0
+_CLEANUP_INTERVAL_SECONDS: Final = 600.0
 """The interval between deletions of expired results."""
-_TABLES: Final = """
+_SCHEMA_SQL: Final = """
 CREATE TABLE IF NOT EXISTS serve_tasks (
   id TEXT PRIMARY KEY, queue TEXT NOT NULL, name TEXT NOT NULL, args TEXT NOT NULL, status TEXT NOT NULL,
   attempts INTEGER NOT NULL DEFAULT 0, due REAL NOT NULL, created REAL NOT NULL, result TEXT
@@ -44,10 +44,10 @@ CREATE TABLE IF NOT EXISTS serve_tasks (
 CREATE INDEX IF NOT EXISTS serve_tasks_due ON serve_tasks (queue, due) WHERE status IN ('PENDING', 'STARTED', 'RETRY');
 CREATE INDEX IF NOT EXISTS serve_tasks_over ON serve_tasks (due) WHERE status NOT IN ('PENDING', 'STARTED', 'RETRY');
 """
-_NOW: Final = "unixepoch('subsec')"
-_NEXT: Final = f"""
+_NOW_SQL: Final = "unixepoch('subsec')"
+_NEXT_DUE_TASK_SQL: Final = f"""
 SELECT id FROM serve_tasks
-WHERE queue = ? AND status IN ('PENDING', 'STARTED', 'RETRY') AND due <= {_NOW} ORDER BY due LIMIT 1
+WHERE queue = ? AND status IN ('PENDING', 'STARTED', 'RETRY') AND due <= {_NOW_SQL} ORDER BY due LIMIT 1
 """
 
 
@@ -96,7 +96,7 @@ class TaskQueue(TaskProcessorAdapter):
         """
         self._concurrency = consumer_concurrency
         self._database: Database = api.connect(self._config.adapter_config["database"], create=True)
-        self._database.exec(_TABLES)
+        self._database.exec(_SCHEMA_SQL)
 
     def register_task_handle(self, func: Callable[..., Any], name: str | None = None) -> None:
         """Register the function that handles tasks with a given name.
@@ -139,7 +139,7 @@ class TaskQueue(TaskProcessorAdapter):
     def _add(self, name: str, args: object, delay: float) -> TaskResult:
         task_id = str(uuid.uuid4())
         add = "INSERT INTO serve_tasks (id, queue, name, args, status, due, created)"
-        values = f"VALUES (?, ?, ?, ?, 'PENDING', {_NOW} + ?, {_NOW}) ON CONFLICT DO NOTHING"
+        values = f"VALUES (?, ?, ?, ?, 'PENDING', {_NOW_SQL} + ?, {_NOW_SQL}) ON CONFLICT DO NOTHING"
         task = (task_id, self._config.queue_name, name, json.dumps(args), delay)
         insert = self._database.prepare(f"{add} {values}").bind(*task)
         for is_last in (False, False, True):  # the task's id makes the insert idempotent
@@ -181,7 +181,7 @@ class TaskQueue(TaskProcessorAdapter):
         Args:
             task_id: The id that `enqueue_task_sync` returned.
         """
-        cancel = f"UPDATE serve_tasks SET status = 'REVOKED', result = NULL, due = {_NOW} WHERE id = ?"
+        cancel = f"UPDATE serve_tasks SET status = 'REVOKED', result = NULL, due = {_NOW_SQL} WHERE id = ?"
         self._database.prepare(f"{cancel} AND status IN ('PENDING', 'STARTED', 'RETRY')").bind(task_id).run()
 
     def get_metrics_sync(self) -> dict[str, Any]:
@@ -250,14 +250,20 @@ class TaskQueue(TaskProcessorAdapter):
             self._workers.pop().join(max(0.0, until - time.monotonic()))
 
     def _work(self, stopping: threading.Event) -> None:
-        poll_session, pause, cleaned_at = self._database.with_session(), _POLL_SECONDS[0], -_CLEANUP_SECONDS
+        poll_session, pause, cleaned_at = (
+            self._database.with_session(),
+            _POLL_SECONDS[0],
+            -_CLEANUP_INTERVAL_SECONDS,
+        )
         while not stopping.wait(pause):
             try:
-                if time.monotonic() - cleaned_at > _CLEANUP_SECONDS:
+                if time.monotonic() - cleaned_at > _CLEANUP_INTERVAL_SECONDS:
                     cleaned_at = time.monotonic()
                     self._delete_expired()
                 # Poll the nearest replica, so that idle workers put no load on the primary.
-                is_due = poll_session.prepare(_NEXT).bind(self._config.queue_name).first() is not None
+                is_due = (
+                    poll_session.prepare(_NEXT_DUE_TASK_SQL).bind(self._config.queue_name).first() is not None
+                )
                 pause = (
                     0.0
                     if is_due and self._run_next_task()
@@ -272,8 +278,8 @@ class TaskQueue(TaskProcessorAdapter):
     def _run_next_task(self) -> bool:
         """Claim and run one task. Return whether a task was due."""
         take = f"""
-            UPDATE serve_tasks SET status = 'STARTED', attempts = attempts + 1, due = {_NOW} + ?, result = ?
-            WHERE id = ({_NEXT}) RETURNING id, name, args, attempts
+            UPDATE serve_tasks SET status = 'STARTED', attempts = attempts + 1, due = {_NOW_SQL} + ?, result = ?
+            WHERE id = ({_NEXT_DUE_TASK_SQL}) RETURNING id, name, args, attempts
         """
         mine = json.dumps(uuid.uuid4().hex)
         try:
@@ -287,7 +293,7 @@ class TaskQueue(TaskProcessorAdapter):
         if task is None:
             return False
         if int(str(task["attempts"])) > self._max_attempts:
-            self._fail(
+            self._record_failure(
                 task, RuntimeError("the worker that ran the last attempt exited or stopped responding")
             )
             return True
@@ -301,9 +307,9 @@ class TaskQueue(TaskProcessorAdapter):
             text = json.dumps(asyncio.run(result) if asyncio.iscoroutine(result) else result)
         except BaseException as error:
             _LOGGER.exception("Task %s failed on attempt %s.", task["name"], task["attempts"])
-            self._fail(task, error)
+            self._record_failure(task, error)
         else:
-            self._succeed(task, text)
+            self._record_success(task, text)
         finally:
             ended.set()
         return True
@@ -314,7 +320,7 @@ class TaskQueue(TaskProcessorAdapter):
         Otherwise the claimed task would not run until its lease expires.
         """
         find = f"""
-            UPDATE serve_tasks SET due = {_NOW} + ? WHERE queue = ? AND status = 'STARTED' AND result = ?
+            UPDATE serve_tasks SET due = {_NOW_SQL} + ? WHERE queue = ? AND status = 'STARTED' AND result = ?
         """
         tell = "SELECT id, name, args, attempts FROM serve_tasks WHERE queue = ? AND status = 'STARTED' AND result = ?"
         of = (self._config.queue_name, mine)
@@ -337,7 +343,7 @@ class TaskQueue(TaskProcessorAdapter):
                     "Failed to renew the claim on task %s. Another worker may run the task again.", task["id"]
                 )
 
-    def _succeed(self, task: dict[str, Any], result: str) -> None:
+    def _record_success(self, task: dict[str, Any], result: str) -> None:
         """Store the result of a successful attempt, and retry while the database is unavailable.
 
         The success counts even if a later attempt has begun.
@@ -346,7 +352,7 @@ class TaskQueue(TaskProcessorAdapter):
             try:
                 self._record_attempt(task, "SUCCESS", result)
             except Invalid as error:  # the result is too large
-                self._fail(task, error)
+                self._record_failure(task, error)
             except Error:
                 _LOGGER.exception("Failed to store the result of task %s. Retrying.", task["id"])
                 if not self._stopping.wait(_POLL_SECONDS[1]):
@@ -357,11 +363,11 @@ class TaskQueue(TaskProcessorAdapter):
     def _max_attempts(self) -> int:
         return 1 + (self._config.max_retries or 0)
 
-    def _fail(self, task: dict[str, Any], error: BaseException) -> None:
+    def _record_failure(self, task: dict[str, Any], error: BaseException) -> None:
         text = "".join(traceback.format_exception_only(error)).strip()  # works even if `str(error)` raises
         is_unknown, config = task["name"] not in self._handlers, self._config
         if not is_unknown and task["attempts"] < self._max_attempts:
-            seconds = min(2.0 ** (task["attempts"] - 1), _BACKOFF_SECONDS)
+            seconds = min(2.0 ** (task["attempts"] - 1), _MAX_BACKOFF_SECONDS)
             self._record_attempt(task, "RETRY", json.dumps(text), seconds)
             return
         queue = config.unprocessable_task_queue_name if is_unknown else config.failed_task_queue_name
@@ -380,7 +386,7 @@ class TaskQueue(TaskProcessorAdapter):
         mine = "WHERE id = ? AND attempts = ? AND status = 'STARTED'"
         if status == "SUCCESS":
             mine = "WHERE id = ? AND attempts >= ? AND status NOT IN ('SUCCESS', 'REVOKED')"
-        note = f"UPDATE serve_tasks SET status = ?, result = ?, due = {_NOW} + ? {mine}"
+        note = f"UPDATE serve_tasks SET status = ?, result = ?, due = {_NOW_SQL} + ? {mine}"
         of = (task["id"], task["attempts"])
         ended = self._database.prepare(note).bind(status, result, seconds, *of)
         if not queue:
@@ -388,7 +394,8 @@ class TaskQueue(TaskProcessorAdapter):
             return
         tell = f"""
             INSERT INTO serve_tasks (id, queue, name, args, status, due, created)
-            SELECT ?, ?, name, json_array(json_array(id, json(?), args), json_object()), 'PENDING', {_NOW}, {_NOW}
+            SELECT ?, ?, name, json_array(json_array(id, json(?), args), json_object()), 'PENDING',
+            {_NOW_SQL}, {_NOW_SQL}
             FROM serve_tasks {mine}
         """
         told = self._database.prepare(tell).bind(str(uuid.uuid4()), queue, result, *of)
@@ -396,5 +403,5 @@ class TaskQueue(TaskProcessorAdapter):
 
     def _delete_expired(self) -> None:
         """Delete the finished tasks whose results have expired."""
-        old = f"status NOT IN ('PENDING', 'STARTED', 'RETRY') AND due < {_NOW} - ?"
+        old = f"status NOT IN ('PENDING', 'STARTED', 'RETRY') AND due < {_NOW_SQL} - ?"
         self._database.prepare(f"DELETE FROM serve_tasks WHERE {old}").bind(_RETENTION_SECONDS).run()

@@ -21,23 +21,23 @@ from raylite.router import backends
 from raylite.router.query.ports import Route
 from raylite.router.transport.connections import ConnectionPool
 from raylite.router.transport.local_replicas import LocalReplicas
-from raylite.router.transport.replica_requests import ReplicaRequests
+from raylite.router.transport.replica_requests import ReplicaStartRequester
 from raylite.router.transport.route_cache import RouteCache
 from raylite.router.transport.routing_table import RoutingTableWatcher
 
-FORKED = (
+FORKED_ERROR_ARGS = (
     "using raylite in a child process forked from an already connected process",
     'Connect only after the fork, or use a Ray task or the "spawn" start method of multiprocessing.',
 )
 """The arguments of `NotAllowed` in a forked child, which shares its parent's sockets and has none of its threads."""
-CLOSED_HANDLE = (
+CLOSED_HANDLE_ERROR_ARGS = (
     "using a database handle that was closed by `raylite.shutdown()` or `ray.shutdown()`",
     "Connect again to get a new handle.",
 )
 """The arguments of `NotAllowed` for a handle that is used after a shutdown."""
 
 
-class Caller:
+class ClientTransport:
     """Finds routes and sends queries for the clients in one region.
 
     It uses direct connections if `streams` is true, and Ray calls otherwise.
@@ -52,10 +52,10 @@ class Caller:
         *,
         streams: bool,
     ) -> None:
-        self.region, self._peers, self._streams = region, peers, streams
-        self._routes = RouteCache(routing, region, settings.regions)
-        self._routing, self._replica_requests = routing, ReplicaRequests(peers.call)
-        self._pool = ConnectionPool(settings, region, peers, self._routes.round_trips)
+        self.region, self._peers, self._uses_direct_connections = region, peers, streams
+        self._route_cache = RouteCache(routing, region, settings.regions)
+        self._routing_table, self._replica_requests = routing, ReplicaStartRequester(peers.call)
+        self._pool = ConnectionPool(settings, region, peers, self._route_cache.round_trips)
         self._replicas = LocalReplicas(settings, routing, region, peers.call)
         self.replica_file = self._replicas.get  # bound here, which saves a call in every in-process read
         self._cancels: set[asyncio.Task[None]] = set()
@@ -63,10 +63,10 @@ class Caller:
 
     async def ask(self, actor: str, query: Query, seconds: float) -> Answer | Failure:
         """Send a query and return the actor's response."""
-        if self._streams:
+        if self._uses_direct_connections:
             answer = await (await self._pool.acquire(actor, seconds)).request(query, seconds)
         else:
-            answer = await self._send_as_call(actor, query, seconds)
+            answer = await self._send_as_ray_call(actor, query, seconds)
         assert isinstance(answer, Answer | Failure), "a query is answered by nothing else"
         return answer
 
@@ -87,10 +87,10 @@ class Caller:
 
     async def request(self, actor: str, request: TransferRequest, seconds: float) -> TransferReply | None:
         """Send one step of an export or import. Raise the actor's error."""
-        if self._streams:
+        if self._uses_direct_connections:
             reply = await (await self._pool.acquire(actor, seconds)).call(request, seconds)
         else:
-            reply = await self._send_as_call(actor, request, seconds)
+            reply = await self._send_as_ray_call(actor, request, seconds)
             if isinstance(reply, Failure):
                 raise from_failure(reply)
         assert reply is None or isinstance(reply, TransferReply), "a transfer is answered by nothing else"
@@ -114,21 +114,21 @@ class Caller:
             NotAllowed: This process was forked, or this transport is closed.
         """
         if os.getpid() != self._process:
-            raise NotAllowed(*(FORKED if self._process else CLOSED_HANDLE))
-        return self._routes.ranked.get(name) or self._routes.rank(name)
+            raise NotAllowed(*(FORKED_ERROR_ARGS if self._process else CLOSED_HANDLE_ERROR_ARGS))
+        return self._route_cache.ranked_routes.get(name) or self._route_cache.rank(name)
 
     async def route(self, name: str) -> Route:
         """Return the route, and wake the database if necessary. Raise as `known` and `RouteCache.fetch`."""
         self.known(name)
-        return await self._routes.fetch(name)
+        return await self._route_cache.fetch(name)
 
     async def await_change(self, name: str, failed: Route | None, seconds: float) -> None:
         """Wait at most `seconds` for a new route of a database that did not respond on the route `failed`."""
-        await self._routing.await_change(name, seconds, had_route=failed is not None)
+        await self._routing_table.await_change(name, seconds, had_route=failed is not None)
 
     def responded(self, name: str) -> None:
         """Record that a database responds again after failed attempts."""
-        self._routing.responded(name)
+        self._routing_table.responded(name)
 
     def open_replica(self, name: str, route: Route) -> None:
         """Ask the registry, in the background, to start the replica in `route.on_demand`."""
@@ -136,9 +136,9 @@ class Caller:
 
     async def missed(self, name: str) -> None:
         """Tell the registry that the database's primary is not responding. Never raises."""
-        await self._routing.report_silent(name)
+        await self._routing_table.report_silent(name)
 
-    async def _send_as_call(self, actor: str, payload: Payload, seconds: float) -> Payload | None:
+    async def _send_as_ray_call(self, actor: str, payload: Payload, seconds: float) -> Payload | None:
         """Send a request as a Ray call of the actor, or of its host. Raise as `Transport.ask`."""
         if not (host := self._peers.host_of(actor)):
             return await backends.ray().send(actor, payload, seconds)

@@ -14,7 +14,7 @@ from raylite.policies.query import Mode, Query
 
 KEPT_CHANNELS: Final = 1024
 """Number of channels that a client keeps open. Each costs a few KB on both sides, and a round trip to reopen."""
-_CHECKED_CHANNELS: Final = 8
+_EVICTION_CANDIDATES: Final = 8
 """Number of least recently used channels that are considered for closing whenever one opens."""
 
 
@@ -24,24 +24,24 @@ class GuestConnection(Connection):
     It tracks its transactions and transfers, which closing would end.
     """
 
-    _transactions: dict[bytes, float] | None = None
+    _last_query_at_by_transaction: dict[bytes, float] | None = None
     """When each open transaction sent its latest query."""
-    _transferred_at: float | None = None
-    _is_used = False
+    _last_transfer_at: float | None = None
+    _has_sent_request = False
 
     def post(self, message: Payload, on_reply: OnReply | asyncio.Future[Payload | None]) -> None:
         """Send a request, and record whether it opens or ends a transaction or belongs to a transfer."""
-        self._is_used = True
+        self._has_sent_request = True
         if not isinstance(message, Query):
-            self._transferred_at = boottime()
+            self._last_transfer_at = boottime()
         elif message.transaction:
-            self._transactions = self._transactions or {}
+            self._last_query_at_by_transaction = self._last_query_at_by_transaction or {}
             if message.mode in (Mode.COMMIT, Mode.ROLLBACK):
-                self._transactions.pop(message.transaction, None)
+                self._last_query_at_by_transaction.pop(message.transaction, None)
             else:
-                self._transactions[message.transaction] = boottime()
-                if len(self._transactions) > limits.CONNECTION_REQUESTS:  # abandoned ones
-                    del self._transactions[next(iter(self._transactions))]
+                self._last_query_at_by_transaction[message.transaction] = boottime()
+                if len(self._last_query_at_by_transaction) > limits.CONNECTION_REQUESTS:  # abandoned ones
+                    del self._last_query_at_by_transaction[next(iter(self._last_query_at_by_transaction))]
         super().post(message, on_reply)
 
     def is_needed(self, opened_at: float, transaction_seconds: float) -> bool:
@@ -49,12 +49,15 @@ class GuestConnection(Connection):
         now = boottime()
         return (
             self.waiting > 0
-            or (not self._is_used and now < opened_at + limits.CONNECT_SECONDS)
+            or (not self._has_sent_request and now < opened_at + limits.CONNECT_SECONDS)
             or (
-                self._transferred_at is not None and now < self._transferred_at + limits.TRANSFER_IDLE_SECONDS
+                self._last_transfer_at is not None
+                and now < self._last_transfer_at + limits.TRANSFER_IDLE_SECONDS
             )
             # A transaction that got no COMMIT or ROLLBACK has ended at its time limit.
-            or any(now < at + transaction_seconds for at in (self._transactions or {}).values())
+            or any(
+                now < at + transaction_seconds for at in (self._last_query_at_by_transaction or {}).values()
+            )
         )
 
 
@@ -80,8 +83,8 @@ class ChannelCache:
         """Keep a new channel until it closes."""
         self._open[actor] = connection, boottime()
         self._open.move_to_end(actor)
-        connection.on_closed(lambda _: self._closed(actor, connection))
-        for _ in range(_CHECKED_CHANNELS):
+        connection.on_closed(lambda _: self._on_channel_closed(actor, connection))
+        for _ in range(_EVICTION_CANDIDATES):
             if len(self._open) <= KEPT_CHANNELS:
                 break
             name, (oldest, opened_at) = next(iter(self._open.items()))
@@ -91,6 +94,6 @@ class ChannelCache:
                 del self._open[name]
                 oldest.close()
 
-    def _closed(self, actor: str, connection: Connection) -> None:
+    def _on_channel_closed(self, actor: str, connection: Connection) -> None:
         if actor in self._open and self._open[actor][0] is connection:
             del self._open[actor]

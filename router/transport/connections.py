@@ -11,10 +11,10 @@ from functools import cached_property, partial
 from raylite.actors.platform.machine import boottime
 from raylite.actors.ports.peers import Peers
 from raylite.actors.stream.blocking import BlockingConnection
-from raylite.actors.stream.connection import Connection, Cork
+from raylite.actors.stream.connection import Connection, WriteBatcher
 from raylite.actors.stream.group import LocalActor
 from raylite.actors.stream.handshake import Endpoint, Identity, tls_from_environment
-from raylite.actors.stream.server import answers_nothing, connect, distance_of, report_crash
+from raylite.actors.stream.server import connect, reject_request, report_crash, simulated_region_delay
 from raylite.actors.stream.trunk import Trunk
 from raylite.actors.stream.trunk_pool import TrunkPool
 from raylite.policies import limits
@@ -22,7 +22,7 @@ from raylite.policies.errors import Error, Unreachable
 from raylite.policies.query import Answer, Query
 from raylite.policies.system import Settings
 from raylite.router.transport.channels import ChannelCache, GuestConnection
-from raylite.router.transport.latency import RoundTrips, watch
+from raylite.router.transport.latency import RoundTripSamples, watch
 
 
 class ConnectionPool:
@@ -32,16 +32,16 @@ class ConnectionPool:
     host, and no blocking connection.
     """
 
-    def __init__(self, settings: Settings, region: str, peers: Peers, round_trips: RoundTrips) -> None:
+    def __init__(self, settings: Settings, region: str, peers: Peers, round_trips: RoundTripSamples) -> None:
         self._peers, self._round_trips = peers, round_trips
         self._identity = Identity(f"driver:{os.getpid()}", region, settings.key)
-        self._distance = distance_of(settings)
+        self._simulated_distance = simulated_region_delay(settings)
         self._tls = tls_from_environment(os.environ)
-        self._dials: dict[str, asyncio.Task[Connection]] = {}
+        self._dial_tasks: dict[str, asyncio.Task[Connection]] = {}
         self._open: dict[str, Connection] = {}
-        self._watches: set[asyncio.Task[None]] = set()
-        self._blocking: dict[str, tuple[Endpoint, deque[BlockingConnection]]] = {}
-        self._party = LocalActor(self._identity, answers_nothing, report_crash)
+        self._ping_tasks: set[asyncio.Task[None]] = set()
+        self._blocking_connections: dict[str, tuple[Endpoint, deque[BlockingConnection]]] = {}
+        self._local_actor = LocalActor(self._identity, reject_request, report_crash)
         self._channels = ChannelCache(settings.config.transaction_seconds)
 
     @cached_property
@@ -49,9 +49,9 @@ class ConnectionPool:
         return TrunkPool(
             self._identity,
             self._peers.endpoint,
-            Cork(asyncio.get_running_loop()),
+            WriteBatcher(asyncio.get_running_loop()),
             tls=self._tls,
-            distance=self._distance,
+            distance=self._simulated_distance,
             round_trips=self._round_trips,
         )
 
@@ -78,30 +78,30 @@ class ConnectionPool:
         """
         if (connection := self.get(actor)) is not None:
             return connection
-        dial = self._dials.get(actor)
+        dial = self._dial_tasks.get(actor)
         if dial is None or dial.done():
-            dial = self._dials[actor] = asyncio.create_task(self._dial(actor))
+            dial = self._dial_tasks[actor] = asyncio.create_task(self._dial(actor))
             dial.add_done_callback(partial(self._dialled, actor))
         return await asyncio.shield(dial)
 
     def _dialled(self, actor: str, dial: asyncio.Task[Connection]) -> None:
-        if self._dials.get(actor) is dial:
-            del self._dials[actor]
+        if self._dial_tasks.get(actor) is dial:
+            del self._dial_tasks[actor]
         if not dial.cancelled():
             dial.exception()  # retrieve it, because every waiter may have timed out
 
     async def _dial(self, actor: str) -> Connection:
         if host := self._peers.host_of(actor):
-            return await self._open_channel(actor, await self._trunks.to_process(host))
+            return await self._open_channel(actor, await self._trunks.trunk_to_process(host))
         endpoint = await self._peers.endpoint(actor)
         if endpoint.host_actor:
-            return await self._open_channel(actor, await self._trunks.to_endpoint(endpoint))
+            return await self._open_channel(actor, await self._trunks.trunk_to_endpoint(endpoint))
         return await self._connect(actor, endpoint)
 
     async def _open_channel(self, actor: str, trunk: Trunk) -> Connection:
         # After a refusal the caller refreshes its route, and with it `locations`. Asking the registry here instead
         # would cost one call for each guest of a host that has restarted.
-        connection = await trunk.open(actor, self._party, GuestConnection)
+        connection = await trunk.open(actor, self._local_actor, GuestConnection)
         self._channels.add(actor, connection)
         return connection
 
@@ -109,10 +109,10 @@ class ConnectionPool:
         connection = await connect(
             self._identity,
             endpoint,
-            answers_nothing,
+            reject_request,
             tls=self._tls,
-            distance=self._distance,
-            connections=self._party.connections,
+            distance=self._simulated_distance,
+            connections=self._local_actor.connections,
         )
         try:
             first_ms = 1000 * await connection.ping(limits.CONNECT_SECONDS)
@@ -121,26 +121,26 @@ class ConnectionPool:
             raise Unreachable(
                 actor, "the actor accepted the connection but did not respond to a ping"
             ) from error
-        self._blocking[actor], self._open[actor] = (endpoint, deque()), connection
-        connection.on_closed(lambda _: self._closed(actor, connection))
+        self._blocking_connections[actor], self._open[actor] = (endpoint, deque()), connection
+        connection.on_closed(lambda _: self._on_connection_closed(actor, connection))
         self._round_trips.forget(actor)
         self._round_trips.record(actor, first_ms)
         task = asyncio.create_task(watch(connection, partial(self._round_trips.record, actor)))
-        self._watches.add(task)
-        task.add_done_callback(self._watches.discard)
+        self._ping_tasks.add(task)
+        task.add_done_callback(self._ping_tasks.discard)
         return connection
 
-    def _closed(self, actor: str, connection: Connection) -> None:
+    def _on_connection_closed(self, actor: str, connection: Connection) -> None:
         if self._open.get(actor) is connection:
             del self._open[actor]
-            _close_all(self._blocking.pop(actor)[1])
+            _close_idle_connections(self._blocking_connections.pop(actor)[1])
 
     def ask_blocking(self, actor: str, query: Query, seconds: float) -> Answer | None:
         """Run a query on the calling thread. Return None if the event loop must run it instead.
 
         This requires an open multiplexed connection to the actor, because only that one detects a dead peer.
         """
-        blocking = self._blocking.get(actor)
+        blocking = self._blocking_connections.get(actor)
         if blocking is None:
             return None
         (endpoint, idle), deadline = blocking, boottime() + seconds
@@ -148,31 +148,33 @@ class ConnectionPool:
             try:
                 connection = idle.pop()
             except IndexError:
-                connection = BlockingConnection(self._identity, endpoint, self._tls, self._distance, seconds)
+                connection = BlockingConnection(
+                    self._identity, endpoint, self._tls, self._simulated_distance, seconds
+                )
             answer = connection.request(query, max(0.001, deadline - boottime()))
         except Error:  # the caller retries on the event loop, which handles failures
-            _close_all(idle)
+            _close_idle_connections(idle)
             return None
         idle.append(connection)
-        if len(idle) > limits.BLOCKING_CONNECTIONS or self._blocking.get(actor) is not blocking:
-            _close_all(idle)
+        if len(idle) > limits.BLOCKING_CONNECTIONS or self._blocking_connections.get(actor) is not blocking:
+            _close_idle_connections(idle)
         return answer if isinstance(answer, Answer) else None
 
     async def close(self) -> None:
         """Close all connections."""
-        for task in (*self._watches,):
+        for task in (*self._ping_tasks,):
             task.cancel()
-        dials, self._dials = list(self._dials.values()), {}
+        dials, self._dial_tasks = list(self._dial_tasks.values()), {}
         for dial in dials:
             dial.cancel()
         await asyncio.gather(*dials, return_exceptions=True)
         await self._trunks.stop()
-        await self._party.connections.stop()
-        for _, idle in self._blocking.values():
-            _close_all(idle)
+        await self._local_actor.connections.stop()
+        for _, idle in self._blocking_connections.values():
+            _close_idle_connections(idle)
 
 
-def _close_all(idle: deque[BlockingConnection]) -> None:
+def _close_idle_connections(idle: deque[BlockingConnection]) -> None:
     """Close idle connections. Several threads may do so at once."""
     with contextlib.suppress(IndexError):
         while True:

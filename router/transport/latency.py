@@ -14,13 +14,13 @@ from raylite.policies.errors import Error
 
 PING_PAUSES = Backoff(0.1, limits.PEER_SILENCE_SECONDS)
 """Pauses between pings. They start short, because a sample taken during startup is often too high."""
-MEASURED_ACTORS: Final = 1024
+MAX_MEASURED_ACTORS: Final = 1024
 """Maximum number of actors whose round trips are kept. For a hosted primary or replica, its host is measured."""
-_LATE_SECONDS: Final = 0.5
+_LATE_TIMER_SECONDS: Final = 0.5
 """Delay from which a timer counts as late."""
 
 
-class Pingable(Protocol):
+class PingableConnection(Protocol):
     """The methods of a connection that are needed to ping it, and to abort it if its peer is silent."""
 
     @property
@@ -42,7 +42,7 @@ class Pingable(Protocol):
         ...
 
 
-class RoundTrips:
+class RoundTripSamples:
     """The latest round-trip times to each actor. `on_change` is called after every change."""
 
     def __init__(self, on_change: Callable[[], None]) -> None:
@@ -54,7 +54,7 @@ class RoundTrips:
         # Replace the window instead of changing it: other threads read it without a lock.
         samples = (*self._samples_ms.get(actor, ()), round_trip_ms)
         self._samples_ms[actor] = samples[-limits.ROUND_TRIP_SAMPLES :]
-        if len(self._samples_ms) > MEASURED_ACTORS:
+        if len(self._samples_ms) > MAX_MEASURED_ACTORS:
             del self._samples_ms[next(iter(self._samples_ms))]
         self._on_change()
 
@@ -68,7 +68,7 @@ class RoundTrips:
         return {actor: min(samples) for actor, samples in self._samples_ms.copy().items()}
 
 
-async def watch(connection: Pingable, measured: Callable[[float], None]) -> None:
+async def watch(connection: PingableConnection, measured: Callable[[float], None]) -> None:
     """Ping until the connection closes, and report each round trip in milliseconds.
 
     A stopped process keeps its sockets open. Abort the connection if a ping fails while requests await a reply.
@@ -78,7 +78,7 @@ async def watch(connection: Pingable, measured: Callable[[float], None]) -> None
     pauses = (PING_PAUSES.delay(taken, machine.here.random()) for taken in count())
     while connection.is_open:
         await asyncio.sleep(next(pauses))
-        late = loop.time() + limits.PRIMARY_MISSING_SECONDS + _LATE_SECONDS
+        late = loop.time() + limits.PRIMARY_MISSING_SECONDS + _LATE_TIMER_SECONDS
         try:
             measured(1000 * await connection.ping(limits.PRIMARY_MISSING_SECONDS))
         except Error:  # includes `Overloaded`: requests pile up on a silent peer

@@ -8,24 +8,24 @@ from dataclasses import dataclass
 from typing import Final
 
 from raylite.actors.platform.machine import boottime
-from raylite.actors.platform.paths import node_directory
+from raylite.actors.platform.paths import node_data_directory
 from raylite.actors.ports.client import ReplicaReader
-from raylite.actors.ports.rpc import Call
+from raylite.actors.ports.rpc import ActorCall
 from raylite.policies import limits
 from raylite.policies.catalogue import Placement
 from raylite.policies.lru import SqlCache
-from raylite.policies.system import Settings, copy_directory
+from raylite.policies.system import Settings, primary_or_replica_directory
 from raylite.router import backends
 from raylite.router.query.ports import Route
 from raylite.router.transport.read_reports import ReadReporter
 from raylite.router.transport.routing_table import RoutingTableWatcher
 
-_REMEMBERED_DATABASES: Final = 1024
+_LOOKUP_CACHE_SIZE: Final = 1024
 """The number of dedicated databases whose local replica is cached. `close_dead_replicas` closes evicted files."""
 
 
 @dataclass(slots=True)
-class _Lookup:
+class _ReplicaLookup:
     """The cached result of looking for a database's replica on this node.
 
     Attributes:
@@ -45,11 +45,13 @@ class LocalReplicas:
     Its keys are database ids, because a deleted database's name can be reused.
     """
 
-    def __init__(self, settings: Settings, routing: RoutingTableWatcher, region: str, call: Call) -> None:
+    def __init__(
+        self, settings: Settings, routing: RoutingTableWatcher, region: str, call: ActorCall
+    ) -> None:
         self._settings, self._routing, self._region = settings, routing, region
-        self._lookups: SqlCache[_Lookup] = SqlCache(_REMEMBERED_DATABASES)
-        self._idle_seconds = settings.hibernate_seconds / 4 or math.inf
-        self._reporter = ReadReporter(call)
+        self._lookups: SqlCache[_ReplicaLookup] = SqlCache(_LOOKUP_CACHE_SIZE)
+        self._keep_awake_interval_seconds = settings.hibernate_seconds / 4 or math.inf
+        self._read_reporter = ReadReporter(call)
 
     def get(self, route: Route) -> ReplicaReader | None:
         """Return the route's nearest replica if it is on this node. A miss is cached for `IN_PROCESS_STALE_SECONDS`.
@@ -60,22 +62,22 @@ class LocalReplicas:
         if route.is_hosted:
             return None
         actor, now, cached = route.nearest[0], boottime(), self._lookups.get(route.database_id)
-        if cached is not None and now - cached.called_at > self._idle_seconds:
+        if cached is not None and now - cached.called_at > self._keep_awake_interval_seconds:
             cached.called_at = now
             return None
         if cached is not None and cached.actor == actor:
             if cached.reader is not None and cached.reader.is_alive:
-                if cached.reader not in self._reporter.watched:
-                    self._reporter.watch(cached.reader, actor, route.database_id)
+                if cached.reader not in self._read_reporter.tracked_readers:
+                    self._read_reporter.watch(cached.reader, actor, route.database_id)
                 return cached.reader
             if now < cached.until:
                 return None
         reader, called_at = self._find(route.database_id, actor), cached.called_at if cached else now
         self._lookups.put(
-            route.database_id, _Lookup(actor, reader, now + limits.IN_PROCESS_STALE_SECONDS, called_at)
+            route.database_id, _ReplicaLookup(actor, reader, now + limits.IN_PROCESS_STALE_SECONDS, called_at)
         )
         if reader is not None:
-            self._reporter.watch(reader, actor, route.database_id)
+            self._read_reporter.watch(reader, actor, route.database_id)
         return reader
 
     def _find(self, database_id: str, actor: str) -> ReplicaReader | None:
@@ -83,14 +85,14 @@ class LocalReplicas:
         settings, entry = self._settings, self._routing.known(database_id)
         if entry is None or Placement(actor, self._region) not in entry.replicas:
             return None
-        directory = copy_directory(database_id, f"replica-{self._region}")
+        directory = primary_or_replica_directory(database_id, f"replica-{self._region}")
         return backends.find_replica(
-            node_directory(settings.data_dir, settings.virtual) / directory, settings.config
+            node_data_directory(settings.data_dir, settings.virtual) / directory, settings.config
         )
 
     async def close(self) -> None:
         """Report the last reads, and close all replica files."""
-        await self._reporter.close()
+        await self._read_reporter.close()
         with contextlib.suppress(KeyError):
             while True:
                 if (reader := self._lookups.popitem()[1].reader) is not None:

@@ -13,10 +13,10 @@ LOOKUPS_PER_SECOND: Final = 2.0
 """The rate of registry lookups for one host or actor once its burst is used up."""
 REPORT_SECONDS: Final = 2.0
 """The shortest time between two reports of one silent process."""
-_PROCESSES: Final = 1024
+_MAX_TRACKED_PROCESSES: Final = 1024
 
 
-class LookupBudget:
+class RegistryLookupBudget:
     """Limits a client's registry lookups, with a token bucket for each host or dedicated actor.
 
     A lookup that helps is refunded. So a working host can have any number of its databases woken, and a failed host
@@ -24,27 +24,27 @@ class LookupBudget:
     """
 
     def __init__(self) -> None:
-        self._full_at: SqlCache[float] = SqlCache(_PROCESSES)
-        self._reported_at: SqlCache[float] = SqlCache(_PROCESSES)
+        self._bucket_full_at: SqlCache[float] = SqlCache(_MAX_TRACKED_PROCESSES)
+        self._silence_reported_at: SqlCache[float] = SqlCache(_MAX_TRACKED_PROCESSES)
 
     def take(self, primary: Placement, now: float) -> bool:
         """Return whether a lookup is allowed, and charge for it if so."""
         process = primary.host or primary.actor
-        full_at = max(now, self._full_at.get(process, now)) + 1 / LOOKUPS_PER_SECOND
+        full_at = max(now, self._bucket_full_at.get(process, now)) + 1 / LOOKUPS_PER_SECOND
         if full_at - now > BURST_LOOKUPS / LOOKUPS_PER_SECOND:
             return False
-        self._full_at.put(process, full_at)
+        self._bucket_full_at.put(process, full_at)
         return True
 
     def refund(self, primary: Placement) -> None:
         """Return the token of a lookup after which the database responded."""
-        if (process := primary.host or primary.actor) in self._full_at:
-            self._full_at[process] -= 1 / LOOKUPS_PER_SECOND
+        if (process := primary.host or primary.actor) in self._bucket_full_at:
+            self._bucket_full_at[process] -= 1 / LOOKUPS_PER_SECOND
 
-    def may_report(self, primary: Placement, now: float) -> bool:
+    def try_claim_silence_report(self, primary: Placement, now: float) -> bool:
         """Return whether to report the primary as silent. One report covers all databases of a host."""
         process = primary.host or primary.actor
-        if now - self._reported_at.get(process, -REPORT_SECONDS) < REPORT_SECONDS:
+        if now - self._silence_reported_at.get(process, -REPORT_SECONDS) < REPORT_SECONDS:
             return False
-        self._reported_at.put(process, now)
+        self._silence_reported_at.put(process, now)
         return True

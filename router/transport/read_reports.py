@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 
 from raylite.actors.ports.client import ReplicaReader
-from raylite.actors.ports.rpc import Call
+from raylite.actors.ports.rpc import ActorCall
 from raylite.policies import limits
 from raylite.policies.errors import Error
 from raylite.policies.read_counts import REPORT_SECONDS
@@ -19,23 +19,23 @@ class ReadReporter:
     A report is never repeated, so a failed one loses its counts and cannot double them.
 
     Attributes:
-        watched: The files that are being read, each with its replica and database id.
+        tracked_readers: The files that are being read, each with its replica and database id.
     """
 
-    def __init__(self, call: Call) -> None:
+    def __init__(self, call: ActorCall) -> None:
         self._call, self._loop = call, asyncio.get_running_loop()
-        self.watched: dict[ReplicaReader, tuple[str, str]] = {}
+        self.tracked_readers: dict[ReplicaReader, tuple[str, str]] = {}
         self._tasks: dict[ReplicaReader, asyncio.Task[None]] = {}
         self._closing = asyncio.Event()
 
     def watch(self, reader: ReplicaReader, actor: str, database_id: str) -> None:
         """Report the reads of this file until they stop. Any thread may call this."""
-        self.watched[reader] = actor, database_id
+        self.tracked_readers[reader] = actor, database_id
         with contextlib.suppress(RuntimeError):  # the event loop has closed
             self._loop.call_soon_threadsafe(self._start, reader)
 
     def _start(self, reader: ReplicaReader) -> None:
-        if reader in self.watched and reader not in self._tasks and not self._closing.is_set():
+        if reader in self.tracked_readers and reader not in self._tasks and not self._closing.is_set():
             self._tasks[reader] = self._loop.create_task(self._report_while_read(reader))
 
     async def _report_while_read(self, reader: ReplicaReader) -> None:
@@ -47,11 +47,11 @@ class ReadReporter:
                 if not await self._report(reader):
                     return
         finally:
-            del self._tasks[reader], self.watched[reader]
+            del self._tasks[reader], self.tracked_readers[reader]
 
     async def _report(self, reader: ReplicaReader) -> bool:
         """Send a file's read counts to its replica. Return whether there were any reads."""
-        (actor, database_id), counts = self.watched[reader], reader.counter.take()
+        (actor, database_id), counts = self.tracked_readers[reader], reader.counter.take()
         if counts.queries:
             with contextlib.suppress(Error):
                 await self._call(actor, "count_reads", database_id, counts, seconds=limits.CLOSE_SECONDS)
@@ -60,5 +60,5 @@ class ReadReporter:
     async def close(self) -> None:
         """Send the last reports, so that the reads of a short program count too."""
         self._closing.set()
-        last = [self._report(reader) for reader in [*self.watched]]
+        last = [self._report(reader) for reader in [*self.tracked_readers]]
         await asyncio.gather(*last, *self._tasks.values(), return_exceptions=True)

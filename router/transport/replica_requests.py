@@ -8,22 +8,22 @@ import math
 from typing import Final
 
 from raylite.actors.platform.machine import boottime
-from raylite.actors.ports.rpc import Call
+from raylite.actors.ports.rpc import ActorCall
 from raylite.policies.catalogue import RouteEntry
 from raylite.policies.errors import Error
 from raylite.policies.lru import SqlCache
 from raylite.policies.regions import Regions
-from raylite.policies.routes import CLIENT_ROUTES, copies_of
+from raylite.policies.routes import CLIENT_ROUTES, replicas_and_primary
 from raylite.policies.system import REGISTRY
 from raylite.router.query.ports import Route
 
-REQUESTS_IN_FLIGHT: Final = 16
+MAX_REQUESTS_IN_FLIGHT: Final = 16
 """The limit of concurrent requests for replicas. The next session read repeats a request that was dropped."""
-REPEAT_SECONDS: Final = 5.0
+REPEAT_REQUEST_SECONDS: Final = 5.0
 """Time after which a replica that has not appeared is requested again."""
 
 
-def wanted_region(entry: RouteEntry, region: str, regions: Regions) -> str:
+def on_demand_replica_region(entry: RouteEntry, region: str, regions: Regions) -> str:
     """Return the region whose on-demand replica a client in `region` should start, or ""."""
     if not entry.on_demand or region in entry.on_demand:
         return region if entry.on_demand else ""
@@ -33,29 +33,33 @@ def wanted_region(entry: RouteEntry, region: str, regions: Regions) -> str:
         return math.inf if found is None else found
 
     nearest = min(entry.on_demand, key=distance_ms)
-    return nearest if distance_ms(nearest) < min(distance_ms(one.region) for one in copies_of(entry)) else ""
+    return (
+        nearest
+        if distance_ms(nearest) < min(distance_ms(one.region) for one in replicas_and_primary(entry))
+        else ""
+    )
 
 
-class ReplicaRequests:
+class ReplicaStartRequester:
     """Asks the registry to start on-demand replicas, once each and in the background. No query waits for that."""
 
-    def __init__(self, call: Call) -> None:
+    def __init__(self, call: ActorCall) -> None:
         self._call, self._loop = call, asyncio.get_running_loop()
-        self._repeat_at: SqlCache[float] = SqlCache(CLIENT_ROUTES)
+        self._next_request_at: SqlCache[float] = SqlCache(CLIENT_ROUTES)
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._is_closed = False
 
     def request(self, name: str, route: Route) -> None:
         """Request the replica in `route.on_demand`. Any thread may call this."""
         key = f"{route.database_id}:{route.on_demand}"
-        if boottime() >= self._repeat_at.get(key, 0.0) and len(self._tasks) < REQUESTS_IN_FLIGHT:
-            self._repeat_at.put(key, boottime() + REPEAT_SECONDS)
+        if boottime() >= self._next_request_at.get(key, 0.0) and len(self._tasks) < MAX_REQUESTS_IN_FLIGHT:
+            self._next_request_at.put(key, boottime() + REPEAT_REQUEST_SECONDS)
             with contextlib.suppress(RuntimeError):  # the event loop has closed
                 self._loop.call_soon_threadsafe(self._start, key, name, route.on_demand)
 
     def _start(self, key: str, name: str, region: str) -> None:
-        if len(self._tasks) >= REQUESTS_IN_FLIGHT:
-            self._repeat_at.pop(key, None)
+        if len(self._tasks) >= MAX_REQUESTS_IN_FLIGHT:
+            self._next_request_at.pop(key, None)
         elif key not in self._tasks and not self._is_closed:
             self._tasks[key] = self._loop.create_task(self._send(name, region))
             self._tasks[key].add_done_callback(lambda _: self._tasks.pop(key))

@@ -9,11 +9,11 @@ import msgspec
 from raylite.policies.catalogue import Placement, RouteEntry
 from raylite.policies.freshness import Health
 from raylite.policies.regions import Regions
-from raylite.policies.routes import assumed_health, copies_of
+from raylite.policies.routes import assumed_health, replicas_and_primary
 from raylite.policies.routing import Candidate
 from raylite.router.query.ports import Route
-from raylite.router.transport.latency import RoundTrips
-from raylite.router.transport.replica_requests import wanted_region
+from raylite.router.transport.latency import RoundTripSamples
+from raylite.router.transport.replica_requests import on_demand_replica_region
 from raylite.router.transport.routing_table import RoutingTableWatcher
 
 
@@ -23,15 +23,15 @@ class RouteCache:
     A route is ranked on first use, and again after its record, the policy or a round trip has changed.
 
     Attributes:
-        ranked: The ranked routes by database name. Any thread may look one up, and call `rank` if it is missing.
+        ranked_routes: The ranked routes by database name. Any thread may look one up, and call `rank` if it is missing.
     """
 
     def __init__(self, routing: RoutingTableWatcher, region: str, regions: Regions) -> None:
         self._routing, self._region, self._regions = routing, region, regions
-        self.ranked: dict[str, Route] = {}
+        self.ranked_routes: dict[str, Route] = {}
         self._changes = 0
-        self._shortest_ms: list[Mapping[str, float]] = []
-        self.round_trips = RoundTrips(self._measured)
+        self._cached_round_trips_ms: list[Mapping[str, float]] = []
+        self.round_trips = RoundTripSamples(self._on_round_trip_change)
         routing.listeners.append(self._invalidate)
 
     def rank(self, name: str) -> Route | None:
@@ -39,9 +39,9 @@ class RouteCache:
         changes, record = self._changes, self._routing.records.get(name)
         if record is None or record.is_disputed or (entry := record.route) is None:
             return None
-        record.is_used = True
-        ranked = self.ranked
-        route = ranked[name] = self._rank(entry, record.health)
+        record.is_recently_used = True
+        ranked = self.ranked_routes
+        route = ranked[name] = self._build_ranked_route(entry, record.health)
         if changes != self._changes:  # the event loop may have invalidated the route before it was stored
             ranked.pop(name, None)
         return route
@@ -49,30 +49,32 @@ class RouteCache:
     async def fetch(self, name: str) -> Route:
         """Return the route, and wake the database if necessary. Raise as `RoutingTableWatcher.entry`."""
         entry = await self._routing.entry(name)
-        return self.ranked.get(name) or self.rank(name) or self._rank(entry, {})
+        return self.ranked_routes.get(name) or self.rank(name) or self._build_ranked_route(entry, {})
 
-    def _rank(self, entry: RouteEntry, health: Mapping[str, Health]) -> Route:
-        routing, shortest_ms = self._routing, self._shortest_ms
+    def _build_ranked_route(self, entry: RouteEntry, health: Mapping[str, Health]) -> Route:
+        routing, shortest_ms = self._routing, self._cached_round_trips_ms
         if not shortest_ms:
             shortest_ms.append(self.round_trips.shortest_ms())
         copies = candidates(entry, health, shortest_ms[0], routing.silent_hosts)
-        route = Route.ranked(entry.database_id, entry.primary.actor, copies, routing.policy, self._region)
+        route = Route.from_candidates(
+            entry.database_id, entry.primary.actor, copies, routing.policy, self._region
+        )
         return msgspec.structs.replace(
             route,
-            is_hosted=any(one.host for one in copies_of(entry) if one.actor == route.nearest[0]),
-            on_demand=wanted_region(entry, self._region, self._regions),
+            is_hosted=any(one.host for one in replicas_and_primary(entry) if one.actor == route.nearest[0]),
+            on_demand=on_demand_replica_region(entry, self._region, self._regions),
         )
 
-    def _measured(self) -> None:
-        self._shortest_ms = []
+    def _on_round_trip_change(self) -> None:
+        self._cached_round_trips_ms = []
         self._invalidate(None)
 
     def _invalidate(self, name: str | None) -> None:
         self._changes += 1
         if name is None:
-            self.ranked = {}
+            self.ranked_routes = {}
         else:
-            self.ranked.pop(name, None)
+            self.ranked_routes.pop(name, None)
 
 
 def candidates(
@@ -89,4 +91,4 @@ def candidates(
         alive = known.alive and one.host not in silent_hosts
         return Candidate(one.actor, one.region, measured, known.lag_ms, alive, one == entry.primary)
 
-    return tuple(candidate(one) for one in copies_of(entry))
+    return tuple(candidate(one) for one in replicas_and_primary(entry))

@@ -7,43 +7,45 @@ from collections.abc import Callable, Collection
 from typing import Final
 
 from raylite.actors.ports.actors import RoutingMethods
-from raylite.actors.ports.rpc import Call, remote
+from raylite.actors.ports.rpc import ActorCall, remote
 from raylite.policies import limits
 from raylite.policies.errors import Error
 from raylite.policies.routes import RouteChanges
 from raylite.policies.system import ROUTING
 
-SUBSCRIBE_SECONDS: Final = 0.05
+SUBSCRIBE_DELAY_SECONDS: Final = 0.05
 """Time for which new names are collected, so that subscribing does not compete with a database's first query."""
-BUSY_POLL_SECONDS: Final = 0.02
+POLL_PAUSE_SECONDS: Final = 0.02
 """Pause between polls, which lets a burst of changes travel in one response."""
 
 
-class RouteFeed:
+class RouteSubscription:
     """A subscription to route changes at the routing actor.
 
     `names` is a live view of the databases to subscribe to. `apply` is called with each set of changes.
 
     Attributes:
-        follows: Whether the last poll succeeded.
+        is_connected: Whether the last poll succeeded.
     """
 
-    def __init__(self, call: Call, names: Collection[str], apply: Callable[[RouteChanges], None]) -> None:
+    def __init__(
+        self, call: ActorCall, names: Collection[str], apply: Callable[[RouteChanges], None]
+    ) -> None:
         self._call, self._names, self._apply = call, names, apply
         self._subscription, self._version, self._sequence = "", 0, 0
-        self._unsent: dict[str, None] = {}
-        self._is_due = asyncio.Event()
-        self.follows = False
+        self._unsent_names: dict[str, None] = {}
+        self._unsent_names_event = asyncio.Event()
+        self.is_connected = False
 
     def changed(self, name: str) -> None:
         """Queue a subscription update for a database that was added to `names` or removed from it."""
         if self._subscription:  # otherwise all names are sent once there is one
-            self._unsent[name] = None
-            self._is_due.set()
-            if len(self._unsent) > 2 * len(
+            self._unsent_names[name] = None
+            self._unsent_names_event.set()
+            if len(self._unsent_names) > 2 * len(
                 self._names
             ):  # the routing actor is down: start again when it is back
-                self._subscription, self._unsent = "", {}
+                self._subscription, self._unsent_names = "", {}
 
     async def poll(self) -> None:
         """Long-poll the routing actor for route changes, and apply them. Run until cancelled."""
@@ -54,23 +56,23 @@ class RouteFeed:
             try:
                 changes = await routing.watch(self._subscription, self._version)
             except Error:
-                self.follows = False
+                self.is_connected = False
                 await asyncio.sleep(limits.RETRY_SECONDS)
                 continue
             if changes.subscription != self._subscription:
-                self._subscription, self._unsent = changes.subscription, dict.fromkeys(self._names)
-                self._is_due.set()
-            self._version, self.follows = changes.version, True
+                self._subscription, self._unsent_names = changes.subscription, dict.fromkeys(self._names)
+                self._unsent_names_event.set()
+            self._version, self.is_connected = changes.version, True
             self._apply(changes)
-            await asyncio.sleep(BUSY_POLL_SECONDS)
+            await asyncio.sleep(POLL_PAUSE_SECONDS)
 
-    async def subscribe(self) -> None:
+    async def send_name_changes(self) -> None:
         """Tell the routing actor which databases were added to the subscription or removed. Run until cancelled."""
         while True:
-            await self._is_due.wait()
-            await asyncio.sleep(SUBSCRIBE_SECONDS)
-            self._is_due.clear()
-            batch, self._unsent = self._unsent, {}
+            await self._unsent_names_event.wait()
+            await asyncio.sleep(SUBSCRIBE_DELAY_SECONDS)
+            self._unsent_names_event.clear()
+            batch, self._unsent_names = self._unsent_names, {}
             if not batch:
                 continue
             add = [name for name in batch if name in self._names]

@@ -22,50 +22,52 @@ from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, Placement, RouteEntry
 from raylite.policies.errors import DatabaseNotFound, Error, Unavailable, Unreachable
 from raylite.policies.freshness import Health
-from raylite.policies.routes import CLIENT_ROUTES, RouteChanges, copies_of
+from raylite.policies.routes import CLIENT_ROUTES, RouteChanges, replicas_and_primary
 from raylite.policies.routing import Nearest, RoutingPolicy
 from raylite.policies.system import Settings
 from raylite.router import backends
-from raylite.router.transport.lookup_budget import LookupBudget
-from raylite.router.transport.route_feed import RouteFeed
+from raylite.router.transport.lookup_budget import RegistryLookupBudget
+from raylite.router.transport.route_feed import RouteSubscription
 
-PUBLICATION_SECONDS: Final = 2.0
+STALE_CHANGE_WINDOW_SECONDS: Final = 2.0
 """Time after a registry response in which the routing actor may still send older routes, even after a matching one."""
-DISPUTE_SECONDS: Final = 0.25
+DISPUTE_DELAY_SECONDS: Final = 0.25
 """Time that the routing actor has to catch up before the registry is asked to resolve a dispute."""
 RECHECK_SECONDS: Final = 1.0
 """The shortest time between two lookups of a database that keeps failing."""
-LOOKUPS_IN_FLIGHT: Final = 32
+MAX_LOOKUPS_IN_FLIGHT: Final = 32
 """Maximum number of route lookups (`Registry.wake`) that one client has in flight."""
 
 
 class RouteRecord:
-    """A client's routing state for one database. Other threads may read `route` and `health`, and set `is_used`.
+    """A client's routing state for one database.
+
+    Other threads may read `route` and `health`, and set `is_recently_used`.
 
     Attributes:
         route: The route in use, or None if the database must be looked up.
         health: The health of the route's primary and replicas by actor name. It is replaced, never changed.
-        is_used: Whether the route was ranked or looked up since it last came up for eviction.
+        is_recently_used: Whether the route was ranked or looked up since it last came up for eviction.
         is_disputed: Whether `route` is waiting to be checked with the registry.
-        published: The last route from the routing actor. `publications` counts these.
-        is_agreed: Whether the routing actor has agreed with the registry's last response.
-        answered_at: The time of that response.
+        published: The last route from the routing actor. `publication_count` counts these.
+        is_confirmed_by_routing_actor: Whether the routing actor has agreed with the registry's last response.
+        registry_responded_at: The time of that response.
         lookup: The call of `Registry.wake` in flight.
-        rechecked: The primary whose failure caused the last lookup, until the database responds.
-        recheck_at: The earliest time for another such lookup.
-        retry_at: The earliest time at which a query whose route was withdrawn skips its backoff again.
+        failed_primary: The primary whose failure caused the last lookup, until the database responds.
+        next_recheck_at: The earliest time for another such lookup.
+        next_immediate_retry_at: The earliest time at which a query whose route was withdrawn skips its backoff again.
         changed: Completes at the next change of `route`, or when a lookup succeeds.
     """
 
     route: RouteEntry | None = None
     health: Mapping[str, Health] = {}
-    is_used = is_disputed = False
+    is_recently_used = is_disputed = False
     published: RouteEntry | None = None
-    publications = 0
-    is_agreed = True
-    answered_at = recheck_at = retry_at = -math.inf
+    publication_count = 0
+    is_confirmed_by_routing_actor = True
+    registry_responded_at = next_recheck_at = next_immediate_retry_at = -math.inf
     lookup: asyncio.Task[RouteEntry] | None = None
-    rechecked: Placement | None = None
+    failed_primary: Placement | None = None
     changed: asyncio.Future[None] | None = None
 
 
@@ -85,33 +87,40 @@ class RoutingTableWatcher:
         self.policy: RoutingPolicy = Nearest(settings.regions)
         self.silent_hosts: frozenset[str] = frozenset()
         self.listeners: list[Callable[[str | None], None]] = []
-        self._pickled = b""
-        self._by_id: dict[str, RouteRecord] = {}
-        self._recent: deque[str] = deque()
-        self._aging: deque[str] = deque()
-        self._disputes: OrderedDict[str, float] = OrderedDict()
-        self._has_disputes = asyncio.Event()
-        self._budget, self._lookup_slots = LookupBudget(), asyncio.Semaphore(LOOKUPS_IN_FLIGHT)
+        self._pickled_policy = b""
+        self._records_by_database_id: dict[str, RouteRecord] = {}
+        self._recent_names: deque[str] = deque()
+        self._eviction_candidates: deque[str] = deque()
+        self._dispute_due_times: OrderedDict[str, float] = OrderedDict()
+        self._dispute_event = asyncio.Event()
+        self._lookup_budget, self._lookup_slots = (
+            RegistryLookupBudget(),
+            asyncio.Semaphore(MAX_LOOKUPS_IN_FLIGHT),
+        )
         self._closed_replicas_at = -math.inf
-        self._feed = RouteFeed(peers.call, self.records.keys(), self._apply)
+        self._subscription = RouteSubscription(peers.call, self.records.keys(), self._apply)
         self._tasks: dict[asyncio.Task[Any], None] = {
             self._loop.create_task(work): None
-            for work in (self._feed.poll(), self._feed.subscribe(), self._resolve_disputes())
+            for work in (
+                self._subscription.poll(),
+                self._subscription.send_name_changes(),
+                self._resolve_disputes(),
+            )
         }
 
     @property
-    def follows(self) -> bool:
+    def is_receiving_changes(self) -> bool:
         """Whether the last poll of the routing actor succeeded."""
-        return self._feed.follows
+        return self._subscription.is_connected
 
     def known(self, name: str) -> RouteEntry | None:
         """Return the cached route for a database id or name. Return None if there is none, or if it is disputed."""
-        record = self._by_id.get(name) or self.records.get(name)
+        record = self._records_by_database_id.get(name) or self.records.get(name)
         return None if record is None or record.is_disputed else record.route
 
     def remember(self, entry: DatabaseEntry) -> None:
         """Cache the route of a catalogue entry that the registry has just returned. The first query needs no lookup."""
-        self._accept(entry.name, self._record(entry.name), _route_of(entry))
+        self._apply_registry_route(entry.name, self._get_or_create_record(entry.name), _route_of(entry))
 
     async def entry(self, name: str) -> RouteEntry:
         """Return a database's route. Without one, ask the registry to wake the database.
@@ -120,35 +129,39 @@ class RoutingTableWatcher:
             DatabaseNotFound: The database does not exist.
             Unreachable: Neither the registry nor the routing actor gave a route.
         """
-        record = self._record(name)
-        if record.route is not None and not self.follows:  # changes are being missed
-            is_old = self._loop.time() - record.answered_at > RECHECK_SECONDS
-            if is_old and (lookup := self._recheck(name, record)) is not None:
-                await asyncio.wait([lookup], timeout=limits.ROUTING_SECONDS)
+        record = self._get_or_create_record(name)
+        if record.route is not None and not self.is_receiving_changes:  # changes are being missed
+            is_old = self._loop.time() - record.registry_responded_at > RECHECK_SECONDS
+            if is_old and (lookup := self._recheck_route(name, record)) is not None:
+                await asyncio.wait([lookup], timeout=limits.ROUTE_WAIT_SECONDS)
         route = record.route or await self._first_route(name, record)
         self._remember_hosts(route)
         return route
 
     async def await_change(self, name: str, seconds: float, *, had_route: bool) -> None:
         """Wait at most `seconds` for a silent database's new route. Ask the registry if the lookup budget allows."""
-        record, now = self._record(name), self._loop.time()
-        if record.route is None and had_route and now >= record.retry_at:
-            record.retry_at = now + RECHECK_SECONDS  # the route has just been withdrawn, so `entry` wakes it
+        record, now = self._get_or_create_record(name), self._loop.time()
+        if record.route is None and had_route and now >= record.next_immediate_retry_at:
+            record.next_immediate_retry_at = (
+                now + RECHECK_SECONDS
+            )  # the route has just been withdrawn, so `entry` wakes it
             return
-        self._recheck(name, record)
+        self._recheck_route(name, record)
         await asyncio.wait([self._next_change(record)], timeout=seconds)
 
     def responded(self, name: str) -> None:
         """Note that a database has responded, so that its next failure causes a lookup at once."""
         record = self.records.get(name)
-        if record is not None and record.rechecked is not None:
-            self._budget.refund(record.rechecked)
-            record.rechecked, record.recheck_at = None, -math.inf
+        if record is not None and record.failed_primary is not None:
+            self._lookup_budget.refund(record.failed_primary)
+            record.failed_primary, record.next_recheck_at = None, -math.inf
 
     async def report_silent(self, name: str) -> None:
         """Report a primary that does not respond, unless its process has just been reported. Never raise."""
-        record = self._record(name)
-        if record.route is None or self._budget.may_report(record.route.primary, self._loop.time()):
+        record = self._get_or_create_record(name)
+        if record.route is None or self._lookup_budget.try_claim_silence_report(
+            record.route.primary, self._loop.time()
+        ):
             await asyncio.wait([self._look_up(name, record)])  # the database may be hibernating
             await self._peers.report_missing(name)
 
@@ -160,14 +173,14 @@ class RoutingTableWatcher:
 
     # Records
 
-    def _record(self, name: str) -> RouteRecord:
+    def _get_or_create_record(self, name: str) -> RouteRecord:
         record = self.records.get(name)
         if record is None:
             self._evict()
             record = self.records[name] = RouteRecord()
-            self._recent.append(name)
-            self._feed.changed(name)
-        record.is_used = True
+            self._recent_names.append(name)
+            self._subscription.changed(name)
+        record.is_recently_used = True
         return record
 
     def _evict(self) -> None:
@@ -177,37 +190,40 @@ class RoutingTableWatcher:
         A candidate that is used before it reaches the front of its queue becomes recent again.
         """
         while True:
-            while len(self._recent) >= CLIENT_ROUTES // 2:
-                self._aging.append(name := self._recent.popleft())
-                self.records[name].is_used = False
-                self._notify(name)  # the next query ranks the route again, and so marks it as used
+            while len(self._recent_names) >= CLIENT_ROUTES // 2:
+                self._eviction_candidates.append(name := self._recent_names.popleft())
+                self.records[name].is_recently_used = False
+                self._notify_listeners(name)  # the next query ranks the route again, and so marks it as used
             if len(self.records) < CLIENT_ROUTES:
                 return
-            record = self.records[name := self._aging.popleft()]
-            if record.is_used:
-                self._recent.append(name)
+            record = self.records[name := self._eviction_candidates.popleft()]
+            if record.is_recently_used:
+                self._recent_names.append(name)
                 continue
-            self._install(name, record, None)
+            self._set_route(name, record, None)
             del self.records[name]
-            self._disputes.pop(name, None)
-            self._feed.changed(name)
+            self._dispute_due_times.pop(name, None)
+            self._subscription.changed(name)
 
-    def _install(self, name: str, record: RouteRecord, route: RouteEntry | None) -> None:
+    def _set_route(self, name: str, record: RouteRecord, route: RouteEntry | None) -> None:
         if route != record.route:
-            if record.route is not None and self._by_id.get(record.route.database_id) is record:
-                del self._by_id[record.route.database_id]
+            if (
+                record.route is not None
+                and self._records_by_database_id.get(record.route.database_id) is record
+            ):
+                del self._records_by_database_id[record.route.database_id]
             record.route = route
             if route is not None:
-                self._by_id[route.database_id] = record
+                self._records_by_database_id[route.database_id] = record
                 self._remember_hosts(route)
             _wake_waiters(record)
-        self._notify(name)
+        self._notify_listeners(name)
 
     def _remember_hosts(self, route: RouteEntry) -> None:
-        for copy in copies_of(route):
+        for copy in replicas_and_primary(route):
             self._peers.remember_host(copy.actor, copy.host)
 
-    def _notify(self, name: str | None) -> None:
+    def _notify_listeners(self, name: str | None) -> None:
         for listener in self.listeners:
             listener(name)
 
@@ -228,18 +244,18 @@ class RoutingTableWatcher:
             return record.route
         if lookup.cancelled():
             raise Unreachable(f"database {name!r}", "the client shut down before the database was found")
-        if isinstance(lookup.exception(), Unavailable) and not record.publications:
-            await asyncio.wait([self._next_change(record)], timeout=limits.ROUTING_SECONDS)
+        if isinstance(lookup.exception(), Unavailable) and not record.publication_count:
+            await asyncio.wait([self._next_change(record)], timeout=limits.ROUTE_WAIT_SECONDS)
         return record.route or lookup.result()
 
-    def _recheck(self, name: str, record: RouteRecord) -> asyncio.Task[RouteEntry] | None:
+    def _recheck_route(self, name: str, record: RouteRecord) -> asyncio.Task[RouteEntry] | None:
         """Start a lookup of a route that may be stale, if the budget allows it."""
         route, now = record.route, self._loop.time()
-        if route is None or record.lookup is not None or now < record.recheck_at:
+        if route is None or record.lookup is not None or now < record.next_recheck_at:
             return None
-        if not self._budget.take(route.primary, now):
+        if not self._lookup_budget.take(route.primary, now):
             return None
-        record.rechecked, record.recheck_at = route.primary, now + RECHECK_SECONDS
+        record.failed_primary, record.next_recheck_at = route.primary, now + RECHECK_SECONDS
         return self._look_up(name, record)
 
     def _look_up(self, name: str, record: RouteRecord) -> asyncio.Task[RouteEntry]:
@@ -251,12 +267,12 @@ class RoutingTableWatcher:
                 task.exception()  # every waiter may have left
 
         if record.lookup is None:
-            record.lookup = self._loop.create_task(self._wake(name, record))
+            record.lookup = self._loop.create_task(self._wake_database(name, record))
             self._tasks[record.lookup] = None
             record.lookup.add_done_callback(ended)
         return record.lookup
 
-    async def _wake(self, name: str, record: RouteRecord) -> RouteEntry:
+    async def _wake_database(self, name: str, record: RouteRecord) -> RouteEntry:
         try:
             async with asyncio.timeout(2 * limits.CALL_SECONDS), self._lookup_slots:
                 entry = await self._peers.registry().wake(name)
@@ -265,78 +281,80 @@ class RoutingTableWatcher:
                 "the registry", "timed out waiting for the lookups of other databases"
             ) from None
         except DatabaseNotFound:
-            self._accept(name, record, None)
+            self._apply_registry_route(name, record, None)
             raise
         except Unavailable:
-            is_useless = record.route is None or record.rechecked is not None
+            is_useless = record.route is None or record.failed_primary is not None
             if is_useless and record.published is not None and self.records.get(name) is record:
-                self._install(name, record, record.published)
+                self._set_route(name, record, record.published)
             raise
         finally:
             record.lookup = None
-        self._accept(name, record, entry.route)
+        self._apply_registry_route(name, record, entry.route)
         _wake_waiters(record)  # a database that has woken in the same place has the same route
         return entry.route
 
-    def _accept(self, name: str, record: RouteRecord, route: RouteEntry | None) -> None:
+    def _apply_registry_route(self, name: str, record: RouteRecord, route: RouteEntry | None) -> None:
         """Store the route that the registry returned. Check it again later if the routing actor sent another."""
         if self.records.get(name) is not record:  # it was evicted during the call
             return
-        record.answered_at = self._loop.time()
-        record.is_agreed = record.publications > 0 and record.published == route
+        record.registry_responded_at = self._loop.time()
+        record.is_confirmed_by_routing_actor = record.publication_count > 0 and record.published == route
         record.is_disputed = False
-        if record.publications and not record.is_agreed:  # the response may be the older of the two
-            self._check_later(name)
-        self._install(name, record, route)
+        if (
+            record.publication_count and not record.is_confirmed_by_routing_actor
+        ):  # the response may be the older of the two
+            self._schedule_dispute_check(name)
+        self._set_route(name, record, route)
 
     # The routing actor
 
     def _apply(self, changes: RouteChanges) -> None:
-        if changes.policy is not None and changes.policy != self._pickled:
-            self._pickled = changes.policy
-            self.policy = _unpickled(changes.policy) or Nearest(self._settings.regions)
-            self._notify(None)
+        if changes.policy is not None and changes.policy != self._pickled_policy:
+            self._pickled_policy = changes.policy
+            self.policy = _load_routing_policy(changes.policy) or Nearest(self._settings.regions)
+            self._notify_listeners(None)
         if changes.silent_hosts != self.silent_hosts:
             self.silent_hosts = changes.silent_hosts
-            self._notify(None)
+            self._notify_listeners(None)
         now = self._loop.time()
         for name, route in changes.routes.items():
             if (record := self.records.get(name)) is None:
                 continue
-            actors = [copy.actor for copy in copies_of(route)] if route else []
+            actors = [copy.actor for copy in replicas_and_primary(route)] if route else []
             record.health = {actor: changes.health[actor] for actor in actors if actor in changes.health}
-            record.published, record.publications = route, record.publications + 1
+            record.published, record.publication_count = route, record.publication_count + 1
             record.is_disputed = _may_be_stale(route, record, now)
             if record.is_disputed:
-                self._check_later(name)
-                self._notify(name)
+                self._schedule_dispute_check(name)
+                self._notify_listeners(name)
             else:
-                record.is_agreed = True
-                self._disputes.pop(name, None)
-                self._install(name, record, route)
+                record.is_confirmed_by_routing_actor = True
+                self._dispute_due_times.pop(name, None)
+                self._set_route(name, record, route)
         if now - self._closed_replicas_at >= limits.IN_PROCESS_STALE_SECONDS:
             self._closed_replicas_at = now
             backends.close_dead_replicas()
 
-    def _check_later(self, name: str) -> None:
-        self._disputes.setdefault(name, self._loop.time() + DISPUTE_SECONDS)
-        self._has_disputes.set()
+    def _schedule_dispute_check(self, name: str) -> None:
+        self._dispute_due_times.setdefault(name, self._loop.time() + DISPUTE_DELAY_SECONDS)
+        self._dispute_event.set()
 
     async def _resolve_disputes(self) -> None:
         """Check each route on which the routing actor and the registry disagree, one at a time, waking no database."""
         while True:
-            if not self._disputes:
-                self._has_disputes.clear()
-                await self._has_disputes.wait()
+            if not self._dispute_due_times:
+                self._dispute_event.clear()
+                await self._dispute_event.wait()
                 continue
-            name, due = next(iter(self._disputes.items()))
+            name, due = next(iter(self._dispute_due_times.items()))
             await asyncio.sleep(due - self._loop.time())
-            if self._disputes.get(name) == due:
-                del self._disputes[name]
-                await self._resolve(name, self.records[name])
+            if self._dispute_due_times.get(name) == due:
+                del self._dispute_due_times[name]
+                await self._resolve_dispute(name, self.records[name])
 
-    async def _resolve(self, name: str, record: RouteRecord) -> None:
-        before, route = (record.answered_at, record.publications), None
+    async def _resolve_dispute(self, name: str, record: RouteRecord) -> None:
+        before, route = (record.registry_responded_at, record.publication_count), None
         try:
             with contextlib.suppress(DatabaseNotFound):
                 entry = await self._peers.registry().lookup(name)
@@ -344,12 +362,15 @@ class RoutingTableWatcher:
         except Error:  # keep using the registry's last response
             record.is_disputed = False
             if self.records.get(name) is record:
-                self._check_later(name)
+                self._schedule_dispute_check(name)
             await asyncio.sleep(RECHECK_SECONDS)
             return
-        if before == (record.answered_at, record.publications):  # otherwise the newer event has decided
-            self._accept(name, record, route)
-            self._disputes.pop(name, None)
+        if before == (
+            record.registry_responded_at,
+            record.publication_count,
+        ):  # otherwise the newer event has decided
+            self._apply_registry_route(name, record, route)
+            self._dispute_due_times.pop(name, None)
 
 
 def _may_be_stale(published: RouteEntry | None, record: RouteRecord, now: float) -> bool:
@@ -357,11 +378,11 @@ def _may_be_stale(published: RouteEntry | None, record: RouteRecord, now: float)
     route = record.route
     if route is None or published == route:
         return False
-    if not record.is_agreed:
+    if not record.is_confirmed_by_routing_actor:
         return True
     if published and (published.database_id, published.primary) == (route.database_id, route.primary):
         return False  # a later change of the replicas
-    return now - record.answered_at < PUBLICATION_SECONDS
+    return now - record.registry_responded_at < STALE_CHANGE_WINDOW_SECONDS
 
 
 def _route_of(entry: DatabaseEntry) -> RouteEntry | None:
@@ -374,7 +395,7 @@ def _wake_waiters(record: RouteRecord) -> None:
         record.changed = None
 
 
-def _unpickled(policy: bytes) -> RoutingPolicy | None:
+def _load_routing_policy(policy: bytes) -> RoutingPolicy | None:
     """Load a custom policy. Return None if there is none, or with a warning if it cannot be loaded.
 
     Unpickling is safe here: the policy comes from a driver of this cluster, which can already run any Ray task.

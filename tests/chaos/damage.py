@@ -9,9 +9,9 @@ import random
 from collections.abc import AsyncGenerator
 from pathlib import Path
 
-from raylite.actors.follower.recovery import scan
-from raylite.actors.follower.segment import numbers, path_of
-from raylite.actors.storage.files import RealFiles
+from raylite.actors.follower.recovery import scan_segment
+from raylite.actors.follower.segment import numbers, segment_path
+from raylite.actors.storage.files import RealFileSystem
 
 LOCK_SECONDS = 5.0
 
@@ -19,7 +19,7 @@ LOCK_SECONDS = 5.0
 @contextlib.asynccontextmanager
 async def held(folder: Path) -> AsyncGenerator[None]:
     """Keeps the next process of an actor from its directory; raises `BlockingIOError` if it was faster."""
-    lock = await asyncio.to_thread(RealFiles().lock, folder / "lock", LOCK_SECONDS)
+    lock = await asyncio.to_thread(RealFileSystem().lock, folder / "lock", LOCK_SECONDS)
     try:
         yield
     finally:
@@ -41,12 +41,12 @@ def flip_journal(folder: Path, chance: random.Random) -> str:
     The last batch that was synced is left alone: before the next one or a second without writes, nothing on the disk
     says that it was synced, so damage in it is a torn tail to whoever reads it.
     """
-    files, places = RealFiles(), list[tuple[Path, int]]()
+    files, places = RealFileSystem(), list[tuple[Path, int]]()
     found = numbers(files, folder)
     for number in found:
-        scanned = scan(files, folder, number, None)
+        scanned = scan_segment(files, folder, number, None)
         certain = scanned.synced if number == found[-1] else scanned.end
-        places.append((path_of(folder, number), certain))
+        places.append((segment_path(folder, number), certain))
     total = sum(certain for _, certain in places)
     if not total:
         return ""

@@ -25,7 +25,7 @@ import raylite
 from raylite.actors.cluster import ray_calls
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
-from raylite.policies.hosting import is_copy
+from raylite.policies.hosting import is_primary_or_replica
 from raylite.policies.status import ActorStatus, Verified
 
 Say = Callable[[str], None]
@@ -313,7 +313,7 @@ async def _processes(actors: Sequence[str]) -> tuple[str, ...]:
 
     async def process(actor: str) -> str:
         with contextlib.suppress(raylite.Error):
-            if is_copy(actor):
+            if is_primary_or_replica(actor):
                 return await ray_calls.call("registry", "locate", actor, seconds=1) or actor
         return actor
 

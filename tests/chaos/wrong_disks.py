@@ -11,12 +11,12 @@ from pathlib import Path
 
 from tests.chaos.rules import Disk, DiskFault, World
 
-from raylite.actors.storage.files import RealFiles
+from raylite.actors.storage.files import RealFileSystem
 
 SECTOR_BYTES = 512
 
 
-class WrongFiles(RealFiles):
+class WrongFiles(RealFileSystem):
     """The disk of one journal. _unsynced: descriptor, offset and earlier contents of what no sync has covered."""
 
     def __init__(self, world: World) -> None:
@@ -87,8 +87,8 @@ class WrongFiles(RealFiles):
                 super().pwrite(descriptor, before, offset)
 
 
-def wrong_files(world: World) -> type[RealFiles]:
-    """The class to have in the place of `RealFiles`."""
+def wrong_files(world: World) -> type[RealFileSystem]:
+    """The class to have in the place of `RealFileSystem`."""
 
     class Here(WrongFiles):
         def __init__(self) -> None:

@@ -9,7 +9,7 @@ from raylite.actors.cold import marker
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.folder_store import open_store
 from raylite.actors.cold.restore import restore
-from raylite.actors.storage.files import RealFiles
+from raylite.actors.storage.files import RealFileSystem
 
 
 def cold_rows(data_dir):
@@ -20,7 +20,7 @@ def cold_rows(data_dir):
         with tempfile.TemporaryDirectory() as folder:
             archive = Archive(store, database_id)
             file = Path(folder) / "restored.db"
-            restore(archive, archive.inspect().newest.bookmark, RealFiles(), file)
+            restore(archive, archive.inspect().newest.bookmark, RealFileSystem(), file)
             with closing(sqlite3.connect(file)) as connection:
                 return connection.execute(sql).fetchall()
 

@@ -20,7 +20,7 @@ from tests.small_mount import SmallMount, small_mount
 import raylite
 from raylite.actors.cluster import ray_calls
 from raylite.actors.follower.ownership import SEGMENT_SUFFIX
-from raylite.actors.storage.files import RealFiles
+from raylite.actors.storage.files import RealFileSystem
 from raylite.policies.errors import StorageFull
 from raylite.policies.status import ActorStatus
 from raylite.router.execution.background import background
@@ -115,7 +115,7 @@ def dead(index: int, folder: Path) -> Generator[None]:
     """Kills a follower and keeps its next process from its journal meanwhile."""
     pid = background.run(pid_of(f"follower:{index}"))
     os.kill(pid, signal.SIGKILL)
-    lock = RealFiles().lock(folder / "lock", 5)
+    lock = RealFileSystem().lock(folder / "lock", 5)
     try:
         yield
     finally:

@@ -141,7 +141,7 @@ def test_nodes_are_drained_under_load_and_the_system_restarts_without_them(tmp_p
         print(f"drained by Ray's notice in {time.monotonic() - began:.1f} s")
         kill_and_check(cluster, load, name, followers)
         with pytest.raises(raylite.NotAllowed, match="no other node"):
-            raylite.drain_node(nodes.own_node())
+            raylite.drain_node(nodes.own_node_id())
         background.run(load.stop())
         print(f"{sum(load.written.values())} writes, the longest in {load.longest_seconds:.1f} s")
         load.check()

@@ -33,7 +33,7 @@ from raylite.policies.quorum import Members
 from raylite.policies.rebuilt import Rebuilt
 from raylite.policies.system import RECORD_VERSION, SystemRecord
 
-_BODY = codec.ENVELOPE_BYTES
+_BODY = codec.ENVELOPE_HEADER_BYTES
 _START = origin(DATABASE)
 _STORE = MemoryStore()
 (_CHUNK,) = write_snapshot(
@@ -89,7 +89,7 @@ def _marker(data: bytes) -> bytes:
 
 def _claimed() -> bytes:
     store = MemoryStore()
-    marker.claim(store, marker.Marker("mine", "registry"))
+    marker.claim(store, marker.OwnerMarker("mine", "registry"))
     return store.objects[marker.NAME][0]
 
 
@@ -130,7 +130,7 @@ def _holding(name: str, data: bytes) -> bytes:
     """What the directory holds, with these bytes in one of its files."""
     for one, sound in _FILES.items():
         (_PATH / one).write_bytes(data if one == name else sound)
-    found = DataDirectory(_PATH).contents()
+    found = DataDirectory(_PATH).read_contents()
     encoded = {
         "system.json": found.record,
         "registry.json": found.members,

@@ -33,14 +33,14 @@ from raylite.actors.core.log_effects import (
 )
 from raylite.actors.core.log_index import LogBase
 from raylite.actors.follower import records
-from raylite.actors.follower.checkpoint import AwaitedRecord, Checkpoint, CheckpointEntry
+from raylite.actors.follower.checkpoint import Checkpoint, CheckpointEntry, ReplayStartRecord
 from raylite.actors.follower.checkpoint import decode as decode_checkpoint
 from raylite.actors.follower.checkpoint import encode as encode_checkpoint
-from raylite.actors.follower.ownership import OWNER as OWNER_FILE
+from raylite.actors.follower.ownership import OWNER_FILE
 from raylite.actors.follower.segment import BLOCK_BYTES, SegmentHeader, decode_header, encode_header
 from raylite.actors.replica.wal_index import IndexHeader
 from raylite.actors.sqlite.execution import Execution
-from raylite.actors.storage.directory import FileRecord as CopyRecord
+from raylite.actors.storage.directory import DatabaseFileRecord as CopyRecord
 from raylite.actors.storage.directory import decode_keys_file, encode_keys_file
 from raylite.actors.storage.wal_format import WalHeader
 from raylite.actors.storage.wal_format import checksum as wal_checksum
@@ -80,7 +80,7 @@ def _chunk(data: bytes) -> bytes:
 
 def _record(change: records.Change) -> bytes:
     encoder = records.RecordEncoder(1, SALT, 0, 0, set())
-    encoder.add(records.record_fields(records.JournalRecord(DATABASE, change)))
+    encoder.add(records.encode_record_fields(records.JournalRecord(DATABASE, change)))
     return encoder.to_bytes()
 
 
@@ -99,7 +99,7 @@ def _record_again(data: bytes) -> bytes | None:
         )
         parts = records.RecordFields(records.RecordKind.CHUNK, head.database.encode(), position.pack(), chunk)
     else:
-        parts = records.record_fields(
+        parts = records.encode_record_fields(
             records.JournalRecord(head.database, records.decode_change(head.kind, payload))
         )
     others = head.databases - bool(head.database)
@@ -156,11 +156,11 @@ def _outcome(error: StatementError | None) -> bytes:
     return encode_outcome(Execution([] if error else [ROWS], True, error))
 
 
-def _kept(awaited: AwaitedRecord, members: Members | None) -> CheckpointEntry:
+def _kept(awaited: ReplayStartRecord, members: Members | None) -> CheckpointEntry:
     return CheckpointEntry(DATABASE, "i0", 7, PLACE, members, ((1, 1),), 5, awaited, False, False)
 
 
-_KEPT = (_kept(AwaitedRecord.BASE, MEMBERS), _kept(AwaitedRecord.JOINED, None))
+_KEPT = (_kept(ReplayStartRecord.BASE, MEMBERS), _kept(ReplayStartRecord.JOINED, None))
 
 
 def _owner(data: bytes) -> bytes:
@@ -236,7 +236,7 @@ DECODERS = (
         "a base",
         (msgspec.msgpack.encode(LogBase(PLACE, MEMBERS, ((1, 1),), 5)),),
         lambda data: (
-            records.record_fields(
+            records.encode_record_fields(
                 records.JournalRecord(
                     DATABASE, records.decode_change(records.RecordKind.REBASED, memoryview(data))
                 )

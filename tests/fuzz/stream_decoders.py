@@ -29,7 +29,7 @@ from raylite.actors.stream.handshake import (
 )
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Unauthorized, Unreachable
-from raylite.policies.features.transfer import Kind, TransferReply, TransferRequest
+from raylite.policies.features.transfer import TransferFormat, TransferReply, TransferRequest
 from raylite.policies.query import Answer, Failure, Mode, Query, Rows, Statement, from_failure
 from raylite.policies.quorum import Members
 
@@ -38,7 +38,7 @@ KEY = bytes(32)
 _BASE = LogBase(PLACE, MEMBERS, ((1, 1),), 5)
 _SAMPLES: dict[object, object] = {
     str: "text", int: 3, float: 0.5, bool: True, bytes: b"bytes", Bookmark: PLACE, Members: MEMBERS, LogBase: _BASE,
-    Bookmark | None: PLACE, LogBase | None: _BASE, list[bytes]: [WRITE], Kind: Kind.SQLITE,
+    Bookmark | None: PLACE, LogBase | None: _BASE, list[bytes]: [WRITE], TransferFormat: TransferFormat.SQLITE,
     tuple[tuple[int, int], ...]: ((1, 1), (3, 9)), tuple[str, ...]: ("database",), list[Rows]: [ROWS],
     tuple[tuple[str, str], ...]: (("database", "incarnation"),), float | None: 0.5,
     tuple[Bookmark | None, ...]: (PLACE, None), Failure | None: Failure("CursorLost", ("shop", "text")),

@@ -18,8 +18,8 @@ from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.folder_store import open_store
 from raylite.actors.cold.restore import restore
 from raylite.actors.startup.data_directory import DataDirectory
-from raylite.actors.storage.files import RealFiles
-from raylite.router.cli.lifecycle.cluster import remove_left_over
+from raylite.actors.storage.files import RealFileSystem
+from raylite.router.cli.lifecycle.cluster import remove_unused_temp_dir
 
 ROWS = 40
 
@@ -43,19 +43,19 @@ def lose(directory: Path, *kept: str) -> None:
     for pid in family(directory):
         os.kill(pid, signal.SIGKILL)
     keep(directory, *kept)
-    remove_left_over(before, 15.0)
+    remove_unused_temp_dir(before, 15.0)
 
 
 def catalogue_is_uploaded(directory: Path) -> None:
     """Returns once cold storage alone gives a catalogue that names the database."""
-    record = DataDirectory(directory).contents().record
+    record = DataDirectory(directory).read_contents().record
     assert record is not None
     archive = Archive(open_store(str(directory / "cold")), record.registry_id)
     deadline = time.monotonic() + 60
     while time.monotonic() < deadline:
         held = archive.inspect()
         if held is not None:
-            restore(archive, held.newest.bookmark, RealFiles(), directory / "catalogue")
+            restore(archive, held.newest.bookmark, RealFileSystem(), directory / "catalogue")
             with closing(sqlite3.connect(f"file:{directory}/catalogue?immutable=1", uri=True)) as connection:
                 query = "SELECT count(*) FROM sqlite_schema WHERE name = 'databases'"
                 if connection.execute(query).fetchone()[0]:

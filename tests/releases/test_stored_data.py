@@ -11,11 +11,11 @@ import raylite
 from raylite.actors.cold import backup, codec, marker
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.folder_store import open_store
-from raylite.actors.cold.recovery import rebuilt_base
+from raylite.actors.cold.recovery import recovered_log_base
 from raylite.actors.cold.restore import restore
 from raylite.actors.local.system import LOCAL_NODE
 from raylite.actors.startup.data_directory import DataDirectory
-from raylite.actors.storage.files import RealFiles
+from raylite.actors.storage.files import RealFileSystem
 from raylite.policies.errors import NotAllowed
 from raylite.policies.quorum import Members
 from raylite.policies.tokens import parse_token
@@ -69,7 +69,7 @@ def test_data_directory_opens_whole(release, fixture, tmp_path):
     # Earlier releases check these two versions, and refuse the upgraded data.
     assert json.loads((tmp_path / "system.json").read_text())["version"] == DATA_FORMAT
     newest_marker = max(tmp_path.glob("cold/successors/*"), default=tmp_path / "cold/system")
-    assert codec.version_of(newest_marker.read_bytes()) == DATA_FORMAT
+    assert codec.envelope_version(newest_marker.read_bytes()) == DATA_FORMAT
 
 
 @pytest.mark.parametrize("release", RELEASES)
@@ -80,7 +80,7 @@ def test_backup_restores_every_database(release, tmp_path):
 
     def restored(database_id):
         archive, path = Archive(store, database_id), tmp_path / database_id
-        restore(archive, archive.inspect().newest.bookmark, RealFiles(), path)
+        restore(archive, archive.inspect().newest.bookmark, RealFileSystem(), path)
         return path
 
     catalogue = rows_of(
@@ -101,9 +101,9 @@ def test_first_entry_after_a_recovery_is_recomputed_as_its_release_wrote_it(rele
             one for one in recovered if one.name in ("_registry", "shop")
         ]  # those that it has opened
         assert len(recovered) == 2
-        assert recovered[0].rebuilt == DataDirectory(tmp_path).contents().record.rebuilt
+        assert recovered[0].rebuilt == DataDirectory(tmp_path).read_contents().record.rebuilt
         for one in recovered:
-            place = rebuilt_base(one.rebuilt, Members(())).position
+            place = recovered_log_base(one.rebuilt, Members(())).position
             assert [*tmp_path.glob(f"cold/databases/{one.database_id}/log/{place}.*")], one.name
 
     run(tmp_path, case)

@@ -40,7 +40,9 @@ def later_directory(directory):
 
 def later_store(directory):
     store = open_store(str(directory / "cold"))
-    store.put(f"{marker.SUCCESSORS}/00000001", codec.encode_envelope(b"RLCY", marker.read(store), LATER))
+    store.put(
+        f"{marker.SUCCESSORS_FOLDER}/00000001", codec.encode_envelope(b"RLCY", marker.read(store), LATER)
+    )
 
 
 @pytest.fixture(params=[later_directory, later_store])
@@ -71,12 +73,12 @@ def test_commands_are_refused_before_ray_starts(later, monkeypatch):
 def test_later_store_is_neither_opened_nor_claimed_nor_backed_up(tmp_path):
     stores = current, later = [open_store(str(tmp_path / name)) for name in ("current", "cold")]
     for store in stores:
-        marker.claim(store, marker.Marker("system"))
+        marker.claim(store, marker.OwnerMarker("system"))
     later_store(tmp_path)
     before = fingerprint(tmp_path)
     for attempt in (
         lambda: open_archive(later.address, "system", "database"),
-        lambda: marker.claim(later, marker.Marker("system")),
+        lambda: marker.claim(later, marker.OwnerMarker("system")),
         lambda: backup.copy_store(later, current, print),
         lambda: backup.copy_store(current, later, print),
     ):

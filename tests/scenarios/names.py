@@ -136,7 +136,7 @@ class Entries:
             case Member():
                 return name_of(value)
             case Members():
-                return "{" + "|".join(",".join(map(name_of, part)) for part in value.sets) + "}"
+                return "{" + "|".join(",".join(map(name_of, part)) for part in value.voting_sets) + "}"
             case bool():
                 return "yes" if value else "no"
             case float():

@@ -11,7 +11,7 @@ from raylite.actors.core.gate import HeldResponse, QueryGate
 from raylite.actors.core.log import StoredLog
 from raylite.actors.core.log_index import LogIndex
 from raylite.actors.core.progress import follower_peer_id
-from raylite.actors.core.sending import FlowBounds
+from raylite.actors.core.sending import FlowLimits
 from raylite.actors.core.takeover import AdoptedLog
 from raylite.policies.bookmark import origin
 from raylite.policies.errors import NotPrimary
@@ -46,7 +46,7 @@ def make(kind: str, name: str, options: Mapping[str, str], entries: Entries, now
         case "replica":
             return replica.ReplicaLog(DATABASE, at, epoch)
         case _:
-            bounds = FlowBounds(*(int(given[one]) for one in ("window", "append", "inflight", "ahead")))
+            bounds = FlowLimits(*(int(given[one]) for one in ("window", "append", "inflight", "ahead")))
             jitter = float(given["jitter"])
             core = primary.PrimaryCore(
                 DATABASE,
@@ -92,7 +92,7 @@ def _of_replication(
             core.lost(peer_id(core, peer))
             return []
         case "missing", [peer, first]:
-            return core.chunks_unavailable(peer_id(core, peer), int(first), now)
+            return core.on_chunks_unavailable(peer_id(core, peer), int(first), now)
         case "change", [members]:
             return core.change_members(members_of(members).current, now)
         case _ if core.leader is not None:
@@ -118,7 +118,7 @@ def _of_queries(
         case "dismissed", []:
             queries_of(core).release_slot()
         case "begin_write", []:
-            refusal = queries_of(core).write_rejection(now)
+            refusal = queries_of(core).write_rejection_error(now)
             if refusal:
                 raise refusal
         case "finished", [token]:
@@ -135,7 +135,10 @@ def _of_queries(
 
 def queries_of(core: primary.PrimaryCore) -> QueryGate:
     """Its queries, which it has once it is open; raises `NotPrimary` before that."""
-    if core.queries is None or core.phase in (primary.Phase.COMMITTING, primary.Phase.REPLAYING):
+    if core.queries is None or core.phase in (
+        primary.PrimaryPhase.COMMITTING,
+        primary.PrimaryPhase.REPLAYING,
+    ):
         raise NotPrimary(core.name, core.epoch)
     return core.queries
 
@@ -148,7 +151,7 @@ def peer_id(core: primary.PrimaryCore, name: str) -> str:
 
 def peer_name(core: primary.PrimaryCore, peer: str) -> str:
     """A scenario's name for a leader's peer."""
-    found = [name_of(member) for member in core.contacts if follower_peer_id(member) == peer]
+    found = [name_of(member) for member in core.followers_to_connect if follower_peer_id(member) == peer]
     return found[0] if found else peer
 
 
@@ -163,15 +166,20 @@ def state(core: Core, entries: Entries, now: float) -> str:
             return f"{log} promised {core.promised} {lease}"
         case replica.ReplicaLog():
             epochs = f"epoch {core.epoch} epochs {show(core.history.epochs) or 'unknown'}"
-            return f"published {show(core.published)} held {show(core.unpublished) or 'nothing'} {epochs}"
+            return (
+                f"published {show(core.published)} held {show(core.unpublished_chunks) or 'nothing'} {epochs}"
+            )
         case primary.PrimaryCore(leader=None):
             return f"{core.phase.name} epoch {core.epoch} members {show(core.members)}"
         case primary.PrimaryCore(leader=lead):
             assert lead is not None
             window = f"{show(lead.window.start)}..{show(lead.window.position(lead.window.end))}"
-            peers = [f"{peer_name(core, one.id)} {one.state.name} {one.acked}" for one in lead.peers.values()]
+            peers = [
+                f"{peer_name(core, one.id)} {one.state.name} {one.acked_ordinal}"
+                for one in lead.peers.values()
+            ]
             answers = "may answer" if lead.holds_lease(now) else "may not answer"
-            quorum = "a quorum" if lead.voters.has_quorum(now) else "no quorum"
+            quorum = "a quorum" if lead.voters.has_responsive_quorum(now) else "no quorum"
             return (
                 f"{core.phase.name} committed {show(lead.committed)} window {window}, "
                 f"{', '.join(peers)}, {answers}, {quorum}"

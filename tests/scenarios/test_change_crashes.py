@@ -117,7 +117,9 @@ def taken_over(disks: dict[str, Disk], entries: Entries) -> Stored:
     assert isinstance(core, PrimaryCore)
     assert core.leader is not None, "nobody takes over"
     window = core.leader.window
-    world.play("\n".join(f"q connected {name}" for name in EVERYONE if member_of(name) in core.contacts))
+    world.play(
+        "\n".join(f"q connected {name}" for name in EVERYONE if member_of(name) in core.followers_to_connect)
+    )
     world.play(f"*->*\nq propose {core.epoch}/{window.position(window.end).sequence + 1}z\n*->*")
     return world
 

@@ -13,7 +13,7 @@ from tests.scenarios.script import Command
 from raylite.actors.core import follower, leader, primary, replica
 from raylite.actors.core import messages as m
 from raylite.actors.core.catch_up import FetchChunks, ForwardChunks, SendRebase
-from raylite.actors.core.chunk import describe_all
+from raylite.actors.core.chunk import parse_chunks_metadata
 from raylite.actors.core.sending import SendAppend
 from raylite.actors.core.takeover import RequestPromise
 from raylite.policies.errors import Error
@@ -116,7 +116,7 @@ class World:
             case replica.ReplicaLog() if isinstance(message, m.Append):
                 self._carry_out(sent.receiver, core.receive(message), sent.sender)
             case replica.ReplicaLog() if isinstance(message, m.Diverged):
-                self._carry_out(sent.receiver, core.diverged(message))
+                self._carry_out(sent.receiver, core.on_diverged(message))
             case primary.PrimaryCore() if isinstance(message, m.Follow):
                 self._informed.discard((sent.receiver, sent.sender))
                 self._carry_out(sent.receiver, core.follow(sent.sender, message.committed, self.now))
@@ -130,7 +130,7 @@ class World:
     ) -> Sequence[primary.Effect]:
         if not sent.about:
             return core.received(seats.peer_id(core, sent.sender), message, self.now)
-        chunks = describe_all(message.after, message.chunks) if isinstance(message, m.Chunks) else []
+        chunks = parse_chunks_metadata(message.after, message.chunks) if isinstance(message, m.Chunks) else []
         return core.fetched(seats.peer_id(core, sent.about), message, chunks, self.now)
 
     def _carry_out(self, name: str, effects: Sequence[seats.Effect], asker: str = "") -> None:

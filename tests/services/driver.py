@@ -109,7 +109,7 @@ class Driver:
             if one == primary or one.startswith(f"replica:{self._name}:")
         ]
         policy = Nearest(self._system.settings.regions)
-        return Route.ranked(self._id, primary, copies, policy, self._region)
+        return Route.from_candidates(self._id, primary, copies, policy, self._region)
 
     def replica_file(self, route: Route) -> None:
         """There is no copy on this node."""

@@ -18,7 +18,7 @@ from raylite.actors.ports.actors import Registrar
 from raylite.actors.primary.primary import Primary
 from raylite.actors.replica.replica import Replica
 from raylite.actors.service.service import Service
-from raylite.actors.storage.files import Files
+from raylite.actors.storage.files import FileSystem
 from raylite.actors.stream.connection import Connection
 from raylite.actors.stream.handshake import Endpoint, Identity
 from raylite.actors.stream.server import connect
@@ -28,7 +28,7 @@ from raylite.policies.query import NEEDS_WRITER, Answer, Failure, Mode, Query, S
 from raylite.policies.quorum import Member, Members
 from raylite.policies.regions import Regions
 from raylite.policies.sql.hints import looks_like_read
-from raylite.policies.system import PrimaryConfig, ReplicaConfig, Settings, copy_directory
+from raylite.policies.system import PrimaryConfig, ReplicaConfig, Settings, primary_or_replica_directory
 
 REGIONS = ("enam", "weur", "apac")
 
@@ -66,7 +66,7 @@ class LocalSurroundings:
         self.missing += database_ids
         return [one for one in database_ids if one in self.gone]
 
-    async def keep_spare(self, mark: Path) -> None:
+    async def ensure_spare_worker(self, mark: Path) -> None:
         """Without Ray there is none."""
 
     @property
@@ -76,10 +76,10 @@ class LocalSurroundings:
     def registrar(self, seconds: float = 0.0) -> Registrar:
         return LocalRegistrar(self)
 
-    def keep_log(self, folder: Path, actor: str) -> None:
+    def start_log_file(self, folder: Path, actor: str) -> None:
         """Tests ask loggers."""
 
-    def gauge(self, name: str, value: float, **tags: str) -> None:
+    def set_gauge(self, name: str, value: float, **tags: str) -> None:
         self.gauges[name, tags["actor"]] = value
 
     def leave(self) -> None:
@@ -147,14 +147,14 @@ class LocalSystem:
     ) -> Primary:
         """The primary of one more database, with a log of its own on the same followers."""
         members = await self._found(entry.database_id, partial(base, entry))
-        directory = copy_directory(entry.database_id, "primary")
+        directory = primary_or_replica_directory(entry.database_id, "primary")
         config = PrimaryConfig(entry.database_id, entry.name, members, "enam", directory)
         primary = Primary(config, self.settings, self.surroundings)
         self.surroundings.services[primary.name] = primary
         self.forget_connections()
         return primary
 
-    def start_follower(self, index: int, files: Files | None = None) -> Follower:
+    def start_follower(self, index: int, files: FileSystem | None = None) -> Follower:
         directory = str(self.directory / f"follower-{index}")
         follower = Follower(
             f"follower:{index}", REGIONS[index % 3], directory, self.settings, self.surroundings, files

@@ -5,10 +5,10 @@ from __future__ import annotations
 import errno
 import os
 
-from raylite.actors.storage.files import RealFiles
+from raylite.actors.storage.files import RealFileSystem
 
 
-class SmallDisk(RealFiles):
+class SmallDisk(RealFileSystem):
     """room: bytes that files may still grow by, all together; a test may change it at any time.
 
     What they give back is not counted.

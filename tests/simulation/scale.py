@@ -36,14 +36,14 @@ from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Unreachable
 from raylite.policies.placement.followers import choose_followers, place_followers
 from raylite.policies.quorum import Member, Members
-from raylite.policies.regions import BUILT_IN, Regions
+from raylite.policies.regions import BUILT_IN_REGIONS, Regions
 from raylite.policies.routing import Nearest
-from raylite.policies.system import Node, Site
+from raylite.policies.system import FollowerSite, Node
 from raylite.router.query.ports import Route
 from raylite.router.transport.route_cache import candidates
 
 T = TypeVar("T")
-REGIONS: Final = (*BUILT_IN, "one", "another", "third")
+REGIONS: Final = (*BUILT_IN_REGIONS, "one", "another", "third")
 REPLICAS: Final = 3
 HEALING_SECONDS: Final = 8.0
 """A sleeping database wakes, another follower takes a lost one's place, and it sleeps again."""
@@ -76,7 +76,7 @@ def timed(work: Callable[[], T], times: int = 1) -> tuple[float, T]:
     return 1000 * min(after - before for before, after in pairwise(moments)), found
 
 
-def fill(path: Path, count: int, awake: int, sites: Sequence[Site]) -> None:
+def fill(path: Path, count: int, awake: int, sites: Sequence[FollowerSite]) -> None:
     """The catalogue of so many databases, the first of them awake; by its own methods it would take an hour."""
     followers = [site.follower for site in sites]
     with closing(connect(str(path), 2)) as connection:
@@ -107,7 +107,7 @@ def fill(path: Path, count: int, awake: int, sites: Sequence[Site]) -> None:
 class LostRegion:
     """Sleeping databases some of whose followers were in a region that is gone for good."""
 
-    def __init__(self, catalogue: Catalogue, sites: Sequence[Site], nodes: int) -> None:
+    def __init__(self, catalogue: Catalogue, sites: Sequence[FollowerSite], nodes: int) -> None:
         self._catalogue, self._nodes = catalogue, nodes
         self._lost = {site.follower for site in sites if site.region == REGIONS[0]}
         self._present = {site.follower for site in sites} - self._lost
@@ -223,7 +223,7 @@ def show_routing(catalogue: Catalogue) -> None:
 
     def choose() -> Route:
         copies = candidates(entry, {}, {})
-        return Route.ranked(entry.database_id, entry.primary.actor, copies, policy, "weur")
+        return Route.from_candidates(entry.database_id, entry.primary.actor, copies, policy, "weur")
 
     took, route = timed(choose, 50)
     print(f"a routing choice among {len(route.nearest)} copies: {1000 * took:.0f} microseconds")

@@ -6,13 +6,13 @@ import asyncio
 from collections.abc import Sequence
 
 from raylite.actors.platform.progress import Progress
-from raylite.actors.ports.cluster import Survey, Whereabouts
+from raylite.actors.ports.cluster import ActorProcessState, DiskSurvey
 from raylite.policies.catalogue import DatabaseEntry, RoutingTable
 from raylite.policies.errors import Unreachable
-from raylite.policies.placement.storage_nodes import HELD_NODES, SurveyScope
+from raylite.policies.placement.storage_nodes import HELD_NODES_SCOPE, SurveyScope
 from raylite.policies.quorum import Member, Members
 from raylite.policies.status import ActorStatus
-from raylite.policies.system import Node, PrimaryConfig, Site, replica_name
+from raylite.policies.system import FollowerSite, Node, PrimaryConfig, replica_name
 
 
 class FakeActor:
@@ -62,7 +62,7 @@ class FakeCluster:
         self.silent: list[str] = []
         self.settles: Members | None = Members((Member("follower:0", "settled"),))
         self.idle_seconds = 0.0
-        self.there, self.state = Whereabouts("1", pid=1), ""
+        self.there, self.state = ActorProcessState("1", pid=1), ""
         self.is_progressing, self.cpu_share = False, 0.0
         self.silent_followers: set[str] = set()
         self.failing: set[str] = set()
@@ -96,7 +96,7 @@ class FakeCluster:
     async def copies(self) -> Sequence[str]:
         return self.named
 
-    async def whereabouts(self, actor: str) -> Whereabouts:
+    async def whereabouts(self, actor: str) -> ActorProcessState:
         return self.there
 
     async def publish(self, table: RoutingTable) -> None:
@@ -114,20 +114,22 @@ class FakeCluster:
     async def nodes(self) -> list[Node]:
         return list(self.alive)
 
-    async def start_followers(self, sites: Sequence[Site]) -> None:
+    async def start_followers(self, sites: Sequence[FollowerSite]) -> None:
         for site in sites:
             if site.follower in self.ended:
                 self.done.append(("follower", site.follower))
                 self.ended.remove(site.follower)
 
-    async def survey(self, sites: Sequence[Site], *, spare: bool, scope: SurveyScope = HELD_NODES) -> Survey:
+    async def survey(
+        self, sites: Sequence[FollowerSite], *, spare: bool, scope: SurveyScope = HELD_NODES_SCOPE
+    ) -> DiskSurvey:
         if self.broken:
             raise Unreachable("a disk", "it cannot be read")
         self.done.append(("survey", spare))
         names = {site.follower for site in sites}
-        new = [Site(f"follower:{node.id}", node.id, node.region) for node in self.alive]
+        new = [FollowerSite(f"follower:{node.id}", node.id, node.region) for node in self.alive]
         heard = [site for site in new if site.follower not in names and site.node not in self.silent]
-        return Survey((*sites, *heard), silent=tuple(self.silent))
+        return DiskSurvey((*sites, *heard), silent=tuple(self.silent))
 
     async def note_registry_members(self, members: Members) -> None:
         self.done.append(("registry members", *(one.follower for one in members.current)))

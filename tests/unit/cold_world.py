@@ -15,14 +15,14 @@ from tests.unit.replica_process import check_of
 
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.manifest import Manifest, SnapshotState
-from raylite.actors.cold.names import SegmentName, time_name
+from raylite.actors.cold.names import SegmentName, time_record_name
 from raylite.actors.cold.restore import restore
 from raylite.actors.cold.snapshot import SnapshotUpload
 from raylite.actors.cold.store import ObjectInfo, Store
 from raylite.actors.core.chunk import decode_pages
 from raylite.actors.core.entry_writer import EntryWriter, NewChunk, WalChunk
 from raylite.actors.sqlite.connection import connect
-from raylite.actors.storage.files import RealFiles
+from raylite.actors.storage.files import RealFileSystem
 from raylite.actors.storage.wal_format import EMPTY_DATABASE, PAGE_SIZE
 from raylite.actors.writer.wal_reader import WalReader
 from raylite.policies.bookmark import Bookmark, origin
@@ -102,7 +102,7 @@ class MemoryStore:
 
     def settle(self) -> None:
         """It was noted long ago that it would be this time now: what is old now may go at once."""
-        self.objects[time_name(self.time)] = (b"", self.time - COLD_GRACE_SECONDS)
+        self.objects[time_record_name(self.time)] = (b"", self.time - COLD_GRACE_SECONDS)
 
     def copy(self) -> MemoryStore:
         other = MemoryStore()
@@ -273,7 +273,7 @@ def snapshot_at(
 
 def restored(archive: Archive, goal: Bookmark, path: Path) -> bytes:
     """The file that a restore makes, which SQLite finds whole."""
-    state = restore(archive, goal, RealFiles(), path)
+    state = restore(archive, goal, RealFileSystem(), path)
     image = path.read_bytes()
     assert state.bookmark == goal
     assert state.database_pages * PAGE_SIZE == len(image)

@@ -97,7 +97,7 @@ class Inode:
 
 
 class Disk:
-    """Implements `Files`.
+    """Implements `FileSystem`.
 
     Every call that changes something is a step. At step `lose_at` the power fails half-way through it; a step in
     `failing` fails half-way, with EIO. capacity: bytes of all files together.

@@ -9,7 +9,14 @@ from random import Random
 
 from tests.unit.log_disk import Disk
 
-from raylite.actors.core.chunk import ChunkHeader, ChunkPages, EntryKind, describe, describe_all, encode
+from raylite.actors.core.chunk import (
+    ChunkHeader,
+    ChunkPages,
+    EntryKind,
+    describe,
+    encode,
+    parse_chunks_metadata,
+)
 from raylite.actors.core.log import UnindexedRange
 from raylite.actors.core.log_effects import (
     StoreBase,
@@ -22,7 +29,7 @@ from raylite.actors.core.log_effects import (
     StoreTruncate,
 )
 from raylite.actors.core.log_index import LogBase
-from raylite.actors.follower.checkpoint import Checkpoint, CheckpointEntry, LogState, entry_of
+from raylite.actors.follower.checkpoint import Checkpoint, CheckpointEntry, LogState, make_checkpoint_entry
 from raylite.actors.follower.journal import Journal
 from raylite.actors.follower.ownership import JournalOwner
 from raylite.actors.follower.records import Change, JournalRecord, StoreJoined
@@ -116,11 +123,11 @@ def observe(journal: Journal) -> State:
     found: State = {}
     for database, one in journal.recovered.items():
         log = one.stored
-        older = [data for part in log.unindexed for data in _read(journal, database, part)]
-        contents = older + journal.read_many(log.index.locations)
+        older = [data for part in log.unindexed_ranges for data in _read(journal, database, part)]
+        contents = older + journal.read_chunks(log.index.record_locations)
         chunks = [
             (chunk.position, chunk.last, data)
-            for chunk, data in zip(describe_all(log.base, contents), contents, strict=True)
+            for chunk, data in zip(parse_chunks_metadata(log.base, contents), contents, strict=True)
         ]
         assert one.database == database
         assert [position for position, _, _ in chunks[len(older) :]] == [
@@ -143,10 +150,10 @@ def _read(journal: Journal, database: str, part: UnindexedRange) -> list[bytes]:
     """A part that the journal has forgotten, read in steps."""
     position, found = part.start.position, list[bytes]()
     while position != part.end:
-        more = journal.read_unindexed(database, part, position, 3000)
+        more = journal.read_unindexed_chunks(database, part, position, 3000)
         assert more
         found += more
-        position = describe_all(position, more)[-1].position
+        position = parse_chunks_metadata(position, more)[-1].position
     return found
 
 
@@ -304,4 +311,4 @@ def checkpoint_of(
     states: Iterable[LogState], first: int, deleted: Iterable[CheckpointEntry] = ()
 ) -> Checkpoint:
     """Return a checkpoint that replaces the segments before `first`. They must hold no chunk of these logs."""
-    return Checkpoint(first, (*(entry_of(state, first) for state in states), *deleted))
+    return Checkpoint(first, (*(make_checkpoint_entry(state, first) for state in states), *deleted))

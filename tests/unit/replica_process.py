@@ -20,9 +20,9 @@ from raylite.actors.replica.file import ReplicaFile
 from raylite.actors.replica.in_process import InProcessReplica
 from raylite.actors.sqlite.apsw_types import Connection
 from raylite.actors.sqlite.connection import connect
-from raylite.actors.storage.directory import DatabaseDirectory, FileRecord
-from raylite.actors.storage.files import RealWalMedium
-from raylite.actors.storage.generation import Generation
+from raylite.actors.storage.directory import DatabaseDirectory, DatabaseFileRecord
+from raylite.actors.storage.files import RealWalIo
+from raylite.actors.storage.generation import DatabaseGeneration
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.query import Mode, Query, Statement
 
@@ -141,7 +141,7 @@ class Counter:
             os.write(said, line.encode())
 
 
-class Numbered(RealWalMedium):
+class Numbered(RealWalIo):
     def __init__(self, counter: Counter) -> None:
         self.counter = counter
 
@@ -161,7 +161,7 @@ class Numbered(RealWalMedium):
 class NumberedDirectory(DatabaseDirectory):
     counter = Counter(0)
 
-    def write_record(self, record: FileRecord) -> None:
+    def write_record(self, record: DatabaseFileRecord) -> None:
         self.counter.step()
         super().write_record(record)
 
@@ -171,7 +171,7 @@ def play(scenario: Scenario, fatal: int, said: int, go: int) -> None:
     counter = Counter(fatal)
     directory = NumberedDirectory.claim(Path(scenario.directory), 0)
     directory.counter = counter
-    file = ReplicaFile(Generation.begin(directory, scenario.database_id), Numbered(counter))
+    file = ReplicaFile(DatabaseGeneration.begin(directory, scenario.database_id), Numbered(counter))
     for step in scenario.steps:
         match step:
             case Step(op="append"):

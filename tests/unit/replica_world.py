@@ -19,8 +19,8 @@ from raylite.actors.replica.file import ReplicaFile
 from raylite.actors.sqlite.apsw_types import Connection
 from raylite.actors.sqlite.connection import connect
 from raylite.actors.storage.directory import DatabaseDirectory
-from raylite.actors.storage.files import WalMedium
-from raylite.actors.storage.generation import Generation
+from raylite.actors.storage.files import WalIo
+from raylite.actors.storage.generation import DatabaseGeneration
 from raylite.actors.storage.wal_format import EMPTY_DATABASE, PAGE_SIZE
 from raylite.actors.writer.wal_reader import WalCommit, WalReader
 from raylite.policies.bookmark import Bookmark, origin
@@ -132,7 +132,7 @@ class Primary:
     def checkpoint(self) -> None:
         frames, copied = self.connection.wal_checkpoint()
         assert frames == copied
-        self.reader.checkpointed()
+        self.reader.on_checkpoint()
 
     def close(self) -> None:
         self.reader.close()
@@ -202,9 +202,7 @@ class Process:
 class Copy:
     """A replica of a primary, with readers in this process and another. All of it is closed in the right order."""
 
-    def __init__(
-        self, path: Path, primary: Primary, process: Process, medium: WalMedium | None = None
-    ) -> None:
+    def __init__(self, path: Path, primary: Primary, process: Process, medium: WalIo | None = None) -> None:
         self.primary, self.process = primary, process
         self._path, self._medium = path, medium
         self._near: dict[str, Connection] = {}
@@ -213,7 +211,7 @@ class Copy:
 
     def open(self) -> None:
         self.directory = DatabaseDirectory.claim(self._path, 0)
-        self.generation = Generation.begin(self.directory, DATABASE)
+        self.generation = DatabaseGeneration.begin(self.directory, DATABASE)
         self.file = ReplicaFile(self.generation, self._medium)
         self.is_open = True
 

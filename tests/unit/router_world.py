@@ -203,7 +203,7 @@ class World:
             Candidate(FAR, "apac"),
             Candidate(self.primary, "enam", primary=True),
         ]
-        return Route.ranked(self.database_id, self.primary, copies, self.policy, "weur")
+        return Route.from_candidates(self.database_id, self.primary, copies, self.policy, "weur")
 
     async def await_change(self, name: str, failed: Route | None, seconds: float) -> None:
         await asyncio.sleep(seconds)

@@ -17,7 +17,7 @@ from raylite.policies.hosting import GuestBookmarks
 from raylite.policies.query import Answer, Mode, Query, Statement
 from raylite.policies.quorum import Members
 from raylite.policies.regions import Regions
-from raylite.policies.routes import copies_of
+from raylite.policies.routes import replicas_and_primary
 from raylite.policies.status import ActorStatus
 from raylite.policies.system import Settings
 from raylite.router.client.runtime import Runtime
@@ -60,7 +60,7 @@ class World:
     async def add(self, *entries: DatabaseEntry) -> None:
         for one in entries:
             self.catalogue[one.name] = one
-            self.positions |= {copy.actor: "0001" for copy in copies_of(one.route)}
+            self.positions |= {copy.actor: "0001" for copy in replicas_and_primary(one.route)}
         await self.publish(*entries)
 
     async def query(self, name: str, sql: str = "INSERT INTO t VALUES (1)", *, primary: bool = False) -> None:

@@ -7,12 +7,12 @@ from collections import deque
 from collections.abc import Sequence
 
 from raylite.actors.features.calls.pool import FunctionProcess
-from raylite.actors.features.calls.protocol import QUICK_SECONDS
-from raylite.actors.features.calls.recording import Recording
-from raylite.actors.features.calls.run import TRANSACTION, CallContext, CallRun, Evicted
+from raylite.actors.features.calls.protocol import QUICK_FUNCTION_SECONDS
+from raylite.actors.features.calls.recording import QueryRecording
+from raylite.actors.features.calls.run import CALL_TRANSACTION_ID, CallContext, CallRun, Evicted
 from raylite.actors.platform.cancellation import cancelled_queries
 from raylite.actors.platform.machine import boottime
-from raylite.actors.scheduler.request import SEE_QUERIES
+from raylite.actors.scheduler.request import SEE_QUERIES_ADVICE
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.sqlite.result_limits import row_bytes
 from raylite.actors.writer.file import JobResult, PrimaryFile
@@ -44,9 +44,9 @@ class CallGroup(JobGroup):
     ) -> None:
         super().__init__(jobs)
         self.process = process
-        self._context, self._file, self._refusal = context, file, refusal
+        self._context, self._file, self._write_refusal = context, file, refusal
         self._later = deque(jobs[1:])  # the thread takes from the left, and the event loop from the right
-        self._open_until = boottime() + limits.SLOW_SECONDS
+        self._accepts_calls_until = boottime() + limits.SLOW_SECONDS
         self._is_interrupted = False
         self._runs: list[tuple[WriteJob, CallRun, Execution]] = []
 
@@ -58,13 +58,13 @@ class CallGroup(JobGroup):
         """Return the process to its pool."""
         self._context.pool.release(self.process)
 
-    def give_back(self) -> list[WriteJob]:
+    def take_unstarted_jobs(self) -> list[WriteJob]:
         """Remove and return the unstarted jobs, last first, if the group has run too long. The event loop calls this.
 
         They must be able to time out in the writer's queue, with an error that says that they did not run.
         """
         removed: list[WriteJob] = []
-        while boottime() >= self._open_until:
+        while boottime() >= self._accepts_calls_until:
             try:
                 removed.append(self._later.pop())
             except IndexError:
@@ -79,13 +79,13 @@ class CallGroup(JobGroup):
             while job is not None:
                 free_bytes -= self._run_call(job, evict_at, free_bytes)
                 now = boottime()
-                evict_at = min(evict_at, now + limits.CALL_SHARE_SECONDS, (now + job.start_by) / 2)
+                evict_at = min(evict_at, now + limits.CALL_GROUP_WAIT_SECONDS, (now + job.start_deadline) / 2)
                 fits_another = free_bytes > 0 and now + limits.SLOW_SECONDS < evict_at
-                is_open = fits_another and now < self._open_until
+                is_open = fits_another and now < self._accepts_calls_until
                 job = self._next() if is_open or self.process.started is not None else None
             self._commit()
         finally:
-            self._stop_unserved()
+            self._kill_if_call_unserved()
             self._file.engine.roll_back()
 
     def _next(self) -> WriteJob | None:
@@ -99,14 +99,14 @@ class CallGroup(JobGroup):
 
     def _following(self) -> Call | None:
         """Return the next call if it is almost certain to run in this group, so that it can be sent ahead."""
-        horizon = boottime() + 2 * QUICK_SECONDS
+        horizon = boottime() + 2 * QUICK_FUNCTION_SECONDS
         try:
             job = self._later[0]
         except IndexError:
             return None
         call = job.query
         assert isinstance(call, Call), "the writer groups calls only with calls"
-        is_in_time = horizon < min(self._open_until, job.start_by - limits.SLOW_SECONDS)
+        is_in_time = horizon < min(self._accepts_calls_until, job.start_deadline - limits.SLOW_SECONDS)
         is_new = (
             not call.repeated
             and call.number not in cancelled_queries
@@ -114,7 +114,7 @@ class CallGroup(JobGroup):
         )
         return call if is_in_time and is_new else None
 
-    def _stop_unserved(self) -> None:
+    def _kill_if_call_unserved(self) -> None:
         """End the process if it has started a call that will not run now. That function has run no SQL."""
         if self.process.started is not None:
             self.process.started = None
@@ -127,36 +127,42 @@ class CallGroup(JobGroup):
         result = file.stored_result(call)
         if result is None and call.number in cancelled_queries:
             result = file.skip(Cancelled(f"the function {call.function}"))
-        if result is None and boottime() >= job.start_by:
+        if result is None and boottime() >= job.start_deadline:
             what = f"the call timed out waiting for earlier queries on database {self._context.database!r}"
-            result = file.skip(Overloaded(what, len(self.jobs), SEE_QUERIES))
+            result = file.skip(Overloaded(what, len(self.jobs), SEE_QUERIES_ADVICE))
         if result is None and not file.engine.in_transaction and (error := self._begin()) is not None:
             result = file.skip(error)
         if result is not None:
-            self._stop_unserved()
+            self._kill_if_call_unserved()
             self.finished.append((job, result))
             return 0
-        recording = Recording(free_bytes if len(self.jobs) > 1 else 0)  # a lone call is never replayed
+        recording = QueryRecording(free_bytes if len(self.jobs) > 1 else 0)  # a lone call is never replayed
         run = CallRun(
-            call, self._context, file, self.process, recording, self._refusal, lambda: self._is_interrupted
+            call,
+            self._context,
+            file,
+            self.process,
+            recording,
+            self._write_refusal,
+            lambda: self._is_interrupted,
         )
         try:
-            execution = run.run(job.start_by, evict_at, self._following())
+            execution = run.run(job.start_deadline, evict_at, self._following())
         except Evicted:
-            self.must_run_alone.append(job)
+            self.jobs_to_run_alone.append(job)
             return 0
         self._runs.append((job, run, execution))
         return row_bytes(execution.results[0].rows[0]) + recording.size_bytes
 
     def _begin(self) -> Error | None:
-        error = self._file.run_step(self._query(Mode.BATCH, (), 0)).error
+        error = self._file.run_transaction_step(self._query(Mode.BATCH, (), 0)).error
         if error is not None:
             self._file.engine.roll_back()
         return error
 
     def _query(self, mode: Mode, statements: tuple[Statement, ...], step: int) -> Query:
         database, seconds = self.jobs[0].query.database, self._context.config.transaction_seconds
-        return Query(database, mode, statements, "", seconds, transaction=TRANSACTION, step=step)
+        return Query(database, mode, statements, "", seconds, transaction=CALL_TRANSACTION_ID, step=step)
 
     def _commit(self) -> None:
         runs, file = self._runs, self._file
@@ -165,7 +171,7 @@ class CallGroup(JobGroup):
             return
         # Calls that wrote nothing are replayed too. They may have read a value of `random()` that is now gone.
         if has_written and not file.engine.in_transaction and not self._replay([one[1] for one in runs]):
-            self.must_run_alone += [job for job, _, _ in runs]
+            self.jobs_to_run_alone += [job for job, _, _ in runs]
             return
         result = self._end_transaction(commit=has_written)
         if result.execution.error is None:
@@ -175,15 +181,18 @@ class CallGroup(JobGroup):
         elif len(runs) == 1:
             self.finished.append((runs[0][0], result))
         else:
-            self.must_run_alone += [job for job, _, _ in runs]
+            self.jobs_to_run_alone += [job for job, _, _ in runs]
 
     def _end_transaction(self, *, commit: bool) -> JobResult:
         """Commit or roll back. The log entry holds the outcomes of the calls."""
         file, before, error = self._file, self._file.tail, None
-        calls, outcomes = [one[1].call for one in self._runs], [_for_retries(one[2]) for one in self._runs]
+        calls, outcomes = (
+            [one[1].call for one in self._runs],
+            [_outcome_for_retries(one[2]) for one in self._runs],
+        )
         with file.storing_outcomes(calls, outcomes):
             if commit:
-                error = file.run_step(self._query(Mode.COMMIT, (Statement("COMMIT"),), 1)).error
+                error = file.run_transaction_step(self._query(Mode.COMMIT, (Statement("COMMIT"),), 1)).error
             file.engine.roll_back()
         if file.tail != before:  # any error came after the commit
             error = None
@@ -194,7 +203,7 @@ class CallGroup(JobGroup):
         ):
             # A retry runs alone. Its outcome is stored even if it only read, because a late attempt could write.
             file.store_outcome(calls[0], outcomes[0])
-        return file.result_of(Execution([], False, error), before)
+        return file.build_result(Execution([], False, error), before)
 
     def _replay(self, runs: Sequence[CallRun]) -> bool:
         """Repeat the SQL of calls in a new transaction. Return whether their functions would notice no difference."""
@@ -212,7 +221,7 @@ class CallGroup(JobGroup):
         return True
 
 
-def _for_retries(execution: Execution) -> Execution:
+def _outcome_for_retries(execution: Execution) -> Execution:
     """Return the outcome to store with the idempotency key: without output, and without a large exception."""
     rows = execution.results[0]
     pickled = CallOutput.from_rows(rows).pickled

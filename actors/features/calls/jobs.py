@@ -9,11 +9,11 @@ from raylite.actors.features.calls.pool import FunctionProcess
 from raylite.actors.features.calls.run import CallContext
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.writer.file import PrimaryFile
-from raylite.actors.writer.jobs import JobGroup, Wake, WriteJob
+from raylite.actors.writer.jobs import JobGroup, RequeueCallback, WriteJob
 from raylite.actors.writer.queries import QueryJob
 from raylite.policies.config import Config
 from raylite.policies.errors import Error, NotAllowed, UnsupportedVersion
-from raylite.policies.features.calls import PYTHON, Call, CallFailure, CallOutput
+from raylite.policies.features.calls import PYTHON_VERSION, Call, CallFailure, CallOutput
 from raylite.policies.query import Dialect, Failure, Mode, Query, Statement
 
 
@@ -22,12 +22,12 @@ class PrimaryCalls:
 
     def __init__(self, context: CallContext) -> None:
         self.context = context
-        self._wake: Wake | None = None
+        self._on_process_available: RequeueCallback | None = None
 
     def create_job(self, call: Query, arrived: float, seconds: float) -> WriteJob:
         """Return the job for a call, or raise if this primary must not run the function."""
         assert isinstance(call, Call), "the primary registers this factory for calls"
-        error = _refusal(call, self.context.config)
+        error = _reason_to_refuse_call(call, self.context.config)
         if error is None:
             return CallJob(self, call, arrived, seconds)
         if not call.repeated or call.only_reads:
@@ -39,15 +39,15 @@ class PrimaryCalls:
         )  # fmt: skip
         return QueryJob(key_check, arrived, seconds)
 
-    def take_process(self, wake: Wake) -> FunctionProcess | None:
+    def take_process(self, wake: RequeueCallback) -> FunctionProcess | None:
         """Return a free process. If there is none, return None and call `wake` later."""
-        self._wake = wake
+        self._on_process_available = wake
         return self.context.pool.take(wake)
 
     def stop(self) -> None:
         """Stop waiting for a process, and pass on one that was reserved for this database."""
-        if self._wake is not None:
-            self.context.pool.withdraw(self._wake)
+        if self._on_process_available is not None:
+            self.context.pool.cancel_wait(self._on_process_available)
 
 
 class CallJob(WriteJob):
@@ -64,18 +64,18 @@ class CallJob(WriteJob):
         self._calls = calls
 
     def create_group(
-        self, jobs: Sequence[WriteJob], file: PrimaryFile, refusal: Error | None, wake: Wake
+        self, jobs: Sequence[WriteJob], file: PrimaryFile, refusal: Error | None, wake: RequeueCallback
     ) -> JobGroup | None:
         """Return the group that runs the calls, or None if no process is free."""
         process = self._calls.take_process(wake)
         return None if process is None else CallGroup(jobs, self._calls.context, file, process, refusal)
 
-    def describe_wait(self) -> str:
+    def describe_wait_timeout(self) -> str:
         """Return the reason for the error of a call that got no process in time."""
         database = self._calls.context.database
         return f"the call on database {database!r} timed out waiting for a process to run its function"
 
-    def add_details(self, failure: Failure, execution: Execution) -> Failure:
+    def add_failure_details(self, failure: Failure, execution: Execution) -> Failure:
         """Add the function's exception and output to the failure."""
         if not execution.results:
             return failure
@@ -83,19 +83,21 @@ class CallJob(WriteJob):
         return CallFailure(failure.error, failure.fields, failure.bookmark, returned)
 
 
-def _refusal(call: Call, config: Config) -> Error | None:
+def _reason_to_refuse_call(call: Call, config: Config) -> Error | None:
     if config.functions == "off":
         advice = "The operator has set `functions=off`. Use `run_transaction`, which runs the function in your process."
         return NotAllowed("running a function on the primary's node", advice)
     is_write = call.mode is Mode.RUN and not (call.only_reads or call.expect_read or call.transaction)
     if not is_write or call.dialect is not Dialect.RAYLITE or len(call.statements) != 1:
         return NotAllowed("running a function for this kind of client", "Use `call` of the Python API.")
-    if call.python != PYTHON:
-        advice = f"Call the function from {PYTHON}, or use `run_transaction`. The function was not run."
+    if call.python != PYTHON_VERSION:
+        advice = (
+            f"Call the function from {PYTHON_VERSION}, or use `run_transaction`. The function was not run."
+        )
         return UnsupportedVersion(
             f"the function {call.function}",
             f"bytecode for {call.python}",
-            f"the primary's node runs {PYTHON}",
+            f"the primary's node runs {PYTHON_VERSION}",
             advice,
         )
     return None

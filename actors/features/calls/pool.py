@@ -9,19 +9,19 @@ from typing import Final
 
 from raylite.actors.features.calls import process
 from raylite.actors.features.calls.process import Child, describe_exit
-from raylite.actors.features.calls.protocol import FROM_PROCESS
+from raylite.actors.features.calls.protocol import FROM_PROCESS_CODEC
 from raylite.actors.platform import machine
-from raylite.actors.platform.child import POLL_SECONDS, Channel
+from raylite.actors.platform.child import POLL_SECONDS, MessageChannel
 from raylite.actors.platform.machine import boottime, describe_cause
 from raylite.policies import limits
 from raylite.policies.config import Config
 from raylite.policies.errors import Error, Unreachable
 from raylite.policies.features.calls import Call
 
-Borrower = Callable[[Error | None], None]
+BorrowerCallback = Callable[[Error | None], None]
 """The callback of a database that waits for a process. It gets None if one is free, or the error of a failed start."""
 
-_PROCESS: Final = "the process that runs functions"
+_PROCESS_DESCRIPTION: Final = "the process that runs functions"
 
 
 class FunctionProcess:
@@ -30,14 +30,14 @@ class FunctionProcess:
     Attributes:
         is_closed: Whether the process was killed.
         started: A call that the process has started by itself, and that no `CallRun` serves yet.
-        resident_bytes: Its memory at the time `measured_at`.
+        resident_bytes: Its memory at the time `memory_measured_at`.
     """
 
     def __init__(self, child: Child) -> None:
-        self.child, self.channel = child, Channel(child, FROM_PROCESS)
+        self.child, self.channel = child, MessageChannel(child, FROM_PROCESS_CODEC)
         self.is_closed = False
         self.started: Call | None = None
-        self.resident_bytes, self.measured_at = 0, 0.0
+        self.resident_bytes, self.memory_measured_at = 0, 0.0
 
     def close(self) -> int | None:
         """Kill the process, and return its `Popen.returncode`."""
@@ -55,21 +55,21 @@ class FunctionPool:
     def __init__(self, config: Config, size: int) -> None:
         self._config, self._size = config, size
         self._loop = asyncio.get_running_loop()
-        self._idle: list[tuple[FunctionProcess, float]] = []
-        self._waiting: dict[Borrower, None] = {}
-        self._offered: dict[Borrower, tuple[FunctionProcess, asyncio.TimerHandle]] = {}
-        self._process_count = self._starting = 0
+        self._idle_processes: list[tuple[FunctionProcess, float]] = []
+        self._waiting: dict[BorrowerCallback, None] = {}
+        self._reserved_processes: dict[BorrowerCallback, tuple[FunctionProcess, asyncio.TimerHandle]] = {}
+        self._process_count = self._starting_count = 0
         self._idle_timer: asyncio.TimerHandle | None = None
         self._is_stopped = False
 
-    def take(self, borrower: Borrower) -> FunctionProcess | None:
+    def take(self, borrower: BorrowerCallback) -> FunctionProcess | None:
         """Return a process, which must be released. If none is free, return None and call `borrower` later."""
-        if borrower in self._offered:
-            offered, timer = self._offered.pop(borrower)
+        if borrower in self._reserved_processes:
+            offered, timer = self._reserved_processes.pop(borrower)
             timer.cancel()
             return offered
-        while self._idle:
-            idle, _ = self._idle.pop()
+        while self._idle_processes:
+            idle, _ = self._idle_processes.pop()
             if idle.child.is_alive():
                 return idle
             self._discard(idle)
@@ -86,21 +86,21 @@ class FunctionPool:
             borrower = next(iter(self._waiting))
             del self._waiting[borrower]
             # The borrower's writer may be busy, or held by a transaction for much longer.
-            self._offered[borrower] = (
+            self._reserved_processes[borrower] = (
                 used,
-                self._loop.call_later(limits.SLOW_SECONDS, self.withdraw, borrower),
+                self._loop.call_later(limits.SLOW_SECONDS, self.cancel_wait, borrower),
             )
             self._loop.call_soon(borrower, None)
         else:
-            self._idle.append((used, boottime()))
+            self._idle_processes.append((used, boottime()))
             if self._idle_timer is None:
-                self._idle_timer = self._loop.call_later(limits.CALL_IDLE_SECONDS, self._end_idle)
+                self._idle_timer = self._loop.call_later(limits.CALL_IDLE_SECONDS, self._end_idle_processes)
 
-    def withdraw(self, borrower: Borrower) -> None:
+    def cancel_wait(self, borrower: BorrowerCallback) -> None:
         """Stop waiting for a process, and pass on one that was reserved for the borrower."""
         self._waiting.pop(borrower, None)
-        if borrower in self._offered:
-            offered, timer = self._offered.pop(borrower)
+        if borrower in self._reserved_processes:
+            offered, timer = self._reserved_processes.pop(borrower)
             timer.cancel()
             self.release(offered)
 
@@ -108,37 +108,46 @@ class FunctionPool:
         """End all processes. One that is in use ends when it is released. Safe to repeat."""
         self._is_stopped = True
         self._waiting.clear()
-        for borrower in [*self._offered]:
-            self.withdraw(borrower)
+        for borrower in [*self._reserved_processes]:
+            self.cancel_wait(borrower)
         if self._idle_timer is not None:
             self._idle_timer.cancel()
-        while self._idle:
-            self._discard(self._idle.pop()[0])
+        while self._idle_processes:
+            self._discard(self._idle_processes.pop()[0])
         deadline = boottime() + limits.STUCK_SECONDS
-        while self._starting and boottime() < deadline:  # noqa: ASYNC110 - only while a process starts
+        while self._starting_count and boottime() < deadline:  # noqa: ASYNC110 - only while a process starts
             await asyncio.sleep(POLL_SECONDS)
 
     def _discard(self, ended: FunctionProcess) -> None:
         ended.close()
         self._process_count -= 1
 
-    def _end_idle(self) -> None:
+    def _end_idle_processes(self) -> None:
         self._idle_timer, now = None, boottime()
-        while self._idle and self._idle[0][1] + limits.CALL_IDLE_SECONDS <= now + POLL_SECONDS:
-            self._discard(self._idle.pop(0)[0])
-        if self._idle:
-            seconds = self._idle[0][1] + limits.CALL_IDLE_SECONDS - now
-            self._idle_timer = self._loop.call_later(seconds, self._end_idle)
+        while (
+            self._idle_processes
+            and self._idle_processes[0][1] + limits.CALL_IDLE_SECONDS <= now + POLL_SECONDS
+        ):
+            self._discard(self._idle_processes.pop(0)[0])
+        if self._idle_processes:
+            seconds = self._idle_processes[0][1] + limits.CALL_IDLE_SECONDS - now
+            self._idle_timer = self._loop.call_later(seconds, self._end_idle_processes)
 
     def _start_if_needed(self) -> None:
-        if self._is_stopped or self._starting >= len(self._waiting) or self._process_count >= self._size:
+        if (
+            self._is_stopped
+            or self._starting_count >= len(self._waiting)
+            or self._process_count >= self._size
+        ):
             return
         self._process_count += 1
-        self._starting += 1
+        self._starting_count += 1
         try:
             machine.here.thread(self._start, "function process")
         except RuntimeError as error:
-            self._loop.call_soon(self._started, Unreachable(_PROCESS, f"it could not be started: {error}"))
+            self._loop.call_soon(
+                self._started, Unreachable(_PROCESS_DESCRIPTION, f"it could not be started: {error}")
+            )
 
     def _start(self) -> None:
         """Start a process and wait until it is ready. This runs on its own thread."""
@@ -146,7 +155,7 @@ class FunctionPool:
         try:
             outcome = self._wait_until_ready(FunctionProcess(process.start(self._config)))
         except OSError as error:
-            outcome = Unreachable(_PROCESS, f"it could not be started: {describe_cause(error)}")
+            outcome = Unreachable(_PROCESS_DESCRIPTION, f"it could not be started: {describe_cause(error)}")
         try:
             self._loop.call_soon_threadsafe(self._started, outcome)
         except RuntimeError:  # the loop is closed
@@ -164,10 +173,12 @@ class FunctionPool:
             new.channel.receive(check)
             return new
         reason = f"it ended with {describe_exit(new.close())} before it was ready"
-        return Unreachable(_PROCESS, reason, "See the primary's log in Ray for the process's output.")
+        return Unreachable(
+            _PROCESS_DESCRIPTION, reason, "See the primary's log in Ray for the process's output."
+        )
 
     def _started(self, outcome: FunctionProcess | Error) -> None:
-        self._starting -= 1
+        self._starting_count -= 1
         if isinstance(outcome, FunctionProcess):
             self.release(outcome)
             return

@@ -13,11 +13,11 @@ from typing import Final
 
 import msgspec
 
-from raylite.actors.platform.child import Codec
+from raylite.actors.platform.child import MessageCodec
 from raylite.policies import limits
 from raylite.policies.query import Answer, Failure, Mode, Statement
 
-QUICK_SECONDS: Final = 0.005
+QUICK_FUNCTION_SECONDS: Final = 0.005
 """Run time below which a function is assumed to have used little memory, and not to have delayed other calls."""
 
 
@@ -75,14 +75,14 @@ class Finished(msgspec.Struct, frozen=True, array_like=True, tag=True):
     continues: bool = False
 
 
-ToProcess = Invoke | Answer | Failure
-FromProcess = Ready | Step | Printed | Finished
+MessageToProcess = Invoke | Answer | Failure
+MessageFromProcess = Ready | Step | Printed | Finished
 
 _ENCODER: Final = msgspec.msgpack.Encoder()
-_DESCRIPTION: Final = "a function's query or result"
-TO_PROCESS: Final[Codec[ToProcess]] = Codec(
-    _ENCODER, msgspec.msgpack.Decoder(ToProcess), limits.FRAME_BYTES, _DESCRIPTION
+_MESSAGE_DESCRIPTION: Final = "a function's query or result"
+TO_PROCESS_CODEC: Final[MessageCodec[MessageToProcess]] = MessageCodec(
+    _ENCODER, msgspec.msgpack.Decoder(MessageToProcess), limits.FRAME_BYTES, _MESSAGE_DESCRIPTION
 )
-FROM_PROCESS: Final[Codec[FromProcess]] = Codec(
-    _ENCODER, msgspec.msgpack.Decoder(FromProcess), limits.FRAME_BYTES, _DESCRIPTION
+FROM_PROCESS_CODEC: Final[MessageCodec[MessageFromProcess]] = MessageCodec(
+    _ENCODER, msgspec.msgpack.Decoder(MessageFromProcess), limits.FRAME_BYTES, _MESSAGE_DESCRIPTION
 )

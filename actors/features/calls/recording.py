@@ -12,10 +12,10 @@ from raylite.policies import limits
 from raylite.policies.query import Query
 
 _ENCODER: Final = msgspec.msgpack.Encoder()
-_QUERY: Final = msgspec.msgpack.Decoder(Query)
+_QUERY_DECODER: Final = msgspec.msgpack.Decoder(Query)
 
 
-class Recording:
+class QueryRecording:
     """Holds either every query of one call, or none. A recording that outgrows `limit_bytes` is discarded.
 
     A part of a recording would replay without an error, and the group would then commit only a part of the call.
@@ -32,7 +32,7 @@ class Recording:
         """Record a query and its outcome."""
         if self._steps is None:
             return
-        encoded, observed = _ENCODER.encode(query), _observed(execution)
+        encoded, observed = _ENCODER.encode(query), _encode_visible_outcome(execution)
         self._steps.append((encoded, observed))
         self.size_bytes += len(encoded) + len(observed)
         if self.size_bytes > self._limit_bytes:
@@ -43,13 +43,18 @@ class Recording:
         if self._steps is None:
             return False
         for encoded, observed in self._steps:
-            query = msgspec.structs.replace(_QUERY.decode(encoded), seconds=limits.CALL_SHARE_SECONDS)
-            if _observed(file.run_step(query)) != observed or not file.engine.in_transaction:
+            query = msgspec.structs.replace(
+                _QUERY_DECODER.decode(encoded), seconds=limits.CALL_GROUP_WAIT_SECONDS
+            )
+            if (
+                _encode_visible_outcome(file.run_transaction_step(query)) != observed
+                or not file.engine.in_transaction
+            ):
                 return False
         return True
 
 
-def _observed(execution: Execution) -> bytes:
+def _encode_visible_outcome(execution: Execution) -> bytes:
     """Encode the results and error that a function sees of a query, for comparison. 1 and 1.0 encode differently."""
     results = [(one.columns, one.rows, one.meta.changes, one.meta.last_row_id) for one in execution.results]
     return _ENCODER.encode((results, repr(execution.error)))

@@ -10,8 +10,8 @@ import apsw
 
 from raylite.actors.features.calls.pool import FunctionPool, FunctionProcess
 from raylite.actors.features.calls.process import describe_exit
-from raylite.actors.features.calls.protocol import QUICK_SECONDS, Finished, Invoke, Printed, Step
-from raylite.actors.features.calls.recording import Recording
+from raylite.actors.features.calls.protocol import QUICK_FUNCTION_SECONDS, Finished, Invoke, Printed, Step
+from raylite.actors.features.calls.recording import QueryRecording
 from raylite.actors.platform.cancellation import cancelled_queries
 from raylite.actors.platform.child import POLL_SECONDS
 from raylite.actors.platform.machine import boottime
@@ -33,10 +33,10 @@ from raylite.policies.errors import (
 from raylite.policies.features.calls import Call, CallOutput
 from raylite.policies.query import Answer, Failure, Mode, Query, Rows, StatementMeta, to_failure
 
-TRANSACTION: Final = b"calls"
+CALL_TRANSACTION_ID: Final = b"calls"
 """The id of the interactive transaction in which a group of calls runs."""
-_MODES: Final = (Mode.RUN, Mode.BATCH, Mode.MANY)
-_TRUNCATED: Final = b"\n[raylite discarded the function's further output]\n"
+_ALLOWED_QUERY_MODES: Final = (Mode.RUN, Mode.BATCH, Mode.MANY)
+_OUTPUT_TRUNCATED_NOTICE: Final = b"\n[raylite discarded the function's further output]\n"
 _TIME_ADVICE: Final = (
     "A function can run until its call times out, and for at most the `transaction_seconds` setting. "
     "Other writes wait meanwhile, so move slow work out of the function."
@@ -81,18 +81,18 @@ class CallRun:
         context: CallContext,
         file: PrimaryFile,
         process: FunctionProcess,
-        recording: Recording,
+        recording: QueryRecording,
         refusal: Error | None,
         is_interrupted: Callable[[], bool],
     ) -> None:
         self.call, self._context, self._file, self._process = call, context, file, process
-        self.recording, self._refusal, self._is_interrupted = recording, refusal, is_interrupted
-        self.keeps_writes = self._wrote = False
-        self._recalls = call.recalls or (0, 0)
-        self._output = bytearray(), bytearray()
+        self.recording, self._write_refusal, self._is_interrupted = recording, refusal, is_interrupted
+        self.keeps_writes = self._has_written = False
+        self._session_counters = call.recalls or (0, 0)
+        self._printed_output = bytearray(), bytearray()
         self._started_at = self._ends_at = self._evict_at = 0.0
-        self._fatal: Error | None = None
-        self._rolled_back_by: Error | None = None
+        self._fatal_error: Error | None = None
+        self._rollback_error: Error | None = None
         self._sql_ms = 0.0
         self._changes = self._rows_read = self._rows_written = 0
 
@@ -110,28 +110,30 @@ class CallRun:
         try:
             engine.begin_subtransaction(self.call)
             try:
-                pickled, error = self._conclude(self._serve_function(following))
+                pickled, error = self._decide_outcome(self._serve_function(following))
             finally:
                 engine.end_subtransaction(keep=self.keeps_writes)
         except Error as raised:
             pickled, error, self.keeps_writes = b"", raised.with_traceback(None), False
-        wrote = self.keeps_writes and self._wrote
+        wrote = self.keeps_writes and self._has_written
         meta = StatementMeta(
-            self._sql_ms, self._changes, self._recalls[0], wrote, engine.known_bytes, self._rows_read,
-            self._rows_written, self._recalls[1],
+            self._sql_ms, self._changes, self._session_counters[0], wrote, engine.cached_size_bytes, self._rows_read,
+            self._rows_written, self._session_counters[1],
         )  # fmt: skip
-        return Execution([CallOutput(pickled, *map(bytes, self._output)).as_rows(meta)], wrote, error)
+        return Execution([CallOutput(pickled, *map(bytes, self._printed_output)).as_rows(meta)], wrote, error)
 
     def _serve_function(self, following: Call | None) -> Finished:
         """Start the function and serve its queries until it ends."""
         call, channel = self.call, self._process.channel
         is_started, self._process.started = self._process.started is call, None
-        offer = () if following is None else (self._invoke(following, following.seconds),)
+        offer = () if following is None else (self._build_invoke_message(following, following.seconds),)
         try:
             if not is_started:
-                channel.send(self._invoke(call, self._ends_at - self._started_at), check=self._check)
+                channel.send(
+                    self._build_invoke_message(call, self._ends_at - self._started_at), check=self._check
+                )
             while not isinstance(message := channel.receive(self._check), Finished):
-                if isinstance(message, Step) and message.mode in _MODES:
+                if isinstance(message, Step) and message.mode in _ALLOWED_QUERY_MODES:
                     response = self._step(message)
                     self._check()
                     channel.send(*offer, response, check=self._check)
@@ -155,40 +157,40 @@ class CallRun:
             raise
         return message
 
-    def _invoke(self, call: Call, seconds: float) -> Invoke:
+    def _build_invoke_message(self, call: Call, seconds: float) -> Invoke:
         recalls = call.recalls or (0, 0)
         return Invoke(
             self._context.database, call.database, call.code, call.digest, call.arguments, recalls, seconds
         )
 
     def _step(self, step: Step) -> Answer | Failure:
-        if self._fatal is not None:
-            return to_failure(self._fatal)
-        if self._rolled_back_by is not None:
-            reason = f"a statement failed: {self._rolled_back_by.summary}"
+        if self._fatal_error is not None:
+            return to_failure(self._fatal_error)
+        if self._rollback_error is not None:
+            reason = f"a statement failed: {self._rollback_error.summary}"
             return to_failure(TransactionLost(self._context.database, reason))
         call, now = self.call, boottime()
         seconds = min(self._ends_at - now, self._evict_at - now, step.seconds)
         query = Query(
-            call.database, step.mode, step.statements, "", seconds, number=call.number, transaction=TRANSACTION,
+            call.database, step.mode, step.statements, "", seconds, number=call.number, transaction=CALL_TRANSACTION_ID,
             step=1, recalls=step.recalls,
         )  # fmt: skip
-        execution = self._file.run_step(query, self._refusal)
+        execution = self._file.run_transaction_step(query, self._write_refusal)
         if self._file.engine.in_transaction:
             self.recording.add(query, execution)
         if (error := execution.error) is None:
-            self._wrote = self._wrote or execution.wrote
+            self._has_written = self._has_written or execution.wrote
             for rows in execution.results:
                 self._count(rows)
             return Answer(
                 execution.results, "", self._context.actor, self._context.region, True, execution.wrote
             )
         if isinstance(error, TransactionLost):  # not the function's fault, so the client retries
-            self._fatal = Interrupted("the function's transaction")
+            self._fatal_error = Interrupted("the function's transaction")
         elif not isinstance(error, Invalid):  # such as a full disk, which the function must not hide
-            self._fatal = error
+            self._fatal_error = error
         elif not self._file.engine.in_transaction:
-            self._rolled_back_by = error
+            self._rollback_error = error
         return to_failure(error)
 
     def _count(self, rows: Rows) -> None:
@@ -199,29 +201,31 @@ class CallRun:
         self._rows_written += meta.rows_written or 0
 
     def _add_output(self, printed: Printed) -> None:
-        free_bytes = limits.CALL_OUTPUT_BYTES - sum(map(len, self._output))
+        free_bytes = limits.CALL_OUTPUT_BYTES - sum(map(len, self._printed_output))
         if free_bytes >= 0:
-            output = self._output[printed.is_stderr]
+            output = self._printed_output[printed.is_stderr]
             output += (
-                printed.data if len(printed.data) <= free_bytes else printed.data[:free_bytes] + _TRUNCATED
+                printed.data
+                if len(printed.data) <= free_bytes
+                else printed.data[:free_bytes] + _OUTPUT_TRUNCATED_NOTICE
             )
 
-    def _conclude(self, finished: Finished) -> tuple[bytes, Error | None]:
+    def _decide_outcome(self, finished: Finished) -> tuple[bytes, Error | None]:
         """Decide whether the call keeps its writes. Return its pickled result and the function's error, or raise."""
-        if self._fatal is not None:
-            raise self._fatal
+        if self._fatal_error is not None:
+            raise self._fatal_error
         size, limit = len(finished.pickled), self._context.config.result_bytes
         if finished.failure is None and size > limit:
             raise LimitExceeded("the function's pickled result", size, limit, "bytes", "Return less data.")
-        if finished.commits and self._rolled_back_by is not None:
-            raise self._rolled_back_by
+        if finished.commits and self._rollback_error is not None:
+            raise self._rollback_error
         if finished.commits and self._file.engine.violates_foreign_key:
             raise ConstraintError("FOREIGN KEY constraint failed", apsw.SQLITE_CONSTRAINT_FOREIGNKEY)
-        self.keeps_writes, self._recalls = finished.commits, finished.recalls
+        self.keeps_writes, self._session_counters = finished.commits, finished.recalls
         if finished.failure is None:
             return finished.pickled, None
         error = FunctionError(self.call.function, *finished.failure)
-        if self.keeps_writes and self._wrote:
+        if self.keeps_writes and self._has_written:
             kept = "The function had called `commit`, so its writes were committed."
             return finished.pickled, PartlyApplied(type(error).__name__, error.summary, kept)
         return finished.pickled, error
@@ -238,7 +242,7 @@ class CallRun:
         self._check_time(now)
         if now >= self._evict_at:
             raise Evicted
-        if now >= self._process.measured_at + POLL_SECONDS:
+        if now >= self._process.memory_measured_at + POLL_SECONDS:
             self._check_memory(now)
 
     def _check_time(self, now: float) -> None:
@@ -249,7 +253,7 @@ class CallRun:
 
     def _check_memory(self, now: float) -> None:
         process, limit = self._process, self._context.config.function_memory_bytes
-        process.measured_at, process.resident_bytes = now, process.child.resident_bytes()
+        process.memory_measured_at, process.resident_bytes = now, process.child.resident_bytes()
         if process.resident_bytes > limit:
             what = f"the memory of the function {self.call.function}"
             raise LimitExceeded(what, process.resident_bytes, limit, "bytes", _MEMORY_ADVICE)
@@ -260,7 +264,7 @@ class CallRun:
         if finished.is_out_of_memory:
             what = f"the memory that the function {self.call.function} needs"
             raise LimitExceeded(what, limit, limit, "bytes or more", _MEMORY_ADVICE)
-        if now >= self._started_at + QUICK_SECONDS:
+        if now >= self._started_at + QUICK_FUNCTION_SECONDS:
             self._check_memory(now)
         if finished.is_last or self._process.resident_bytes > limit // 2:
             self._process.close()

@@ -16,10 +16,10 @@ from raylite.policies import limits
 from raylite.policies.errors import StorageFull
 from raylite.policies.features.feed import ColumnsEntry, FeedEntry, FeedTable
 
-_ARRAY: Final = struct.Struct(">BI")
-_ARRAY_32: Final = 0xDD
+_ARRAY_HEADER: Final = struct.Struct(">BI")
+_MSGPACK_ARRAY_32_MARKER: Final = 0xDD
 """MessagePack's marker of an array with a length of four bytes."""
-_PART: Final = struct.Struct(">?I")
+_PART_HEADER: Final = struct.Struct(">?I")
 
 
 class ChangeBuffer:
@@ -33,9 +33,9 @@ class ChangeBuffer:
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
-        self._record, self._entries = bytearray(), 0
+        self._current_record, self._entries = bytearray(), 0
         self._table: FeedTable | None = None
-        self._spool: IO[bytes] | None = None
+        self._spill_file: IO[bytes] | None = None
 
     def __bool__(self) -> bool:
         return self._entries > 0
@@ -45,52 +45,58 @@ class ChangeBuffer:
         encoded, entries = msgspec.msgpack.encode(entry), 1
         if table is not None and table is not self._table:
             encoded, entries = msgspec.msgpack.encode(ColumnsEntry(table.name, table.columns)) + encoded, 2
-        if self._entries and _ARRAY.size + len(self._record) + len(encoded) > limits.FEED_RECORD_BYTES:
+        if (
+            self._entries
+            and _ARRAY_HEADER.size + len(self._current_record) + len(encoded) > limits.FEED_RECORD_BYTES
+        ):
             self._spill()
             self.add(entry, table)  # the new record must name the table again
             return
-        self._record += encoded
+        self._current_record += encoded
         self._entries += entries
         self._table = table
 
     def parts(self) -> Iterator[tuple[bytes, bool]]:
         """Yield each part in order, with whether its record continues in the next part. Raises `StorageFull`."""
-        if self._spool is not None:
-            with self._translated():
-                self._spool.seek(0)
-                while header := self._spool.read(_PART.size):
-                    continues, size = _PART.unpack(header)
-                    yield self._spool.read(size), continues
+        if self._spill_file is not None:
+            with self._translate_disk_errors():
+                self._spill_file.seek(0)
+                while header := self._spill_file.read(_PART_HEADER.size):
+                    continues, size = _PART_HEADER.unpack(header)
+                    yield self._spill_file.read(size), continues
         if self._entries:
-            yield from self._newest_parts()
+            yield from self._split_current_record()
 
     def clear(self) -> None:
         """Discard all entries."""
         self._start_record()
-        spool, self._spool = self._spool, None
+        spool, self._spill_file = self._spill_file, None
         if spool is not None:
             with contextlib.suppress(OSError):  # on a full disk, closing fails to write the buffered bytes
                 spool.close()
 
-    def _newest_parts(self) -> Iterator[tuple[bytes, bool]]:
-        record, step = _ARRAY.pack(_ARRAY_32, self._entries) + self._record, limits.FEED_RECORD_BYTES
+    def _split_current_record(self) -> Iterator[tuple[bytes, bool]]:
+        record, step = (
+            _ARRAY_HEADER.pack(_MSGPACK_ARRAY_32_MARKER, self._entries) + self._current_record,
+            limits.FEED_RECORD_BYTES,
+        )
         for start in range(0, len(record), step):
             yield record[start : start + step], start + step < len(record)
 
     def _spill(self) -> None:
-        with self._translated():
-            if self._spool is None:
-                self._spool = tempfile.TemporaryFile(dir=self._folder)  # noqa: SIM115 - `clear` closes it
-            for part, continues in self._newest_parts():
-                self._spool.write(_PART.pack(continues, len(part)))
-                self._spool.write(part)
+        with self._translate_disk_errors():
+            if self._spill_file is None:
+                self._spill_file = tempfile.TemporaryFile(dir=self._folder)  # noqa: SIM115 - `clear` closes it
+            for part, continues in self._split_current_record():
+                self._spill_file.write(_PART_HEADER.pack(continues, len(part)))
+                self._spill_file.write(part)
         self._start_record()
 
     def _start_record(self) -> None:
-        self._record, self._entries, self._table = bytearray(), 0, None
+        self._current_record, self._entries, self._table = bytearray(), 0, None
 
     @contextlib.contextmanager
-    def _translated(self) -> Generator[None]:
+    def _translate_disk_errors(self) -> Generator[None]:
         try:
             yield
         except OSError as error:

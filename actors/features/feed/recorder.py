@@ -14,17 +14,17 @@ import msgspec
 from raylite.actors.features.feed.buffer import ChangeBuffer
 from raylite.actors.features.feed.rows import RecordedTable
 from raylite.actors.features.feed.store import FeedStore
-from raylite.actors.features.feed.tables import FeedTables, Rename
+from raylite.actors.features.feed.tables import FeedTables, TableRename
 from raylite.actors.platform import machine
 from raylite.actors.sqlite.apsw_types import Row
-from raylite.actors.sqlite.authorizer import SCHEMA_WORDS
+from raylite.actors.sqlite.authorizer import SCHEMA_KEYWORDS
 from raylite.actors.sqlite.engine import Engine, Job
 from raylite.actors.sqlite.extension import Extension
-from raylite.actors.sqlite.internal_sql import SCHEMA_VERSION
+from raylite.actors.sqlite.internal_sql import SCHEMA_VERSION_SQL
 from raylite.policies import limits
 from raylite.policies.errors import NotAllowed, ParameterError
 from raylite.policies.features.feed import (
-    ALTER_FEED,
+    ALTER_FEED_SQL,
     TRANSACTION_BYTES,
     Alteration,
     FeedSettings,
@@ -34,10 +34,10 @@ from raylite.policies.features.feed import (
 from raylite.policies.query import Statement
 from raylite.policies.sql.tokens import first_word, quoted
 
-_NO_FEED: Final = FeedSettings()
+_EMPTY_FEED_SETTINGS: Final = FeedSettings()
 
 
-class Recorder(Extension):
+class ChangeRecorder(Extension):
     """Collects changes through SQLite's preupdate hook, and appends them to the feed before their transaction commits.
 
     Nothing is pending between queries, so savepoints need no further care. If a write path ever skips `after_write`, a
@@ -47,20 +47,20 @@ class Recorder(Extension):
     """
 
     def __init__(self, engine: Engine) -> None:
-        self._connection, self._internal, self._deadline = (
+        self._connection, self._internal_sql, self._deadline = (
             engine.connection,
             engine.internal,
             engine.deadline,
         )
         self._store, self._schema = FeedStore(engine.connection, engine.internal), FeedTables(engine.internal)
         engine.trace.change_counter = self._store
-        engine.commands[ALTER_FEED] = self._alteration_job
+        engine.commands[ALTER_FEED_SQL] = self._create_alteration_job
         self._buffer = ChangeBuffer(Path(engine.path).parent)
-        self._failure: Exception | None = None
-        self._transaction = b""
-        self._settings = _NO_FEED
+        self._hook_error: Exception | None = None
+        self._transaction_id = b""
+        self._settings = _EMPTY_FEED_SETTINGS
         self._tables: dict[str, RecordedTable] = {}
-        self._unread_insert: tuple[RecordedTable, Row, int] | None = None
+        self._deferred_insert: tuple[RecordedTable, Row, int] | None = None
         self._schema_version: int | None = None
         self._has_hooks = False
 
@@ -72,65 +72,68 @@ class Recorder(Extension):
         """Read the settings again if a rollback has changed the schema."""
         if (
             self.records_writes
-            and (version := self._internal.select_integer(SCHEMA_VERSION)) != self._schema_version
+            and (version := self._internal_sql.select_integer(SCHEMA_VERSION_SQL)) != self._schema_version
         ):
-            self._apply_settings(self._store.read_settings() or _NO_FEED, version)
+            self._apply_settings(self._store.read_settings() or _EMPTY_FEED_SETTINGS, version)
 
     def on_transaction(self) -> None:
         """Give the next changes a new transaction id in the feed, even if they share a commit with earlier ones."""
-        self._transaction = b""
+        self._transaction_id = b""
 
     def after_write(self) -> None:
         """Append the pending changes to the feed."""
-        if self._failure is not None:
-            raise self._failure
-        if self._unread_insert is not None:
-            self._read_insert()
+        if self._hook_error is not None:
+            raise self._hook_error
+        if self._deferred_insert is not None:
+            self._record_deferred_insert()
         if self._buffer:
-            self._transaction = self._transaction or machine.here.token(TRANSACTION_BYTES)
-            self._store.append(self._transaction, self._timed_parts(), self._settings)
+            self._transaction_id = self._transaction_id or machine.here.token(TRANSACTION_BYTES)
+            self._store.append(self._transaction_id, self._iter_parts_within_deadline(), self._settings)
             self._buffer.clear()
 
     def after_rollback(self) -> None:
         """Forget the pending changes, because their statements were rolled back."""
-        self._failure = self._unread_insert = None
+        self._hook_error = self._deferred_insert = None
         self._buffer.clear()
 
-    def watches(self, sql: str) -> bool:
+    def should_watch_statement(self, sql: str) -> bool:
         """Return whether the feed is on and the statement changes the schema."""
-        return self.records_writes and first_word(sql) in SCHEMA_WORDS
+        return self.records_writes and first_word(sql) in SCHEMA_KEYWORDS
 
     @contextlib.contextmanager
     def around_statement(self, sql: str) -> Generator[None]:
         """Record how a schema statement changes the recorded tables."""
-        self._read_insert()
+        self._record_deferred_insert()
         before = self._schema.table_names() if first_word(sql) == "ALTER" else None
         yield
         rename = None
         if before is not None and len(gone := before - (after := self._schema.table_names())) == 1:
-            rename = Rename(gone.pop(), (after - before).pop())
-        settings, entries = self._schema.after_schema_change(self._settings, sql.strip(), rename)
+            rename = TableRename(gone.pop(), (after - before).pop())
+        settings, entries = self._schema.settings_after_schema_change(self._settings, sql.strip(), rename)
         if settings != self._settings:
             self._store.write_settings(settings)
-        self._apply_settings(settings, self._internal.select_integer(SCHEMA_VERSION))
+        self._apply_settings(settings, self._internal_sql.select_integer(SCHEMA_VERSION_SQL))
         for entry in entries:
             self._buffer.add(entry)
             if entry.old is None and entry.new is not None:
-                self._add_rows(entry.new)
+                self._record_existing_rows(entry.new)
 
-    def _alteration_job(self, statement: Statement) -> Job:
+    def _create_alteration_job(self, statement: Statement) -> Job:
         try:
             alteration = msgspec.json.decode(str(*statement.params[:1]), type=Alteration)
         except msgspec.DecodeError as error:
             raise ParameterError(f"the settings of the change feed are invalid: {error}") from None
-        return partial(self._alter, alteration)
+        return partial(self._alter_feed, alteration)
 
-    def _alter(self, alteration: Alteration) -> None:
+    def _alter_feed(self, alteration: Alteration) -> None:
         """Change the settings within the open transaction, and apply the retention limits in full."""
         self.on_open()
         before = self._store.read_settings()
-        settings, gaps = self._schema.after_alteration(before or _NO_FEED, alteration)
-        if settings == (before or _NO_FEED) and alteration.keep_bytes is alteration.keep_seconds is None:
+        settings, gaps = self._schema.settings_after_alteration(before or _EMPTY_FEED_SETTINGS, alteration)
+        if (
+            settings == (before or _EMPTY_FEED_SETTINGS)
+            and alteration.keep_bytes is alteration.keep_seconds is None
+        ):
             return
         if before is None:
             self._store.create()
@@ -145,66 +148,68 @@ class Recorder(Extension):
         self._store.append(transaction, parts, settings, limits.DATABASE_BYTES)
         self._buffer.clear()
 
-    def _timed_parts(self) -> Iterator[tuple[bytes, bool]]:
+    def _iter_parts_within_deadline(self) -> Iterator[tuple[bytes, bool]]:
         """Yield the pending parts within the query's timeout. SQLite checks it only during long statements."""
         for number, part in enumerate(self._buffer.parts()):
             if number:
                 self._deadline.check(machine.boottime())
             yield part
 
-    def _add_rows(self, table: FeedTable) -> None:
+    def _record_existing_rows(self, table: FeedTable) -> None:
         """Record a table's existing rows as inserts when it joins the feed, after CREATE TABLE AS or a rename."""
         try:
             for row in self._connection.execute(f"SELECT * FROM {quoted(table.name)}", can_cache=False):
                 self._buffer.add(RowEntry(None, row), table)
         except UnicodeDecodeError:
-            raise _invalid_text(table) from None
+            raise _invalid_text_error(table) from None
 
     def _apply_settings(self, settings: FeedSettings, schema_version: int) -> None:
         is_on, connection = bool(settings.tables or settings.absent), self._connection
         if is_on != self._has_hooks:
-            connection.preupdate_hook(self._on_row if is_on else None)
-            connection.set_commit_hook(self._has_pending if is_on else None, id=Recorder)
+            connection.preupdate_hook(self._on_row_change if is_on else None)
+            connection.set_commit_hook(self._has_pending_changes if is_on else None, id=ChangeRecorder)
             connection.create_scalar_function("total_changes", self._store.total_changes, 0)
             # This expires the compiled statements. Without a hook, SQLite compiles DELETE to clear a table at once.
             connection.set_authorizer(connection.authorizer)
             self._has_hooks = is_on
         known = {one.table.sql: one for one in self._tables.values()}
         self._tables = {
-            one.name: known.get(one.sql) or RecordedTable(one, self._internal) for one in settings.tables
+            one.name: known.get(one.sql) or RecordedTable(one, self._internal_sql) for one in settings.tables
         }
         self._settings, self._schema_version, self.records_writes = settings, schema_version, is_on
 
-    def _on_row(self, update: apsw.PreUpdate) -> None:
+    def _on_row_change(self, update: apsw.PreUpdate) -> None:
         """Buffer one row change. SQLite's preupdate hook cannot fail its statement, so `after_write` raises errors."""
         recorded = self._tables.get(update.table_name)
-        if recorded is None or self._failure is not None or update.database_name != "main":
+        if recorded is None or self._hook_error is not None or update.database_name != "main":
             return
         try:
-            self._read_insert()
+            self._record_deferred_insert()
             old, new = cast("Row | None", update.old), cast("Row | None", update.new)
             if old is None and new is not None and recorded.may_lack_defaults(new):
-                self._unread_insert = recorded, new, update.rowid_new
+                self._deferred_insert = recorded, new, update.rowid_new
             else:
-                self._buffer.add(RowEntry(recorded.corrected(old), recorded.corrected(new)), recorded.table)
+                self._buffer.add(
+                    RowEntry(recorded.correct_row(old), recorded.correct_row(new)), recorded.table
+                )
         except UnicodeDecodeError:
-            self._failure = _invalid_text(recorded.table)
+            self._hook_error = _invalid_text_error(recorded.table)
         except Exception as error:  # noqa: BLE001 - raised by `after_write`
-            self._failure = error
+            self._hook_error = error
 
-    def _read_insert(self) -> None:
+    def _record_deferred_insert(self) -> None:
         """Read back and record the last inserted row, if the preupdate hook may have omitted its column defaults."""
-        if self._unread_insert is not None:
-            table, row, rowid = self._unread_insert
-            self._buffer.add(RowEntry(None, table.stored_row(row, rowid)), table.table)
-            self._unread_insert = None
+        if self._deferred_insert is not None:
+            table, row, rowid = self._deferred_insert
+            self._buffer.add(RowEntry(None, table.read_stored_row(row, rowid)), table.table)
+            self._deferred_insert = None
 
-    def _has_pending(self) -> bool:
+    def _has_pending_changes(self) -> bool:
         """Return whether changes have not been appended. This is a commit hook, so True rolls the transaction back."""
-        return bool(self._buffer) or self._failure is not None or self._unread_insert is not None
+        return bool(self._buffer) or self._hook_error is not None or self._deferred_insert is not None
 
 
-def _invalid_text(table: FeedTable) -> NotAllowed:
+def _invalid_text_error(table: FeedTable) -> NotAllowed:
     return NotAllowed(
         f"text that is not valid UTF-8 in the change feed of table {table.name!r}",
         "Store such values as BLOB. To repair existing rows, call `disable_changes()` first.",

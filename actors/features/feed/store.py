@@ -12,18 +12,18 @@ import msgspec
 from raylite.actors.platform import machine
 from raylite.actors.sqlite.apsw_types import Connection
 from raylite.actors.sqlite.connection import enforce_foreign_keys, enforces_foreign_keys
-from raylite.actors.sqlite.internal_sql import InternalSql, cacheable
+from raylite.actors.sqlite.internal_sql import InternalSql, make_cacheable
 from raylite.policies import limits
 from raylite.policies.features.feed import (
     CHANGES_TABLE,
-    PREFIX,
+    FEED_TABLE_PREFIX,
     ROW_OVERHEAD_BYTES,
     SETTINGS_TABLE,
     TRANSACTION_BYTES,
     FeedSettings,
 )
 
-_CREATE: Final = f"""
+_CREATE_TABLES_SQL: Final = f"""
     CREATE TABLE {SETTINGS_TABLE} (settings TEXT);
     CREATE TABLE {CHANGES_TABLE} (
         position INTEGER PRIMARY KEY, txn BLOB, time_us INTEGER, continues INTEGER, body BLOB
@@ -31,16 +31,16 @@ _CREATE: Final = f"""
     INSERT INTO {SETTINGS_TABLE} VALUES ('{{}}');
     INSERT INTO {CHANGES_TABLE} VALUES (0, zeroblob({TRANSACTION_BYTES}), 0, 0, NULL)
 """
-_EXISTS: Final = f"SELECT 1 FROM sqlite_schema WHERE name = '{SETTINGS_TABLE}'"
-_READ_SETTINGS: Final = f"SELECT settings FROM {SETTINGS_TABLE}"
-_WRITE_SETTINGS: Final = f"UPDATE {SETTINGS_TABLE} SET settings = ?"
-_ENDS: Final = cacheable(f"""
+_FEED_EXISTS_SQL: Final = f"SELECT 1 FROM sqlite_schema WHERE name = '{SETTINGS_TABLE}'"
+_READ_SETTINGS_SQL: Final = f"SELECT settings FROM {SETTINGS_TABLE}"
+_WRITE_SETTINGS_SQL: Final = f"UPDATE {SETTINGS_TABLE} SET settings = ?"
+_FEED_BOUNDS_SQL: Final = make_cacheable(f"""
     SELECT anchor, (SELECT max(position) FROM {CHANGES_TABLE}),
         (SELECT time_us FROM {CHANGES_TABLE} WHERE position > anchor ORDER BY position LIMIT 1)
     FROM (SELECT min(position) AS anchor FROM {CHANGES_TABLE})
 """)
-_APPEND: Final = cacheable(f"INSERT INTO {CHANGES_TABLE} VALUES (?, ?, ?, ?, ?)")
-_NEXT_ANCHOR: Final = cacheable(f"""
+_APPEND_CHANGE_SQL: Final = make_cacheable(f"INSERT INTO {CHANGES_TABLE} VALUES (?, ?, ?, ?, ?)")
+_NEXT_ANCHOR_SQL: Final = make_cacheable(f"""
     SELECT position FROM {CHANGES_TABLE} WHERE length(body) > 0 AND position < coalesce((
         SELECT min(position) FROM {CHANGES_TABLE}
         WHERE body IS NOT NULL AND (
@@ -48,8 +48,8 @@ _NEXT_ANCHOR: Final = cacheable(f"""
         )
     ), 1e19) ORDER BY position DESC LIMIT 1
 """)
-_SLACK_SHARE: Final = 16
-_SLACK_SECONDS: Final = 60.0
+_TRIM_SLACK_DIVISOR: Final = 16
+_MAX_TRIM_SLACK_SECONDS: Final = 60.0
 """The slack in the feed's retention limits. It makes trimming run in batches, so most writes do not pay for it."""
 
 
@@ -63,37 +63,39 @@ class FeedStore:
     """
 
     def __init__(self, connection: Connection, internal: InternalSql) -> None:
-        self._connection, self._internal = connection, internal
-        self._own_changes = self._hidden_changes = 0
-        self._total_after_write = -1
+        self._connection, self._internal_sql = connection, internal
+        self._feed_change_count = self._last_user_change_count = 0
+        self._total_changes_after_write = -1
 
     def changes(self) -> int:
         """Return SQLite's `changes()` for the last statement that was not the feed's."""
         connection = self._connection
         # The feed's last statement changes one row. Any later write changes the total, or else changes no row.
-        if connection.total_changes() == self._total_after_write and connection.changes() == 1:
-            return self._hidden_changes
+        if connection.total_changes() == self._total_changes_after_write and connection.changes() == 1:
+            return self._last_user_change_count
         return connection.changes()
 
     def total_changes(self) -> int:
         """Return SQLite's `total_changes()` without the feed's rows."""
-        return self._connection.total_changes() - self._own_changes
+        return self._connection.total_changes() - self._feed_change_count
 
     def read_settings(self) -> FeedSettings | None:
         """Return the settings, or None if the database has no feed."""
-        if not self._internal.execute(_EXISTS):
+        if not self._internal_sql.execute(_FEED_EXISTS_SQL):
             return None
-        return msgspec.json.decode(str(self._internal.execute(_READ_SETTINGS)[0][0]), type=FeedSettings)
+        return msgspec.json.decode(
+            str(self._internal_sql.execute(_READ_SETTINGS_SQL)[0][0]), type=FeedSettings
+        )
 
     def create(self) -> None:
         """Create the tables."""
-        with self._uncounted(), _writable_schema(self._connection):
-            self._internal.execute(_CREATE)
+        with self._hide_from_change_counters(), _writable_schema(self._connection):
+            self._internal_sql.execute(_CREATE_TABLES_SQL)
 
     def write_settings(self, settings: FeedSettings) -> None:
         """Replace the settings."""
-        with self._uncounted():
-            self._internal.execute_with(_WRITE_SETTINGS, msgspec.json.encode(settings).decode())
+        with self._hide_from_change_counters():
+            self._internal_sql.execute_with(_WRITE_SETTINGS_SQL, msgspec.json.encode(settings).decode())
 
     def append(
         self,
@@ -111,49 +113,58 @@ class FeedStore:
             trim_bytes: How much more to trim than is appended. A small write must stay short after a long pause.
         """
         now_us = machine.wall_us()
-        anchor, start, oldest_us = cast("tuple[int, int, int | None]", self._internal.execute_with(_ENDS)[0])
-        with self._uncounted():
+        anchor, start, oldest_us = cast(
+            "tuple[int, int, int | None]", self._internal_sql.execute_with(_FEED_BOUNDS_SQL)[0]
+        )
+        with self._hide_from_change_counters():
             head = start
             for body, continues in parts:
                 head += ROW_OVERHEAD_BYTES + len(body)
-                self._internal.execute_with(_APPEND, head, transaction, now_us, continues, body)
-            slack_seconds = min(settings.keep_seconds / _SLACK_SHARE, _SLACK_SECONDS)
+                self._internal_sql.execute_with(
+                    _APPEND_CHANGE_SQL, head, transaction, now_us, continues, body
+                )
+            slack_seconds = min(settings.keep_seconds / _TRIM_SLACK_DIVISOR, _MAX_TRIM_SLACK_SECONDS)
             expired_us = now_us - settings.keep_seconds * 1e6
             is_old = oldest_us is not None and oldest_us < expired_us - slack_seconds * 1e6
             if is_old or head - anchor > settings.keep_bytes:
-                slack_bytes = min(settings.keep_bytes // _SLACK_SHARE, limits.FEED_RECORD_BYTES)
+                slack_bytes = min(settings.keep_bytes // _TRIM_SLACK_DIVISOR, limits.FEED_RECORD_BYTES)
                 furthest = anchor + head - start + trim_bytes
                 self._trim(transaction, furthest, head - settings.keep_bytes + slack_bytes, expired_us)
 
     def _trim(self, transaction: bytes, furthest: int, excess: int, expired_us: float) -> None:
         """Trim the oldest rows, up to the position `furthest`, while they start before `excess` or have expired."""
-        for (anchor,) in self._internal.execute_with(_NEXT_ANCHOR, transaction, furthest, excess, expired_us):
+        for (anchor,) in self._internal_sql.execute_with(
+            _NEXT_ANCHOR_SQL, transaction, furthest, excess, expired_us
+        ):
             # A user's table can reference the feed. Its actions and triggers must not run without the authorizer.
             enforced = enforces_foreign_keys(self._connection)
             enforce_foreign_keys(self._connection, False)
             try:
-                self._internal.execute_with(f"DELETE FROM {CHANGES_TABLE} WHERE position < ?", anchor)
-                self._internal.execute_with(
+                self._internal_sql.execute_with(f"DELETE FROM {CHANGES_TABLE} WHERE position < ?", anchor)
+                self._internal_sql.execute_with(
                     f"UPDATE {CHANGES_TABLE} SET body = NULL WHERE position = ?", anchor
                 )
             finally:
                 enforce_foreign_keys(self._connection, enforced)
 
     @contextlib.contextmanager
-    def _uncounted(self) -> Generator[None]:
+    def _hide_from_change_counters(self) -> Generator[None]:
         connection = self._connection
         row_id, changes, total = connection.last_insert_rowid(), self.changes(), connection.total_changes()
         try:
             yield
         finally:
             connection.set_last_insert_rowid(row_id)
-            self._hidden_changes, self._total_after_write = changes, connection.total_changes()
-            self._own_changes += self._total_after_write - total
+            self._last_user_change_count, self._total_changes_after_write = (
+                changes,
+                connection.total_changes(),
+            )
+            self._feed_change_count += self._total_changes_after_write - total
 
 
 def remove_feed(connection: Connection) -> None:
     """Erase the feed from a private copy of a database, if it has one. Raises APSW's errors."""
-    find = f"SELECT rowid FROM sqlite_schema WHERE type = 'table' AND lower(name) GLOB '{PREFIX}*'"
+    find = f"SELECT rowid FROM sqlite_schema WHERE type = 'table' AND lower(name) GLOB '{FEED_TABLE_PREFIX}*'"
     while found := list(connection.execute(find)):
         scratch = f"_raylite_{machine.token_hex(8)}"
         with _writable_schema(connection):  # SQLite does not drop a table with a reserved name

@@ -11,20 +11,31 @@ from msgspec.structs import replace
 from raylite.actors.sqlite.internal_sql import InternalSql
 from raylite.policies import limits
 from raylite.policies.errors import LimitExceeded, NotAllowed, ParameterError, StatementError
-from raylite.policies.features.feed import Alteration, FeedSettings, FeedTable, GapEntry, SchemaEntry, folded
-from raylite.policies.features.vectors import is_internal
+from raylite.policies.features.feed import (
+    Alteration,
+    FeedSettings,
+    FeedTable,
+    GapEntry,
+    SchemaEntry,
+    fold_table_name,
+)
+from raylite.policies.features.vectors import is_vector_index_object
 
 _VIRTUAL_COLUMN: Final = 2
 """The value of `hidden` in `PRAGMA table_xinfo` for a VIRTUAL generated column."""
-_RESERVED: Final = (b"sqlite_", b"_raylite_")
-_DEFINITION: Final = (
+_RESERVED_TABLE_PREFIXES: Final = (b"sqlite_", b"_raylite_")
+_TABLE_DEFINITION_SQL: Final = (
     "SELECT name, type, sql FROM sqlite_schema WHERE name = ? COLLATE NOCASE AND type != 'trigger'"
 )
-_NAMES: Final = "SELECT name FROM sqlite_schema WHERE type = 'table'"
-_KINDS: Final = {"virtual": "a virtual table", "shadow": "part of a virtual table", "view": "a view"}
+_TABLE_NAMES_SQL: Final = "SELECT name FROM sqlite_schema WHERE type = 'table'"
+_TABLE_KIND_DESCRIPTIONS: Final = {
+    "virtual": "a virtual table",
+    "shadow": "part of a virtual table",
+    "view": "a view",
+}
 
 
-class Rename(NamedTuple):
+class TableRename(NamedTuple):
     """The names of a table before and after ALTER TABLE."""
 
     old: str
@@ -35,29 +46,29 @@ class FeedTables:
     """Computes the change feed's settings after a schema change or a request to alter the feed. It writes nothing."""
 
     def __init__(self, internal: InternalSql) -> None:
-        self._internal = internal
+        self._internal_sql = internal
 
     def table_names(self) -> set[str]:
         """Return the names of all tables."""
-        return {str(name) for (name,) in self._internal.execute(_NAMES)}
+        return {str(name) for (name,) in self._internal_sql.execute(_TABLE_NAMES_SQL)}
 
-    def after_alteration(
+    def settings_after_alteration(
         self, settings: FeedSettings, alteration: Alteration
     ) -> tuple[FeedSettings, list[GapEntry]]:
         """Return the settings after an alteration, and the entries that announce it. Raises `Invalid`."""
-        tables = {folded(one.name): one for one in settings.tables}
-        absent = {folded(name): name for name in settings.absent}
-        disabled = {folded(name): name for name in settings.disabled}
+        tables = {fold_table_name(one.name): one for one in settings.tables}
+        absent = {fold_table_name(name): name for name in settings.absent}
+        disabled = {fold_table_name(name): name for name in settings.disabled}
         gaps = []
         for name in alteration.enable:
-            table = tables[folded(name)] = self._require_table(name)
-            if disabled.pop(folded(name), None) is not None:
+            table = tables[fold_table_name(name)] = self._require_table(name)
+            if disabled.pop(fold_table_name(name), None) is not None:
                 gaps.append(GapEntry(table.name))
         for name in alteration.disable:
-            key = folded(name)
+            key = fold_table_name(name)
             if key in tables or key in absent:
                 disabled[key] = tables.pop(key).name if key in tables else absent.pop(key)
-            elif key not in disabled and not self._internal.execute_with(_DEFINITION, name):
+            elif key not in disabled and not self._internal_sql.execute_with(_TABLE_DEFINITION_SQL, name):
                 raise StatementError(f"no such table: {name}")
         if alteration.enable and len(tables) > limits.FEED_TABLES:
             advice = "Enable the change feed for fewer tables."
@@ -71,8 +82,8 @@ class FeedTables:
             (*tables.values(),), (*absent.values(),), (*disabled.values(),), seconds, size
         ), gaps
 
-    def after_schema_change(
-        self, settings: FeedSettings, sql: str, rename: Rename | None
+    def settings_after_schema_change(
+        self, settings: FeedSettings, sql: str, rename: TableRename | None
     ) -> tuple[FeedSettings, list[SchemaEntry]]:
         """Return the settings after the schema statement `sql`, and the entries that announce it.
 
@@ -90,46 +101,46 @@ class FeedTables:
             if new is None or is_renamed:
                 absent.append(old.name)
             if new is not None:
-                tables[folded(new.name)] = new
+                tables[fold_table_name(new.name)] = new
             if new is None or (new.name, new.columns) != (old.name, old.columns):
                 entries.append(SchemaEntry(old, new, sql))
         for name in settings.absent:
-            if folded(name) not in tables and (new := self._describe_table(name)) is not None:
-                tables[folded(name)] = new
+            if fold_table_name(name) not in tables and (new := self._describe_table(name)) is not None:
+                tables[fold_table_name(name)] = new
                 entries.append(SchemaEntry(None, new, sql))
         followed = replace(
             settings,
             tables=(*tables.values(),),
-            absent=tuple(name for name in absent if folded(name) not in tables),
-            disabled=tuple(name for name in settings.disabled if folded(name) not in tables),
+            absent=tuple(name for name in absent if fold_table_name(name) not in tables),
+            disabled=tuple(name for name in settings.disabled if fold_table_name(name) not in tables),
         )
         return followed, entries
 
     def _require_table(self, name: str) -> FeedTable:
-        if folded(name).startswith(_RESERVED) or is_internal(name):
+        if fold_table_name(name).startswith(_RESERVED_TABLE_PREFIXES) or is_vector_index_object(name):
             raise NotAllowed(
                 f"a change feed of the internal table {name!r}", "Choose one of your own tables."
             )
         if (table := self._describe_table(name)) is not None:
             return table
-        if (kind := self._kind(name)) is None:
+        if (kind := self._table_kind(name)) is None:
             raise StatementError(f"no such table: {name}")
         raise NotAllowed(
-            f"a change feed of {name!r}, which is {_KINDS[kind]},",
+            f"a change feed of {name!r}, which is {_TABLE_KIND_DESCRIPTIONS[kind]},",
             "Choose the ordinary table that holds the data.",
         )
 
     def _describe_table(self, name: str, known: FeedTable | None = None) -> FeedTable | None:
         """Return the definition of the ordinary table with this name, or None. Reuse `known` if it is still current."""
-        found = self._internal.execute_with(_DEFINITION, name)
+        found = self._internal_sql.execute_with(_TABLE_DEFINITION_SQL, name)
         if not found or found[0][1] != "table":
             return None
         name, sql = str(found[0][0]), str(found[0][2])
         if known is not None and known.sql == sql:
             return known
-        if self._kind(name) != "table":
+        if self._table_kind(name) != "table":
             return None
-        columns = self._internal.execute(f"PRAGMA main.table_xinfo({apsw.format_sql_value(name)})")
+        columns = self._internal_sql.execute(f"PRAGMA main.table_xinfo({apsw.format_sql_value(name)})")
         for _, column, *_, hidden in columns:
             if hidden == _VIRTUAL_COLUMN:  # APSW cannot read the rows of such a table in the preupdate hook
                 raise NotAllowed(
@@ -140,6 +151,6 @@ class FeedTables:
         names, types = [str(one[1]) for one in columns], [str(one[2]) for one in columns]
         return FeedTable(name, names, types, [column for _, column in key], sql)
 
-    def _kind(self, name: str) -> str | None:
-        found = self._internal.execute(f"PRAGMA main.table_list({apsw.format_sql_value(name)})")
+    def _table_kind(self, name: str) -> str | None:
+        found = self._internal_sql.execute(f"PRAGMA main.table_list({apsw.format_sql_value(name)})")
         return str(found[0][2]) if found else None

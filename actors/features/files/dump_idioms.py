@@ -14,48 +14,52 @@ from typing import Final
 import apsw
 
 from raylite.actors.sqlite.apsw_types import Connection, Row
-from raylite.actors.sqlite.internal_sql import SCHEMA_VERSION, InternalSql
+from raylite.actors.sqlite.internal_sql import SCHEMA_VERSION_SQL, InternalSql
 from raylite.policies import limits
 from raylite.policies.errors import LimitExceeded, NotAllowed, StatementError
 from raylite.policies.features.vector_guard import check_statement
-from raylite.policies.sql.tokens import TokenKind, quoted, tokens, unquoted
+from raylite.policies.sql.tokens import TokenKind, quoted, tokens, unquote_token
 
-_INSERT_INTO_SCHEMA: Final = re.compile(
+_INSERT_INTO_SCHEMA_PATTERN: Final = re.compile(
     r"""INSERT\s+INTO\s+["']?sqlite_(?:schema|master)["']?\s*\(""", re.IGNORECASE
 )
-_SCHEMA_ROW: Final = "( type , name , tbl_name , rootpage , sql ) values ( ? , ? , ? , 0 , ? )"
+_SCHEMA_ROW_SHAPE: Final = "( type , name , tbl_name , rootpage , sql ) values ( ? , ? , ? , 0 , ? )"
 _MAX_ROW_TOKENS: Final = 32
-_CREATE_OWN_TABLE: Final = re.compile(
+_CREATE_SQLITE_TABLE_PATTERN: Final = re.compile(
     r"""CREATE\s+TABLE\s+(?:IF\s+NOT\s+EXISTS\s+)?["'`\[]?sqlite_(sequence|stat[14])["'`\]]?\s*\(""",
     re.IGNORECASE,
 )
-_NO_SEQUENCE: Final = re.compile(r"no such table: (?:main\.)?sqlite_sequence", re.IGNORECASE)
+_MISSING_SEQUENCE_PATTERN: Final = re.compile(r"no such table: (?:main\.)?sqlite_sequence", re.IGNORECASE)
 _SCRATCH_TABLE: Final = "_raylite_sequence"
 _CONTENT_ERRORS: Final = (apsw.SQLError, apsw.CorruptError, apsw.ConstraintError)
 
 
-class DumpIdioms:
+class DumpSchemaRestorer:
     """Carries out the statements of one SQL dump that restore virtual tables and SQLite's own tables."""
 
     def __init__(self, connection: Connection, internal: InternalSql) -> None:
-        self._connection, self._internal = connection, internal
+        self._connection, self._internal_sql = connection, internal
         self._pending: list[tuple[str, str]] = []
-        self._pending_bytes = 0
-        self._just_declared: str | None = None
+        self._pending_sql_bytes = 0
+        self._last_declared_table: str | None = None
 
-    def intercept(self, word: str, sql: str) -> bool:
+    def intercept_statement(self, word: str, sql: str) -> bool:
         """Carry out a statement whose first keyword is `word`. Return False if SQLite must run it."""
-        if self._just_declared is not None:
+        if self._last_declared_table is not None:
             # Python's iterdump lists a virtual table's rows, although the shadow tables that follow contain them.
-            if word == "INSERT" and _words(sql, 3) == ["INSERT", "INTO", self._just_declared.upper()]:
+            if word == "INSERT" and _first_words(sql, 3) == [
+                "INSERT",
+                "INTO",
+                self._last_declared_table.upper(),
+            ]:
                 return True
-            self._just_declared = None
-        if word == "INSERT" and (found := _INSERT_INTO_SCHEMA.match(sql)):
-            self._declare(sql[found.end() - 1 :])
+            self._last_declared_table = None
+        if word == "INSERT" and (found := _INSERT_INTO_SCHEMA_PATTERN.match(sql)):
+            self._declare_virtual_table(sql[found.end() - 1 :])
             return True
-        if word == "CREATE" and (found := _CREATE_OWN_TABLE.match(sql)):
+        if word == "CREATE" and (found := _CREATE_SQLITE_TABLE_PATTERN.match(sql)):
             if found[1].lower() != "sequence":
-                self._as_user("ANALYZE sqlite_schema")
+                self._execute_as_user("ANALYZE sqlite_schema")
             return True
         return False
 
@@ -64,10 +68,10 @@ class DumpIdioms:
 
         A database keeps that table after its last AUTOINCREMENT table is dropped, and so does the database's dump.
         """
-        if not _NO_SEQUENCE.fullmatch(str(error)):
+        if not _MISSING_SEQUENCE_PATTERN.fullmatch(str(error)):
             return False
-        self._as_user(f"CREATE TABLE {_SCRATCH_TABLE} (id INTEGER PRIMARY KEY AUTOINCREMENT)")
-        self._as_user(f"DROP TABLE {_SCRATCH_TABLE}")
+        self._execute_as_user(f"CREATE TABLE {_SCRATCH_TABLE} (id INTEGER PRIMARY KEY AUTOINCREMENT)")
+        self._execute_as_user(f"DROP TABLE {_SCRATCH_TABLE}")
         return True
 
     def attach_virtual_tables(self) -> None:
@@ -76,29 +80,31 @@ class DumpIdioms:
         for name, sql in pending:
             check_statement(sql, readonly=False)
             try:
-                self._as_user(f"EXPLAIN {sql}")
+                self._execute_as_user(f"EXPLAIN {sql}")
                 self._insert_schema_row(name, sql)
-                self._as_user(f"EXPLAIN SELECT * FROM {quoted(name)}")
-                [(verdict,), *_] = self._as_user(f"PRAGMA integrity_check({apsw.format_sql_value(name)})")
+                self._execute_as_user(f"EXPLAIN SELECT * FROM {quoted(name)}")
+                [(verdict,), *_] = self._execute_as_user(
+                    f"PRAGMA integrity_check({apsw.format_sql_value(name)})"
+                )
             except _CONTENT_ERRORS as error:  # the file is at fault, not the database
                 verdict = str(error)
             if verdict != "ok":
                 raise StatementError(f"cannot restore the virtual table {name!r}: {verdict!s}")
 
-    def _declare(self, row: str) -> None:
+    def _declare_virtual_table(self, row: str) -> None:
         """Remember the virtual table that a row for `sqlite_schema` describes."""
         found = list(islice(tokens(row), _MAX_ROW_TOKENS))
         shape = " ".join("?" if one.kind is TokenKind.STRING else one.text.lower() for one in found)
-        values = [unquoted(one) for one in found if one.kind is TokenKind.STRING]
-        if shape.removesuffix(" ;") == _SCHEMA_ROW and len(values) == 4:
+        values = [unquote_token(one) for one in found if one.kind is TokenKind.STRING]
+        if shape.removesuffix(" ;") == _SCHEMA_ROW_SHAPE and len(values) == 4:
             kind, name, table, sql = values
             if kind == "table" and name == table and _creates_virtual_table(sql, name):
-                self._pending_bytes += len(sql)
-                if self._pending_bytes > limits.SCRIPT_BYTES:
+                self._pending_sql_bytes += len(sql)
+                if self._pending_sql_bytes > limits.SCRIPT_BYTES:
                     what = "the size of the file's virtual table definitions"
-                    raise LimitExceeded(what, self._pending_bytes, limits.SCRIPT_BYTES, "bytes")
+                    raise LimitExceeded(what, self._pending_sql_bytes, limits.SCRIPT_BYTES, "bytes")
                 self._pending.append((name, sql))
-                self._just_declared = name
+                self._last_declared_table = name
                 return
         raise NotAllowed(
             "changing the table sqlite_schema",
@@ -106,22 +112,22 @@ class DumpIdioms:
         )
 
     def _insert_schema_row(self, name: str, sql: str) -> None:
-        version, text = self._internal.select_integer(SCHEMA_VERSION), apsw.format_sql_value
+        version, text = self._internal_sql.select_integer(SCHEMA_VERSION_SQL), apsw.format_sql_value
         self._connection.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 0)
         self._connection.config(apsw.SQLITE_DBCONFIG_WRITABLE_SCHEMA, 1)
         try:
-            self._internal.execute(
+            self._internal_sql.execute(
                 f"INSERT INTO sqlite_schema VALUES ('table', {text(name)}, {text(name)}, 0, {text(sql)})"
             )
-            self._internal.execute(
+            self._internal_sql.execute(
                 f"PRAGMA schema_version={version + 1}"
             )  # other connections reload their schema
         finally:
             self._connection.config(apsw.SQLITE_DBCONFIG_WRITABLE_SCHEMA, 0)
             self._connection.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 1)
-        self._internal.execute("PRAGMA writable_schema=RESET")
+        self._internal_sql.execute("PRAGMA writable_schema=RESET")
 
-    def _as_user(self, sql: str) -> list[Row]:
+    def _execute_as_user(self, sql: str) -> list[Row]:
         """Run SQL under the authorizer. A virtual table compiles SQL of its own, which its arguments can influence."""
         return list(self._connection.execute(sql, can_cache=False))
 
@@ -133,9 +139,9 @@ def _creates_virtual_table(sql: str, name: str) -> bool:
     return (
         sql.startswith("CREATE VIRTUAL TABLE ")
         and len(head) == 5
-        and (unquoted(head[3]), head[4].text.upper()) == (name, "USING")
+        and (unquote_token(head[3]), head[4].text.upper()) == (name, "USING")
     )
 
 
-def _words(sql: str, count: int) -> list[str]:
-    return [unquoted(one).upper() for one in islice(tokens(sql), count)]
+def _first_words(sql: str, count: int) -> list[str]:
+    return [unquote_token(one).upper() for one in islice(tokens(sql), count)]

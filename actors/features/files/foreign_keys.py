@@ -19,49 +19,49 @@ from raylite.actors.sqlite.pragmas import DEFER_FOREIGN_KEYS
 from raylite.policies.errors import ConstraintError
 from raylite.policies.sql.tokens import quoted
 
-_INSERTS: Final = ("INSERT", "REPLACE")
-_WRITES: Final = frozenset(
+_INSERT_KEYWORDS: Final = ("INSERT", "REPLACE")
+_WRITE_ACTIONS: Final = frozenset(
     (apsw.SQLITE_INSERT, apsw.SQLITE_UPDATE, apsw.SQLITE_DELETE, apsw.SQLITE_DROP_TABLE)
 )
-_TABLES: Final = "SELECT name FROM sqlite_schema WHERE type = 'table'"
-_REFERENCES: Final = """
+_TABLE_NAMES_SQL: Final = "SELECT name FROM sqlite_schema WHERE type = 'table'"
+_FOREIGN_KEY_REFERENCES_SQL: Final = """
     SELECT child.name, key."table" FROM sqlite_schema AS child, pragma_foreign_key_list(child.name) AS key
     WHERE child.type = 'table'
 """
 
 
-class FileForeignKeys:
+class ImportForeignKeyChecker:
     """Enforces foreign keys while a SQL file is imported. They are on at first. `run` executes one statement."""
 
     def __init__(self, connection: Connection, internal: InternalSql, run: Callable[[str], None]) -> None:
-        self._connection, self._internal, self._run = connection, internal, run
-        self._is_on = True
+        self._connection, self._internal_sql, self._run = connection, internal, run
+        self._is_enforcing = True
         self._is_suspended = self._was_switched_off = self._needs_check = False
         self._initial_tables: set[str] = set()
         self._changed_tables: set[str] = set()
         # About the current statement:
-        self._is_compiled = self._only_inserts = self._is_bypassed = False
+        self._is_statement_compiled = self._is_insert_only = self._is_bypassed = False
         self._dropped_table: str | None = None
 
     def begin(self) -> None:
         """Start deferring violations. The transaction must be open."""
-        self._internal.execute(f"PRAGMA {DEFER_FOREIGN_KEYS}=ON")
+        self._internal_sql.execute(f"PRAGMA {DEFER_FOREIGN_KEYS}=ON")
         self._initial_tables = self._tables()
 
-    def switch(self, *, on: bool, in_transaction: bool) -> None:
+    def apply_pragma(self, *, on: bool, in_transaction: bool) -> None:
         """Apply `PRAGMA foreign_keys`. `in_transaction` is True between the file's own BEGIN and COMMIT."""
         self._was_switched_off |= not on
-        if on == self._is_on:
+        if on == self._is_enforcing:
             return
         if not in_transaction:
             self.check()
-            self._set(on)
+            self._set_enforcement(on)
         elif on:
             self.resume()
         else:
             # SQLite would ignore OFF here, and a table rebuild would delete the child rows. Honour it until COMMIT.
             self._is_suspended = True
-            self._set(False)
+            self._set_enforcement(False)
 
     def resume(self) -> None:
         """Switch foreign keys on again if the file switched them off after its own BEGIN.
@@ -70,32 +70,36 @@ class FileForeignKeys:
         """
         if self._is_suspended:
             self._is_suspended, self._needs_check = False, True
-            self._set(True)
+            self._set_enforcement(True)
 
     def run(self, word: str, sql: str) -> None:
         """Run a statement whose first keyword is `word`."""
-        self._is_compiled, self._only_inserts, self._dropped_table = False, word in _INSERTS, None
+        self._is_statement_compiled, self._is_insert_only, self._dropped_table = (
+            False,
+            word in _INSERT_KEYWORDS,
+            None,
+        )
         try:
             self._run(sql)
         except apsw.SQLError:
             # SQLite cannot compile an INSERT before the parent table and its unique index exist.
-            if self._is_compiled or word not in _INSERTS or not self._is_on:
+            if self._is_statement_compiled or word not in _INSERT_KEYWORDS or not self._is_enforcing:
                 raise
-            self._bypass()
+            self._bypass_for_statement()
             self._run(sql)
         finally:
             if self._is_bypassed:
                 self._is_bypassed = False
                 enforce_foreign_keys(self._connection, True)
-        if self._is_on and self._connection.status(apsw.SQLITE_DBSTATUS_DEFERRED_FKS)[0]:
+        if self._is_enforcing and self._connection.status(apsw.SQLITE_DBSTATUS_DEFERRED_FKS)[0]:
             self._needs_check = True
-            self._internal.execute(f"PRAGMA {DEFER_FOREIGN_KEYS}=OFF; PRAGMA {DEFER_FOREIGN_KEYS}=ON")
+            self._internal_sql.execute(f"PRAGMA {DEFER_FOREIGN_KEYS}=OFF; PRAGMA {DEFER_FOREIGN_KEYS}=ON")
 
     def record_action(self, action: int, first: str | None, second: str | None) -> None:
         """Record an action that SQLite compiles, including those of triggers and foreign keys."""
-        if action in _WRITES:
+        if action in _WRITE_ACTIONS:
             self._changed_tables.add((first or "").lower())
-            self._only_inserts &= action == apsw.SQLITE_INSERT
+            self._is_insert_only &= action == apsw.SQLITE_INSERT
             if action == apsw.SQLITE_DROP_TABLE:
                 self._dropped_table = first
         elif action == apsw.SQLITE_ALTER_TABLE:
@@ -103,13 +107,13 @@ class FileForeignKeys:
 
     def after_compile(self, cursor: apsw.Cursor) -> None:
         """Decide whether the statement that is about to run needs foreign keys."""
-        self._is_compiled = True
-        if not self._is_on or self._is_bypassed:
+        self._is_statement_compiled = True
+        if not self._is_enforcing or self._is_bypassed:
             return
         # A statement without actions gains nothing from the counter once the rows must be checked anyway.
-        is_covered_by_check = self._only_inserts and self._needs_check
-        if is_covered_by_check or (self._is_rebuild() and not cursor.is_explain):
-            self._bypass()
+        is_covered_by_check = self._is_insert_only and self._needs_check
+        if is_covered_by_check or (self._is_table_rebuild() and not cursor.is_explain):
+            self._bypass_for_statement()
 
     def check(self) -> None:
         """Raise `ConstraintError` if an affected table violates a foreign key. Do nothing unless a check is pending."""
@@ -117,19 +121,21 @@ class FileForeignKeys:
             return
         changed = self._changed_tables | (self._tables() - self._initial_tables)
         children = {
-            child for child, parent in self._references() if {child.lower(), parent.lower()} & changed
+            child
+            for child, parent in self._read_child_parent_pairs()
+            if {child.lower(), parent.lower()} & changed
         }
         for child in sorted(children):
-            if not self._internal.execute(f"SELECT 1 FROM {quoted(child)} LIMIT 1"):
+            if not self._internal_sql.execute(f"SELECT 1 FROM {quoted(child)} LIMIT 1"):
                 continue  # the check would reject a key without a unique index even though no row uses it
             check = f"SELECT * FROM pragma_foreign_key_check({apsw.format_sql_value(child)}) LIMIT 1"
-            for _, rowid, parent, _ in self._internal.execute(check):
+            for _, rowid, parent, _ in self._internal_sql.execute(check):
                 row = "a row" if rowid is None else f"rowid {rowid!r}"
                 message = f"FOREIGN KEY constraint failed: {row} of {child!r} has no parent in {parent!r}"
                 raise ConstraintError(message, apsw.SQLITE_CONSTRAINT_FOREIGNKEY, -1)
         self._needs_check = False
 
-    def _is_rebuild(self) -> bool:
+    def _is_table_rebuild(self) -> bool:
         """Return whether the statement drops a parent table, in a file that has switched keys off before.
 
         Drizzle switches keys on again after the first of several rebuilds, and the later ones would delete their child
@@ -137,19 +143,24 @@ class FileForeignKeys:
         """
         if self._dropped_table is None or not self._was_switched_off:
             return False
-        return self._dropped_table.lower() in {parent.lower() for _, parent in self._references()}
+        return self._dropped_table.lower() in {
+            parent.lower() for _, parent in self._read_child_parent_pairs()
+        }
 
-    def _bypass(self) -> None:
+    def _bypass_for_statement(self) -> None:
         """Run the current statement without foreign keys. SQLite compiles it again."""
         self._is_bypassed = self._needs_check = True
         enforce_foreign_keys(self._connection, False)
 
-    def _set(self, on: bool) -> None:
-        self._is_on = on
+    def _set_enforcement(self, on: bool) -> None:
+        self._is_enforcing = on
         enforce_foreign_keys(self._connection, on)
 
-    def _references(self) -> list[tuple[str, str]]:
-        return [(str(child), str(parent)) for child, parent in self._internal.execute(_REFERENCES)]
+    def _read_child_parent_pairs(self) -> list[tuple[str, str]]:
+        return [
+            (str(child), str(parent))
+            for child, parent in self._internal_sql.execute(_FOREIGN_KEY_REFERENCES_SQL)
+        ]
 
     def _tables(self) -> set[str]:
-        return {str(name).lower() for (name,) in self._internal.execute(_TABLES)}
+        return {str(name).lower() for (name,) in self._internal_sql.execute(_TABLE_NAMES_SQL)}

@@ -14,4 +14,4 @@ def add_file_functions(connection: apsw.Connection) -> None:
     """Add the functions that an actor lets a constraint or an index call. vec1's virtual tables stay unavailable."""
     add_functions(typed_connection(connection))
     load_regexp(connection)
-    vec1.add_scalars(connection)
+    vec1.add_scalar_functions(connection)

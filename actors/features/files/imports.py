@@ -12,7 +12,7 @@ from contextlib import ExitStack
 
 from raylite.actors.features.files.load import apply_load
 from raylite.actors.features.files.load_state import Load
-from raylite.actors.features.files.transfers import BookmarkedSnapshot, Exports, Transfers
+from raylite.actors.features.files.transfers import BookmarkedSnapshot, Exports, OpenTransfers
 from raylite.actors.platform import threads
 from raylite.actors.platform.stop import Stop
 from raylite.actors.storage.spool import Spool, SpoolFile
@@ -25,11 +25,11 @@ from raylite.policies.features.transfer import (
     CloseTransfer,
     ImportCommitted,
     ImportProgress,
-    Kind,
     OpenExport,
     OpenImport,
     ReadExport,
     RunImport,
+    TransferFormat,
     TransferOpened,
     TransferReply,
     TransferRequest,
@@ -41,7 +41,7 @@ from raylite.policies.features.transfer import (
 class Import:
     """One uploaded file. It is applied at most once, and accepts no more data after that has started."""
 
-    def __init__(self, database: str, kind: Kind, size: int, file: SpoolFile) -> None:
+    def __init__(self, database: str, kind: TransferFormat, size: int, file: SpoolFile) -> None:
         self.database, self.kind, self.size, self.file = database, kind, size, file
         self.stop = Stop(limits.TRANSFER_SECONDS)
         self.load = Load(file.path, kind, self.stop.check)
@@ -77,7 +77,7 @@ class Import:
             )
         await threads.run(self.file.write, request.data, request.offset)
 
-    async def compare(self, digest: str) -> None:
+    async def verify_digest(self, digest: str) -> None:
         """Raise `ParameterError` unless the stored file has the digest that the client computed."""
         if await threads.run(self.file.digest, self.stop.check) != digest:
             raise ParameterError(
@@ -109,7 +109,7 @@ class Imports:
 
     def __init__(self, owner: str, region: str, spool: Spool, runner: JobRunner) -> None:
         self._owner, self._region, self._spool, self._runner = owner, region, spool, runner
-        self._transfers: Transfers[Import] = Transfers(owner)
+        self._transfers: OpenTransfers[Import] = OpenTransfers(owner)
         self.any_open = self._transfers.any_open
 
     def handles(self, request: TransferRequest) -> bool:
@@ -155,7 +155,7 @@ class Imports:
             )
         self._transfers.reserve()
         try:
-            async with self._runner.admitted_once_open(request.database):
+            async with self._runner.count_as_query_once_open(request.database):
                 file = await threads.run(self._spool.create, request.size, discard=SpoolFile.remove)
         except BaseException:  # including a cancellation
             self._transfers.release()
@@ -171,8 +171,8 @@ class Imports:
         disconnected.add_done_callback(lambda _: upload.stop.cancel())  # it would only delay other writes
         try:
             # A drain must wait for the checksum too, because the client already counts the import as started.
-            async with self._runner.admitted_once_open(upload.database):
-                await upload.compare(request.digest)
+            async with self._runner.count_as_query_once_open(upload.database):
+                await upload.verify_digest(request.digest)
             bookmark = await self._apply(upload.database, upload.load, upload.stop.seconds_left)
         finally:
             upload.finished.set()

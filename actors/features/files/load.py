@@ -12,21 +12,23 @@ import apsw
 from raylite.actors.features.files.load_state import Load
 from raylite.actors.features.files.sqlite_file import import_sqlite_file
 from raylite.actors.features.files.table_load import TableLoader
-from raylite.actors.features.files.transaction import FileTransaction
-from raylite.actors.platform.transfer_files import translated
-from raylite.actors.sqlite.authorizer import USE_SAVEPOINT, USE_TRANSACTION
-from raylite.actors.sqlite.connection import immutable
+from raylite.actors.features.files.transaction import SqlFileTransaction
+from raylite.actors.platform.transfer_files import translate_file_errors
+from raylite.actors.sqlite.authorizer import USE_SAVEPOINT_ADVICE, USE_TRANSACTION_ADVICE
+from raylite.actors.sqlite.connection import immutable_uri_and_flags
 from raylite.actors.sqlite.engine import Engine, Job
-from raylite.actors.sqlite.errors import QUERY_ERRORS, translate
+from raylite.actors.sqlite.errors import QUERY_ERRORS, translate_error
 from raylite.actors.sqlite.execution import Execution
 from raylite.policies import limits
 from raylite.policies.errors import Error, NotAllowed, ParameterError, StatementError
-from raylite.policies.features.transfer import Kind
-from raylite.policies.features.vectors import NOT_INTERNAL
+from raylite.policies.features.transfer import TransferFormat
+from raylite.policies.features.vectors import NOT_VECTOR_OBJECT_SQL
 from raylite.policies.sql.splitting import FileStatement, file_statements
 
-_MESSAGE_CHARACTERS: Final = 400
-_USER_OBJECTS: Final = f"SELECT count(*) FROM sqlite_schema WHERE name NOT GLOB 'sqlite_*' AND {NOT_INTERNAL}"
+_MAX_ERROR_CHARACTERS: Final = 400
+_COUNT_USER_OBJECTS_SQL: Final = (
+    f"SELECT count(*) FROM sqlite_schema WHERE name NOT GLOB 'sqlite_*' AND {NOT_VECTOR_OBJECT_SQL}"
+)
 
 
 def apply_load(engine: Engine, load: Load, seconds: float, refusal: Error | None = None) -> Execution:
@@ -38,14 +40,14 @@ def apply_load(engine: Engine, load: Load, seconds: float, refusal: Error | None
         return Execution([], False, engine.lost_commit_error())
     if refusal is not None:
         error: Error | None = refusal
-    elif load.kind is Kind.SQLITE:
+    elif load.kind is TransferFormat.SQLITE:
         error = _load_sqlite_file(engine, load)
-    elif load.kind is Kind.ROWS:
+    elif load.kind is TransferFormat.ROWS:
         error = _run_job(engine, load, partial(TableLoader(engine).run, load), seconds)
     else:
         error = _load_sql(engine, load, seconds)
     if error is None:
-        load.size_after = engine.known_bytes
+        load.size_after = engine.cached_size_bytes
     return Execution([], True, error)
 
 
@@ -64,23 +66,23 @@ def _load_sql(engine: Engine, load: Load, seconds: float) -> Error | None:
 
     def run_file() -> None:
         nonlocal location
-        transaction = FileTransaction(engine)
-        with engine.observing(transaction.authorize, transaction.after_compile):
-            for statement in _statements(load):
+        transaction = SqlFileTransaction(engine)
+        with engine.observe_compilation(transaction.authorize, transaction.after_compile):
+            for statement in _read_statements(load):
                 location = f"line {statement.line} of"
                 _run_statement(engine, transaction, statement)
-                location, load.done, load.statements = "", statement.end, engine.trace.job_statements
+                location, load.done, load.statements = "", statement.end, engine.trace.job_statement_count
                 load.check()
             location = "at the end of"
             transaction.finish()
 
     if (error := _run_job(engine, load, run_file, seconds)) is not None:
-        return _located(error, f"{location} {load.name}") if location else error
+        return _add_error_location(error, f"{location} {load.name}") if location else error
     load.changes, load.rows_read = counter.total_changes() - changes_before, engine.trace.job_rows_scanned
     return None
 
 
-def _run_statement(engine: Engine, transaction: FileTransaction, statement: FileStatement) -> None:
+def _run_statement(engine: Engine, transaction: SqlFileTransaction, statement: FileStatement) -> None:
     connection = engine.connection
     if statement.is_long:
         connection.limit(apsw.SQLITE_LIMIT_SQL_LENGTH, limits.FILE_INSERT_BYTES)
@@ -96,7 +98,7 @@ def _run_statement(engine: Engine, transaction: FileTransaction, statement: File
 
 def _load_sqlite_file(engine: Engine, load: Load) -> Error | None:
     try:
-        if engine.internal.select_integer(_USER_OBJECTS):
+        if engine.internal.select_integer(_COUNT_USER_OBJECTS_SQL):
             return NotAllowed(
                 "importing a SQLite file into a database that is not empty",
                 "Import the file into a new database.",
@@ -105,29 +107,29 @@ def _load_sqlite_file(engine: Engine, load: Load) -> Error | None:
     except QUERY_ERRORS as caught:
         if engine.lost_commit:
             raise
-        return translate(caught, engine.path)
+        return translate_error(caught, engine.path)
     return None
 
 
 def open_immutable(path: Path) -> apsw.Connection:
     """Open a database file that never changes. It stays readable even if it is removed. Raises `Unreachable`."""
     try:
-        return apsw.Connection(*immutable(path))
+        return apsw.Connection(*immutable_uri_and_flags(path))
     except apsw.Error as error:
-        raise translate(error, str(path)) from error
+        raise translate_error(error, str(path)) from error
 
 
-def _statements(load: Load) -> Iterator[FileStatement]:
-    with translated(load.path), load.path.open("rb") as file:
+def _read_statements(load: Load) -> Iterator[FileStatement]:
+    with translate_file_errors(load.path), load.path.open("rb") as file:
         yield from file_statements(file, load.name)
 
 
-def _located(error: Error, where: str) -> Error:
+def _add_error_location(error: Error, where: str) -> Error:
     """Prefix a statement's error with its line in the file."""
     if isinstance(error, StatementError):
         message = error.message
-        if len(message) > _MESSAGE_CHARACTERS:  # SQLite quotes a whole token, such as an unclosed string
-            message = f"{message[: _MESSAGE_CHARACTERS // 2]} ... {message[-_MESSAGE_CHARACTERS // 2 :]}"
+        if len(message) > _MAX_ERROR_CHARACTERS:  # SQLite quotes a whole token, such as an unclosed string
+            message = f"{message[: _MAX_ERROR_CHARACTERS // 2]} ... {message[-_MAX_ERROR_CHARACTERS // 2 :]}"
         if "\N{NO-BREAK SPACE}" in message:
             message += ". The text has a no-break space (U+00A0), which SQLite reads as part of a name"
         return type(error)(f"{where}: {message}", error.code, error.offset)
@@ -135,7 +137,7 @@ def _located(error: Error, where: str) -> Error:
         return ParameterError(f"{where}: {error.message}", error.advice)
     if isinstance(error, NotAllowed):
         instead = error.instead
-        if instead in (USE_TRANSACTION, USE_SAVEPOINT):
+        if instead in (USE_TRANSACTION_ADVICE, USE_SAVEPOINT_ADVICE):
             instead = "A file runs as one transaction, so it cannot use ROLLBACK or savepoints."
         return NotAllowed(f"{where}: {error.what}", instead)
     return error

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from raylite.policies.features.transfer import UNNAMED, Kind
+from raylite.policies.features.transfer import UNNAMED_FILE_LABEL, TransferFormat
 from raylite.policies.query import Rows
 
 
@@ -27,9 +27,9 @@ class Load:
     """
 
     path: Path
-    kind: Kind
+    kind: TransferFormat
     check: Callable[[], None]
-    name: str = UNNAMED
+    name: str = UNNAMED_FILE_LABEL
     keeps_results: bool = False
     done: int = 0
     statements: int = 0

@@ -9,8 +9,8 @@ import apsw
 from raylite.actors.features.feed.store import remove_feed
 from raylite.actors.features.files.functions import add_file_functions
 from raylite.actors.features.files.load_state import Load
-from raylite.actors.features.vectors.files import check_definitions, reduce_indexes
-from raylite.actors.platform.transfer_files import translated
+from raylite.actors.features.vectors.files import check_definitions, replace_indexes_with_requests
+from raylite.actors.platform.transfer_files import translate_file_errors
 from raylite.actors.sqlite.apsw_types import Connection, typed_connection
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.storage.wal_format import PAGE_SIZE
@@ -19,10 +19,10 @@ from raylite.policies.errors import Error, ParameterError
 _REQUIRED_SETTINGS: Final = (("page_size", PAGE_SIZE), ("encoding", "UTF-8"))
 """Settings that cannot change under the open connections of the primary and its replicas."""
 _DUMP_ADVICE: Final = "Dump the file as SQL with `sqlite3 FILE .dump`, then import the dump."
-IMPORT_INTACT: Final = "Import an intact copy, or salvage the data with `sqlite3 FILE .recover`."
+CORRUPT_FILE_ADVICE: Final = "Import an intact copy, or salvage the data with `sqlite3 FILE .recover`."
 _RESERVED_BYTES_OFFSET: Final = 20
 _PROGRESS_STEPS: Final = 100_000
-_CONSTRAINT_PROBLEMS: Final = ("CHECK constraint failed", "NULL value in")
+_CONSTRAINT_MESSAGE_PREFIXES: Final = ("CHECK constraint failed", "NULL value in")
 
 
 def import_sqlite_file(load: Load, engine: Engine) -> None:
@@ -39,7 +39,7 @@ def import_sqlite_file(load: Load, engine: Engine) -> None:
     # The file is our own copy. On a read-only connection, SQLite would overlook an unparsable schema.
     source = apsw.Connection(str(load.path), flags=apsw.SQLITE_OPEN_READWRITE)
     try:
-        _prepare(load, source)
+        _check_and_sanitize_file(load, source)
         size = load.path.stat().st_size
         engine.replace(source, watch)
         load.done = size
@@ -47,7 +47,7 @@ def import_sqlite_file(load: Load, engine: Engine) -> None:
         source.close(True)
 
 
-def _prepare(load: Load, source: apsw.Connection) -> None:
+def _check_and_sanitize_file(load: Load, source: apsw.Connection) -> None:
     """Check the untrusted file, remove its change feed, and replace its vector indexes with requests to build them."""
     stopped: list[Error] = []
 
@@ -58,7 +58,7 @@ def _prepare(load: Load, source: apsw.Connection) -> None:
             stopped.append(error)
         return bool(stopped)
 
-    with translated(load.path), load.path.open("rb") as file:
+    with translate_file_errors(load.path), load.path.open("rb") as file:
         if file.read(_RESERVED_BYTES_OFFSET + 1)[_RESERVED_BYTES_OFFSET:] != b"\0":
             raise ParameterError(
                 "cannot import the SQLite file, because it reserves bytes in each page for an extension, "
@@ -74,10 +74,10 @@ def _prepare(load: Load, source: apsw.Connection) -> None:
         remove_feed(
             typed_connection(source)
         )  # the writer trusts the feed's tables, so a file must not supply them
-        reduce_indexes(typed_connection(source))
+        replace_indexes_with_requests(typed_connection(source))
         check_definitions(typed_connection(source))
     except (apsw.CorruptError, apsw.NotADBError) as error:
-        raise ParameterError(f"the SQLite file is corrupt: {error}", IMPORT_INTACT) from error
+        raise ParameterError(f"the SQLite file is corrupt: {error}", CORRUPT_FILE_ADVICE) from error
     except apsw.InterruptError:
         raise stopped[0] from None
     finally:
@@ -96,12 +96,12 @@ def _check_content(source: Connection) -> None:
     if problems != ["ok"]:
         # SQLite puts several problems into one row, after a heading such as "*** in database main ***".
         lines = [line for row in problems for line in row.splitlines() if not line.startswith("***")]
-        if all(line.startswith(_CONSTRAINT_PROBLEMS) for line in lines):
+        if all(line.startswith(_CONSTRAINT_MESSAGE_PREFIXES) for line in lines):
             raise ParameterError(
                 f"the SQLite file has a row that violates a constraint of its table ({lines[0]})",
                 "Correct or delete the row. `sqlite3 FILE 'PRAGMA integrity_check'` lists all such violations.",
             )
         raise ParameterError(
             f"the SQLite file is corrupt: it fails `PRAGMA integrity_check` (first problem: {lines[0]})",
-            IMPORT_INTACT,
+            CORRUPT_FILE_ADVICE,
         )

@@ -12,34 +12,44 @@ import msgspec
 
 from raylite.actors.features.files.load_state import Load
 from raylite.actors.platform.machine import boottime
-from raylite.actors.platform.transfer_files import translated
+from raylite.actors.platform.transfer_files import translate_file_errors
 from raylite.actors.sqlite.connection import enforce_foreign_keys, enforces_foreign_keys
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.errors import result_code
 from raylite.policies import limits
 from raylite.policies.errors import ConstraintError, ParameterError, StatementError
-from raylite.policies.features.table_load import COMMITTED, LENGTH_BYTES, Chunk, StagedChunks, TableLoad
+from raylite.policies.features.table_load import (
+    COMMITTED_MARKER,
+    LENGTH_FIELD_BYTES,
+    Chunk,
+    StagedChunks,
+    TableLoad,
+)
 from raylite.policies.features.vector_guard import check_table
 from raylite.policies.query import Value
 from raylite.policies.sql.tokens import quoted
 
 T = TypeVar("T")
 
-_INSERT_ROWS: Final = 100
-_INSERT_VALUES: Final = 2000
+_MAX_ROWS_PER_INSERT: Final = 100
+_MAX_VALUES_PER_INSERT: Final = 2000
 """The most rows and values in one INSERT. Longer statements are no faster, and do not fit in APSW's statement cache."""
-_TABLE: Final = "SELECT sql FROM sqlite_schema WHERE type IN ('table', 'view') AND name = ? COLLATE NOCASE"
-_TRIGGERS: Final = "SELECT 1 FROM sqlite_schema WHERE type = 'trigger' AND tbl_name = ? COLLATE NOCASE"
-_SELF_REFERENCES: Final = 'SELECT 1 FROM pragma_foreign_key_list(?1) WHERE "table" = ?1 COLLATE NOCASE'
-_ORPHAN: Final = "SELECT rowid, parent FROM pragma_foreign_key_check(?) LIMIT 1"
-_REPLACE: Final = re.compile(r"\bREPLACE\b", re.IGNORECASE)
+_TABLE_DEFINITION_SQL: Final = (
+    "SELECT sql FROM sqlite_schema WHERE type IN ('table', 'view') AND name = ? COLLATE NOCASE"
+)
+_HAS_TRIGGERS_SQL: Final = (
+    "SELECT 1 FROM sqlite_schema WHERE type = 'trigger' AND tbl_name = ? COLLATE NOCASE"
+)
+_REFERENCES_ITSELF_SQL: Final = 'SELECT 1 FROM pragma_foreign_key_list(?1) WHERE "table" = ?1 COLLATE NOCASE'
+_FIRST_ORPHAN_SQL: Final = "SELECT rowid, parent FROM pragma_foreign_key_check(?) LIMIT 1"
+_REPLACE_KEYWORD_PATTERN: Final = re.compile(r"\bREPLACE\b", re.IGNORECASE)
 
 
 class TableLoader:
     """Inserts the rows of a table load. Its SQL passes the same authorizer as any client's."""
 
     def __init__(self, engine: Engine) -> None:
-        self._engine, self._connection, self._cursor = engine, engine.connection, engine.plain_cursor
+        self._engine, self._connection, self._cursor = engine, engine.connection, engine.untraced_cursor
 
     def run(self, load: Load) -> None:
         """Insert the file's rows, and create the table if it is missing. Call this within a job of the engine."""
@@ -49,18 +59,18 @@ class TableLoader:
         if target.staged is not None:
             if self._is_committed(target.staged):
                 return
-            chunks = self._staged_chunks(target.staged)
-        if not self._select(_TABLE, target.table):
+            chunks = self._take_staged_chunks(target.staged)
+        if not self._execute(_TABLE_DEFINITION_SQL, target.table):
             columns = ", ".join(f"{quoted(name)} {kind}".rstrip() for name, kind in target.columns.items())
             create = f"CREATE TABLE {quoted(target.table)} ({columns})"
-            with self._engine.watching(create):
-                self._select(create)
+            with self._engine.watch_statement(create):
+                self._execute(create)
         self._postpone_foreign_keys(target.table)
         for encoded in chunks:
             load.check()
             self._engine.deadline.check(boottime())
             load.changes += self._insert(target.table, _decode(encoded, Chunk), load.changes)
-            load.done += LENGTH_BYTES + len(encoded)
+            load.done += LENGTH_FIELD_BYTES + len(encoded)
         if not enforces_foreign_keys(self._connection):
             self._check_foreign_keys(target.table)
 
@@ -71,7 +81,7 @@ class TableLoader:
             raise ParameterError("the uploaded rows are malformed: a row is incomplete")
         if chunk.absent:
             return self._insert_with_defaults(table, chunk, rows_before)
-        step = width * max(1, min(_INSERT_ROWS, _INSERT_VALUES // width))
+        step = width * max(1, min(_MAX_ROWS_PER_INSERT, _MAX_VALUES_PER_INSERT // width))
         start = f"INSERT INTO {quoted(table)} ({', '.join(map(quoted, chunk.columns))}) VALUES "
         row = f"({','.join('?' * width)})"
         full = start + ",".join([row] * (step // width))
@@ -88,7 +98,7 @@ class TableLoader:
                 if self._connection.in_transaction and changes == self._connection.total_changes():
                     self._raise_for_first_bad_row(start + row, group, width, first)
                 last = first + len(group) // width - 1
-                raise _at_rows(f"one of rows {first} to {last}", error) from error
+                raise _error_for_rows(f"one of rows {first} to {last}", error) from error
         return len(values) // width
 
     def _insert_with_defaults(self, table: str, chunk: Chunk, rows_before: int) -> int:
@@ -107,15 +117,15 @@ class TableLoader:
                 # A large row has a chunk of its own, and the cache must not retain its values.
                 self._cursor.execute(statements[present], values, can_cache=rows > 1)
             except (apsw.ConstraintError, apsw.MismatchError, apsw.TooBigError) as error:
-                raise _at_rows(f"row {rows_before + row + 1}", error) from error
+                raise _error_for_rows(f"row {rows_before + row + 1}", error) from error
         return rows
 
     def _raise_for_first_bad_row(self, sql: str, values: Sequence[Value], width: int, first: int) -> None:
         for number, offset in enumerate(range(0, len(values), width), first):
             try:
-                self._select(sql, *values[offset : offset + width])
+                self._execute(sql, *values[offset : offset + width])
             except (apsw.ConstraintError, apsw.MismatchError, apsw.TooBigError) as error:
-                raise _at_rows(f"row {number}", error) from error
+                raise _error_for_rows(f"row {number}", error) from error
 
     def _postpone_foreign_keys(self, table: str) -> None:
         """Let the rows of a table that references itself arrive in any order.
@@ -124,60 +134,66 @@ class TableLoader:
         switched off and checked afterwards. They are only deferred if an insert can start a cascade, or if the check
         could not tell new orphans from old ones.
         """
-        if not self._select(_SELF_REFERENCES, table):
+        if not self._execute(_REFERENCES_ITSELF_SQL, table):
             return
-        [(definition,)] = self._select(_TABLE, table)
-        if self._select(_TRIGGERS, table) or _REPLACE.search(str(definition)) or self._select(_ORPHAN, table):
+        [(definition,)] = self._execute(_TABLE_DEFINITION_SQL, table)
+        if (
+            self._execute(_HAS_TRIGGERS_SQL, table)
+            or _REPLACE_KEYWORD_PATTERN.search(str(definition))
+            or self._execute(_FIRST_ORPHAN_SQL, table)
+        ):
             self._engine.internal.execute("PRAGMA defer_foreign_keys=ON")
         else:
             enforce_foreign_keys(self._connection, False)
 
     def _check_foreign_keys(self, table: str) -> None:
-        for rowid, parent in self._select(_ORPHAN, table):
+        for rowid, parent in self._execute(_FIRST_ORPHAN_SQL, table):
             row = "a row" if rowid is None else f"rowid {rowid!r}"
             message = f"FOREIGN KEY constraint failed: {row} of {table!r} has no parent in {parent!r}"
             raise ConstraintError(message, apsw.SQLITE_CONSTRAINT_FOREIGNKEY, -1)
 
     def _is_committed(self, staged: StagedChunks) -> bool:
-        if not self._select(_TABLE, staged.table):
-            raise _staged_rows_lost(staged)
-        return bool(self._select(f"SELECT 1 FROM {quoted(staged.table)} WHERE attempt = ?", COMMITTED))
+        if not self._execute(_TABLE_DEFINITION_SQL, staged.table):
+            raise _staged_rows_lost_error(staged)
+        return bool(
+            self._execute(f"SELECT 1 FROM {quoted(staged.table)} WHERE attempt = ?", COMMITTED_MARKER)
+        )
 
-    def _staged_chunks(self, staged: StagedChunks) -> Iterator[bytes]:
+    def _take_staged_chunks(self, staged: StagedChunks) -> Iterator[bytes]:
         """Yield and delete the chosen chunks of the staging table, then replace its rows with a commit marker."""
         table = quoted(staged.table)
         # Each chunk is deleted as it is read, so that the target table reuses its pages.
         take = f"DELETE FROM {table} WHERE attempt = ? AND number = ? RETURNING chunk"
         for attempt, chunks in staged.attempts.items():
             for number in range(chunks):
-                match self._select(take, attempt, number):
+                match self._execute(take, attempt, number):
                     case [(bytes() as encoded,)]:
                         yield encoded
                     case _:
-                        raise _staged_rows_lost(staged)
-        self._select(f"DELETE FROM {table}")
-        self._select(f"INSERT INTO {table} (attempt, number) VALUES (?, 0)", COMMITTED)
+                        raise _staged_rows_lost_error(staged)
+        self._execute(f"DELETE FROM {table}")
+        self._execute(f"INSERT INTO {table} (attempt, number) VALUES (?, 0)", COMMITTED_MARKER)
 
-    def _select(self, sql: str, *params: Value) -> list[tuple[Value, ...]]:
+    def _execute(self, sql: str, *params: Value) -> list[tuple[Value, ...]]:
         return list(self._cursor.execute(sql, params, can_cache=False))
 
 
 def _read_trailer(path: Path) -> tuple[TableLoad, int]:
     """Return the file's trailer, which describes the target table, and the trailer's offset."""
-    with translated(path), path.open("rb") as file:
-        end = file.seek(max(0, path.stat().st_size - LENGTH_BYTES))
+    with translate_file_errors(path), path.open("rb") as file:
+        end = file.seek(max(0, path.stat().st_size - LENGTH_FIELD_BYTES))
         start = file.seek(max(0, end - _read_length(file)))
         return _decode(file.read(end - start), TableLoad), start
 
 
 def _read_chunks(path: Path, end: int) -> Iterator[bytes]:
-    with translated(path), path.open("rb") as file:
+    with translate_file_errors(path), path.open("rb") as file:
         while file.tell() < end:
             yield file.read(_read_length(file))
 
 
 def _read_length(file: BinaryIO) -> int:
-    length = int.from_bytes(file.read(LENGTH_BYTES))
+    length = int.from_bytes(file.read(LENGTH_FIELD_BYTES))
     if length > limits.FRAME_BYTES:
         raise ParameterError(f"the uploaded rows are malformed: a message has {length:,} bytes")
     return length
@@ -190,12 +206,12 @@ def _decode(encoded: bytes, kind: type[T]) -> T:
         raise ParameterError(f"the uploaded rows are malformed: {error}") from error
 
 
-def _at_rows(rows: str, error: apsw.Error) -> StatementError:
+def _error_for_rows(rows: str, error: apsw.Error) -> StatementError:
     kind = ConstraintError if isinstance(error, apsw.ConstraintError) else StatementError
     return kind(f"{rows}: {error}", result_code(error), -1)
 
 
-def _staged_rows_lost(staged: StagedChunks) -> ParameterError:
+def _staged_rows_lost_error(staged: StagedChunks) -> ParameterError:
     return ParameterError(
         f"rows are missing from the staging table {staged.table}, which was changed or dropped during the write",
         "Write the dataset again.",

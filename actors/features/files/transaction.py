@@ -11,18 +11,18 @@ from typing import Final
 
 import apsw
 
-from raylite.actors.features.files.dump_idioms import DumpIdioms
-from raylite.actors.features.files.foreign_keys import FileForeignKeys
-from raylite.actors.sqlite.authorizer import PRAGMAS
+from raylite.actors.features.files.dump_idioms import DumpSchemaRestorer
+from raylite.actors.features.files.foreign_keys import ImportForeignKeyChecker
+from raylite.actors.sqlite.authorizer import ALLOWED_PRAGMAS
 from raylite.actors.sqlite.engine import Engine
-from raylite.actors.sqlite.pragmas import DEFER_FOREIGN_KEYS, FOREIGN_KEYS, is_on, parse_pragma
+from raylite.actors.sqlite.pragmas import DEFER_FOREIGN_KEYS, FOREIGN_KEYS, is_pragma_value_on, parse_pragma
 from raylite.policies.errors import StatementError
 from raylite.policies.sql.tokens import first_word, tokens
 
-_CONTROL: Final = re.compile(
+_BEGIN_OR_COMMIT_PATTERN: Final = re.compile(
     r"(?:BEGIN(?: DEFERRED| IMMEDIATE| EXCLUSIVE)?|COMMIT|END)(?: TRANSACTION(?: [^ ;]+)?)?(?: ;)?"
 )
-_VACUUM: Final = re.compile(r"VACUUM(?: MAIN)?(?: ;)?")
+_VACUUM_PATTERN: Final = re.compile(r"VACUUM(?: MAIN)?(?: ;)?")
 _STORAGE_PRAGMAS: Final = frozenset({
     "analysis_limit", "auto_vacuum", "automatic_index", "busy_timeout", "cache_size", "cache_spill",
     "checkpoint_fullfsync", "count_changes", "encoding", "fullfsync", "incremental_vacuum", "journal_mode",
@@ -32,13 +32,13 @@ _STORAGE_PRAGMAS: Final = frozenset({
 """PRAGMAs that tune a connection or a file, which raylite manages. They do not affect the content, and are skipped."""
 
 
-class FileTransaction:
+class SqlFileTransaction:
     """The state of one SQL file, inside the transaction of the job that runs it."""
 
     def __init__(self, engine: Engine) -> None:
-        self._authorizer, self._skip = engine.authorizer, engine.trace.skip
-        self._keys = FileForeignKeys(engine.connection, engine.internal, engine.run_statement)
-        self._idioms = DumpIdioms(engine.connection, engine.internal)
+        self._authorizer, self._record_skipped_statement = engine.authorizer, engine.trace.skip
+        self._keys = ImportForeignKeyChecker(engine.connection, engine.internal, engine.run_statement)
+        self._schema_restorer = DumpSchemaRestorer(engine.connection, engine.internal)
         self._awaits_commit = False
         self.after_compile = self._keys.after_compile
         self._keys.begin()
@@ -54,13 +54,13 @@ class FileTransaction:
     def execute(self, sql: str) -> None:
         """Run one statement, which starts with its first keyword."""
         word = first_word(sql)
-        if self._idioms.intercept(word, sql) or self._intercept(word, sql):
-            self._skip(sql)
+        if self._schema_restorer.intercept_statement(word, sql) or self._intercept(word, sql):
+            self._record_skipped_statement(sql)
             return
         try:
             self._keys.run(word, sql)
         except apsw.SQLError as error:
-            if not self._idioms.repair(error):
+            if not self._schema_restorer.repair(error):
                 raise
             self._keys.run(word, sql)
 
@@ -71,7 +71,7 @@ class FileTransaction:
                 "a transaction is still open, so the file may be truncated. "
                 "Use a complete copy, or add the missing COMMIT"
             )
-        self._idioms.attach_virtual_tables()
+        self._schema_restorer.attach_virtual_tables()
         self._keys.check()
 
     def _intercept(self, word: str, sql: str) -> bool:
@@ -80,8 +80,10 @@ class FileTransaction:
             pragma = parse_pragma(sql)
             return pragma is not None and self._apply_pragma(*pragma)
         if word == "VACUUM":
-            return _VACUUM.fullmatch(_normalized(sql)) is not None
-        if word not in ("BEGIN", "COMMIT", "END") or not _CONTROL.fullmatch(_normalized(sql)):
+            return _VACUUM_PATTERN.fullmatch(_normalize_sql(sql)) is not None
+        if word not in ("BEGIN", "COMMIT", "END") or not _BEGIN_OR_COMMIT_PATTERN.fullmatch(
+            _normalize_sql(sql)
+        ):
             return False
         if word == "BEGIN" and self._awaits_commit:
             raise StatementError(
@@ -93,13 +95,13 @@ class FileTransaction:
 
     def _apply_pragma(self, name: str, value: str | None) -> bool:
         if value is None:
-            return name in _STORAGE_PRAGMAS and name not in PRAGMAS
+            return name in _STORAGE_PRAGMAS and name not in ALLOWED_PRAGMAS
         if name == FOREIGN_KEYS:
-            self._keys.switch(on=is_on(value), in_transaction=self._awaits_commit)
-        elif name == "writable_schema" and not is_on(value):
-            self._idioms.attach_virtual_tables()
+            self._keys.apply_pragma(on=is_pragma_value_on(value), in_transaction=self._awaits_commit)
+        elif name == "writable_schema" and not is_pragma_value_on(value):
+            self._schema_restorer.attach_virtual_tables()
         return name in (FOREIGN_KEYS, DEFER_FOREIGN_KEYS, "writable_schema") or name in _STORAGE_PRAGMAS
 
 
-def _normalized(sql: str) -> str:
+def _normalize_sql(sql: str) -> str:
     return " ".join(token.text.upper() for token in tokens(sql))

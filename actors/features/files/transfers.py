@@ -47,36 +47,36 @@ class Transfer(Protocol):
 T = TypeVar("T", bound=Transfer)
 
 
-class Transfers(Generic[T]):
+class OpenTransfers(Generic[T]):
     """An actor's open imports, or its open exports. All methods belong to the event loop. None opens after `stop`."""
 
     def __init__(self, owner: str) -> None:
         self._owner = owner
         self._open: dict[str, T] = {}
         self._timers: dict[str, asyncio.TimerHandle] = {}
-        self._endings: set[asyncio.Task[None]] = set()
-        self._reserved = 0
+        self._cleanup_tasks: set[asyncio.Task[None]] = set()
+        self._reserved_slots = 0
         self._stopped = False
 
     def reserve(self) -> None:
         """Reserve a slot for a new transfer, or raise `Overloaded`. The caller must then call `add` or `release`."""
         if self._stopped:
             raise Unreachable(self._owner, "the actor is stopping")
-        if self._reserved + len(self._open) + len(self._endings) >= limits.TRANSFERS:
+        if self._reserved_slots + len(self._open) + len(self._cleanup_tasks) >= limits.TRANSFERS:
             raise Overloaded(
                 f"{self._owner} is already running its maximum of {limits.TRANSFERS} imports or exports",
                 limits.TRANSFERS,
                 "Try again when one of them has finished.",
             )
-        self._reserved += 1
+        self._reserved_slots += 1
 
     def release(self) -> None:
         """Give back a reserved slot, because its transfer could not be opened."""
-        self._reserved -= 1
+        self._reserved_slots -= 1
 
     def add(self, transfer: T) -> str:
         """Put a transfer into its reserved slot, and return its id. It expires after a time without requests."""
-        self._reserved -= 1
+        self._reserved_slots -= 1
         key = token_hex(8)
         self._open[key] = transfer
         self._timers[key] = self._start_idle_timer(key)
@@ -107,9 +107,9 @@ class Transfers(Generic[T]):
     def drop(self, key: str) -> asyncio.Task[None]:
         """End a transfer. The returned task finishes once the transfer's file is removed."""
         self._timers.pop(key).cancel()
-        task = asyncio.get_running_loop().create_task(_end(self._open.pop(key)))
-        self._endings.add(task)
-        task.add_done_callback(self._endings.discard)
+        task = asyncio.get_running_loop().create_task(_end_transfer(self._open.pop(key)))
+        self._cleanup_tasks.add(task)
+        task.add_done_callback(self._cleanup_tasks.discard)
         return task
 
     async def stop(self) -> None:
@@ -117,7 +117,7 @@ class Transfers(Generic[T]):
         self._stopped = True
         for key in list(self._open):
             self.drop(key)
-        await asyncio.gather(*self._endings)
+        await asyncio.gather(*self._cleanup_tasks)
 
     def _start_idle_timer(self, key: str) -> asyncio.TimerHandle:
         return asyncio.get_running_loop().call_later(limits.TRANSFER_IDLE_SECONDS, self._expire, key)
@@ -129,7 +129,7 @@ class Transfers(Generic[T]):
             self.drop(key)
 
 
-async def _end(transfer: Transfer) -> None:
+async def _end_transfer(transfer: Transfer) -> None:
     await transfer.end()
     await threads.run(transfer.file.remove)
 
@@ -191,7 +191,7 @@ class Exports:
         self, owner: str, spool: Spool, take: Callable[[OpenExport], Awaitable[BookmarkedSnapshot]]
     ) -> None:
         self._spool, self._take = spool, take
-        self._transfers: Transfers[Export] = Transfers(owner)
+        self._transfers: OpenTransfers[Export] = OpenTransfers(owner)
         self.any_open = self._transfers.any_open
 
     def answer(

@@ -12,7 +12,7 @@ from raylite.policies import limits
 _TIMER_RESOLUTION_SECONDS: Final = 0.001
 
 
-class WatchBudget:
+class LiveQueryBudget:
     """Limits the CPU time of all live queries in one process, and counts their waiting polls.
 
     After a run, a query pauses until it has earned the CPU time that the run cost. The queries that pause at any moment
@@ -27,27 +27,29 @@ class WatchBudget:
         self.waiters = 0
         self.pauses: list[tuple[float, int, asyncio.Event]] = []
         self._count = 0
-        self._virtual_seconds = self._advanced_at = 0.0
+        self._virtual_seconds = self._virtual_time_updated_at = 0.0
         self._timer: asyncio.TimerHandle | None = None
 
     async def pause(self, cost_seconds: float) -> None:
         """Sleep until the CPU share has paid for a run of `cost_seconds`. The cost counts even if this is cancelled."""
-        self._advance()
+        self._advance_virtual_time()
         self._count += 1
         ended = asyncio.Event()
         heapq.heappush(self.pauses, (self._virtual_seconds + cost_seconds, self._count, ended))
         self._end_due_pauses()
         await ended.wait()
 
-    def _advance(self) -> None:
+    def _advance_virtual_time(self) -> None:
         """Advance the virtual time by what each pausing query has earned since the last call."""
         now = boottime()
         if self.pauses:
-            self._virtual_seconds += (now - self._advanced_at) * limits.WATCH_CPU_SHARE / len(self.pauses)
-        self._advanced_at = now
+            self._virtual_seconds += (
+                (now - self._virtual_time_updated_at) * limits.WATCH_CPU_SHARE / len(self.pauses)
+            )
+        self._virtual_time_updated_at = now
 
     def _end_due_pauses(self) -> None:
-        self._advance()
+        self._advance_virtual_time()
         while self.pauses and self.pauses[0][0] <= self._virtual_seconds:
             heapq.heappop(self.pauses)[2].set()
         if self._timer is not None:

@@ -14,8 +14,8 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from raylite.actors.core.history import History
-from raylite.actors.features.live.budget import WatchBudget
+from raylite.actors.core.history import LogHistory
+from raylite.actors.features.live.budget import LiveQueryBudget
 from raylite.actors.platform import machine
 from raylite.actors.platform.cancellation import cancel
 from raylite.actors.platform.machine import boottime
@@ -37,7 +37,7 @@ from raylite.policies.query import (
     to_failure,
 )
 
-Progress = Callable[[], tuple[Bookmark, History]]
+Progress = Callable[[], tuple[Bookmark, LogHistory]]
 """Returns a committed entry that every later read sees, and the log's history. Raises if the actor cannot serve."""
 
 _RUN_OVERHEAD_SECONDS: Final = 0.0003
@@ -46,7 +46,7 @@ _ISOLATED_OVERHEAD_SECONDS: Final = 0.002
 """An estimate of the CPU overhead of one run in a child process, which may have to open the file."""
 _RESPONSE_OVERHEAD_SECONDS: Final = 0.0001
 """An estimate of the CPU time of one response and of the poll that follows it."""
-_NUMBER_BYTES: Final = 6
+_QUERY_NUMBER_BYTES: Final = 6
 LINGER_SECONDS: Final = 2.0
 """Time after a query's last poll in which the next poll is expected. Then the query's run is cancelled."""
 SLOW_RUN_SECONDS: Final = 1.0
@@ -54,7 +54,7 @@ SLOW_RUN_SECONDS: Final = 1.0
 
 
 @dataclass(slots=True, eq=False)
-class _Waiter:
+class _LongPoll:
     """One long poll that waits for a changed result. `after` is the latest position with an unchanged result."""
 
     after: str
@@ -68,7 +68,7 @@ class _Waiter:
 
 
 @dataclass(slots=True, eq=False)
-class _Group:
+class _PollGroup:
     """The polls that wait for the same query. A group spans the gaps between the polls of a client.
 
     Attributes:
@@ -81,7 +81,7 @@ class _Group:
     key: bytes
     query: Query
     task: asyncio.Task[None] = field(init=False)
-    waiters: dict[_Waiter, asyncio.TimerHandle] = field(default_factory=dict)
+    waiters: dict[_LongPoll, asyncio.TimerHandle] = field(default_factory=dict)
     woken: asyncio.Event = field(default_factory=asyncio.Event)
     linger: asyncio.TimerHandle | None = None
     due_at: float | None = None
@@ -90,7 +90,7 @@ class _Group:
 
 
 @dataclass(slots=True)
-class _Run:
+class _LiveQueryRun:
     """One execution of a live query, whose result all waiting polls share.
 
     Attributes:
@@ -103,48 +103,54 @@ class _Run:
     seconds: float = 0.0
 
 
-class _Lanes:
+class _QueryLanes:
     """Limits the concurrent runs of fast queries and of slow queries, to `width` each."""
 
     def __init__(self, width: int) -> None:
         self.fast, self.slow = asyncio.Semaphore(width), asyncio.Semaphore(width)
 
 
-class Watchers:
+class LongPolls:
     """The long polls at one primary or replica, which creates this object for its first poll.
 
     Each group counts as work in `idleness`, so a database with a waiting client is neither hibernated nor evicted.
     """
 
     def __init__(
-        self, service: Service, budget: WatchBudget, progress: Progress, idleness: IdleTimer, *, primary: bool
+        self,
+        service: Service,
+        budget: LiveQueryBudget,
+        progress: Progress,
+        idleness: IdleTimer,
+        *,
+        primary: bool,
     ) -> None:
-        self._service, self._progress, self._is_primary = service, progress, primary
-        self._budget, self._idleness, self._loop = budget, idleness, asyncio.get_running_loop()
-        self._groups: dict[bytes, _Group] = {}
-        self._sleeping: dict[_Group, None] = {}
+        self._service, self._get_commit_progress, self._is_primary = service, progress, primary
+        self._budget, self._idle_timer, self._loop = budget, idleness, asyncio.get_running_loop()
+        self._groups: dict[bytes, _PollGroup] = {}
+        self._groups_awaiting_commit: dict[_PollGroup, None] = {}
         self._count = 0
         # Read-only tokens have their own lanes, so that their queries cannot delay other clients.
-        self._lanes = {False: _Lanes(limits.WATCH_CONNECTIONS), True: _Lanes(1)}
+        self._lanes = {False: _QueryLanes(limits.WATCH_CONNECTIONS), True: _QueryLanes(1)}
 
     def __len__(self) -> int:
         return self._count
 
     def submit(self, query: Query, watch: Watch) -> Awaitable[Answer | Failure]:
         """Start a poll and return its future response. Raises if the actor cannot serve it."""
-        position, history = self._progress()
+        position, history = self._get_commit_progress()
         for encoded in filter(None, (watch.after, query.bookmark)):
-            history.check_database(bookmark := Bookmark.parse(encoded))
+            history.check_same_database(bookmark := Bookmark.parse(encoded))
             if history.covers(bookmark):
                 history.check(bookmark)
         if query.statements and not watch.after:
-            return self._run_first(query, watch, str(position))
-        waiter = _Waiter(watch.after, query.bookmark, watch.digest, DeferredReply(loop=self._loop))
+            return self._run_first_poll(query, watch, str(position))
+        waiter = _LongPoll(watch.after, query.bookmark, watch.digest, DeferredReply(loop=self._loop))
         is_due = waiter.is_due(str(position))
         if (
             is_due and not query.statements
         ):  # the timer of a short wait could fire before the group's task runs
-            waiter.response.resolve(self._no_rows(str(position), str(position)))
+            waiter.response.resolve(self._empty_answer(str(position), str(position)))
             return waiter.response
         self._check_limits()
         shared = Query(
@@ -153,9 +159,9 @@ class Watchers:
         )  # fmt: skip
         key = msgspec.msgpack.encode(shared)  # Python's own comparison would confuse 1 and 1.0
         if (group := self._groups.get(key)) is None:
-            group = self._groups[key] = _Group(key, shared)
+            group = self._groups[key] = _PollGroup(key, shared)
             group.task = self._service.spawn(self._serve(group))
-            self._idleness.add(1)
+            self._idle_timer.add(1)
         if group.linger is not None:
             group.linger.cancel()
             group.linger = None
@@ -169,16 +175,16 @@ class Watchers:
 
     def committed(self) -> None:
         """Wake the queries that wait for a commit, because readers now see a new one."""
-        if self._sleeping:
-            sleeping, self._sleeping = self._sleeping, {}
+        if self._groups_awaiting_commit:
+            sleeping, self._groups_awaiting_commit = self._groups_awaiting_commit, {}
             for group in sleeping:
                 group.woken.set()
 
     def stop(self) -> None:
         """Fail all polls, so that their clients move to another actor."""
         for group in [*self._groups.values()]:
-            self._fail(group, Unreachable(self._service.name, "the actor has stopped"))
-            self._remove(group)
+            self._fail_group(group, Unreachable(self._service.name, "the actor has stopped"))
+            self._remove_group(group)
 
     def _check_limits(self) -> None:
         for count, limit, where in (
@@ -189,7 +195,7 @@ class Watchers:
                 what = f"{where} has reached its limit of {limit:,} waiting live queries and change feeds"
                 raise Overloaded(what, limit, "Close some of them, or spread them over more replicas.")
 
-    async def _run_first(self, query: Query, watch: Watch, position: str) -> Answer | Failure:
+    async def _run_first_poll(self, query: Query, watch: Watch, position: str) -> Answer | Failure:
         """Run a client's first poll at once and alone, so that its result is as fresh as any other read's."""
         answer = await self._read(replace(query, watch=None, seconds=min(query.seconds, watch.run_seconds)))
         if isinstance(answer, Failure):
@@ -197,61 +203,68 @@ class Watchers:
         is_known = bool(watch.digest) and results_digest(answer.results) == watch.digest
         return replace(answer, results=[] if is_known else answer.results, seen=max(position, query.bookmark))
 
-    async def _serve(self, group: _Group) -> None:
-        """Rerun a query after commits, until `_remove` cancels this task."""
+    async def _serve(self, group: _PollGroup) -> None:
+        """Rerun a query after commits, until `_remove_group` cancels this task."""
         while True:
-            await _until_polled(group)
+            await _wait_for_poll(group)
             try:
                 await self._step(group)
             except Error as error:
-                self._fail(group, error)
+                self._fail_group(group, error)
 
-    async def _step(self, group: _Group) -> None:
-        position = str(self._progress()[0])
+    async def _step(self, group: _PollGroup) -> None:
+        position = str(self._get_commit_progress()[0])
         due = [one for one in group.waiters if one.is_due(position)]
         if not due:
-            self._sleeping[group] = group.due_at = None
+            self._groups_awaiting_commit[group] = group.due_at = None
             group.woken.clear()
             await group.woken.wait()
         elif not group.query.statements:
             for waiter in due:
-                self._respond(group, waiter, self._no_rows(position, position))
+                self._respond(group, waiter, self._empty_answer(position, position))
         else:
-            run = await self._rerun(group, position)
-            await _until_polled(group)  # the run may have ended between two polls
+            run = await self._rerun_query(group, position)
+            await _wait_for_poll(group)  # the run may have ended between two polls
             group.is_pausing = True
             await self._budget.pause(self._deliver(group, run))
             group.is_pausing = False
 
-    async def _rerun(self, group: _Group, position: str) -> _Run:
+    async def _rerun_query(self, group: _PollGroup, position: str) -> _LiveQueryRun:
         """Run the query when a lane is free. Fail it if that takes longer than its timeout."""
         lanes, seconds = self._lanes[group.query.only_reads], group.query.seconds
         due_at = group.due_at = group.due_at or boottime()
         waited = boottime() - due_at
         # A busy machine can make a fast query look slow, so it tries the fast lane again at growing intervals.
-        if group.is_slow and await _acquire(lanes.slow, min(max(waited, SLOW_RUN_SECONDS), seconds - waited)):
+        if group.is_slow and await _acquire_lane(
+            lanes.slow, min(max(waited, SLOW_RUN_SECONDS), seconds - waited)
+        ):
             run = await self._run_in_lane(group, lanes, lanes.slow)
-        elif (left := due_at + seconds - boottime()) > 0 and await _acquire(lanes.fast, left):
+        elif (left := due_at + seconds - boottime()) > 0 and await _acquire_lane(lanes.fast, left):
             run = await self._run_in_lane(group, lanes, lanes.fast)
         else:
-            run, group.is_slow = _Run(position, _blocked(boottime() - due_at, seconds)), False
+            run, group.is_slow = (
+                _LiveQueryRun(position, _lane_timeout_failure(boottime() - due_at, seconds)),
+                False,
+            )
         is_overloaded = isinstance(run.answer, Failure) and run.answer.error == Overloaded.__name__
         if is_overloaded and run.seconds >= seconds / 2:  # a timeout in the read queue, not a rejection
-            run = _Run(run.seen, _blocked(boottime() - due_at, seconds))
+            run = _LiveQueryRun(run.seen, _lane_timeout_failure(boottime() - due_at, seconds))
         if run.answer is not None or not group.is_slow:
             group.due_at = None
         return run
 
-    async def _run_in_lane(self, group: _Group, lanes: _Lanes, lane: asyncio.Semaphore) -> _Run:
+    async def _run_in_lane(
+        self, group: _PollGroup, lanes: _QueryLanes, lane: asyncio.Semaphore
+    ) -> _LiveQueryRun:
         """Run the query, and release the lane. A slow run moves to the slow lane, or is cancelled if that is full."""
-        number = int.from_bytes(machine.here.token(_NUMBER_BYTES))
+        number = int.from_bytes(machine.here.token(_QUERY_NUMBER_BYTES))
         reading: asyncio.Task[None] | None = None
         try:
             if group.query.only_reads and lane is lanes.fast and lanes.slow.locked():
                 # A cancellation kills the child process. The start of the next one must not make this run look slow.
                 await self._read(replace(group.query, statements=(Statement("SELECT 1"),)))
             # A response's bookmark can be newer than what the read saw, so only the position before it is certain.
-            run, began = _Run(str(self._progress()[0])), boottime()
+            run, began = _LiveQueryRun(str(self._get_commit_progress()[0])), boottime()
 
             async def read() -> None:
                 run.answer = await self._read(replace(group.query, bookmark=run.seen, number=number))
@@ -262,20 +275,20 @@ class Watchers:
             group.is_slow = not reading.done()
             if group.is_slow and lane is lanes.fast:
                 if lanes.slow.locked():
-                    return _Run(run.seen, None, boottime() - began)
+                    return _LiveQueryRun(run.seen, None, boottime() - began)
                 await lanes.slow.acquire()
                 lane.release()
                 lane = lanes.slow
-            if not await _ends_while_wanted(group, reading, run.seen):
+            if not await _wait_for_run_while_needed(group, reading, run.seen):
                 group.is_slow = False  # the statement may be fast in the newer state
-                return _Run(run.seen)
+                return _LiveQueryRun(run.seen)
             return run
         finally:
             lane.release()
             if reading is not None and not reading.done():
                 cancel(number)
 
-    def _deliver(self, group: _Group, run: _Run) -> float:
+    def _deliver(self, group: _PollGroup, run: _LiveQueryRun) -> float:
         """Respond to the polls whose result differs from the run's, and return the run's cost in seconds."""
         answer, digest, began = run.answer, None, boottime()
         if answer is None:
@@ -306,51 +319,53 @@ class Watchers:
             return to_failure(NotAllowed("watching a statement that writes", "Watch a SELECT statement."))
         return answer
 
-    def _no_rows(self, bookmark: str, seen: str) -> Answer:
+    def _empty_answer(self, bookmark: str, seen: str) -> Answer:
         service = self._service
         return Answer([], bookmark, service.name, service.region, self._is_primary, False, seen=seen)
 
-    def _expire(self, group: _Group, waiter: _Waiter) -> None:
+    def _expire(self, group: _PollGroup, waiter: _LongPoll) -> None:
         """End a poll without results. A bookmark after `seen` tells the client that a run is still due."""
         try:
-            self._respond(group, waiter, self._no_rows(str(self._progress()[0]), waiter.after))
+            self._respond(
+                group, waiter, self._empty_answer(str(self._get_commit_progress()[0]), waiter.after)
+            )
         except Error as error:
             self._respond(group, waiter, to_failure(error))
 
-    def _fail(self, group: _Group, error: Error) -> None:
+    def _fail_group(self, group: _PollGroup, error: Error) -> None:
         for waiter in [*group.waiters]:
             self._respond(group, waiter, to_failure(error))
 
-    def _respond(self, group: _Group, waiter: _Waiter, answer: Answer | Failure) -> None:
+    def _respond(self, group: _PollGroup, waiter: _LongPoll, answer: Answer | Failure) -> None:
         if (timer := group.waiters.pop(waiter, None)) is None:
             return
         timer.cancel()
         self._count -= 1
         self._budget.waiters -= 1
         if not group.waiters:
-            self._linger(group)
+            self._start_linger_timer(group)
         waiter.response.resolve(answer)
 
-    def _linger(self, group: _Group) -> None:
-        group.linger = self._loop.call_later(LINGER_SECONDS, self._end_linger, group)
+    def _start_linger_timer(self, group: _PollGroup) -> None:
+        group.linger = self._loop.call_later(LINGER_SECONDS, self._on_linger_timeout, group)
 
-    def _end_linger(self, group: _Group) -> None:
+    def _on_linger_timeout(self, group: _PollGroup) -> None:
         if group.is_pausing:  # a client must not avoid the pause by polling later
-            self._linger(group)
+            self._start_linger_timer(group)
         else:
-            self._remove(group)
+            self._remove_group(group)
 
-    def _remove(self, group: _Group) -> None:
+    def _remove_group(self, group: _PollGroup) -> None:
         """End a group that has no polls, and cancel its run."""
         if group.linger is not None:
             group.linger.cancel()
         group.task.cancel()
         del self._groups[group.key]
-        self._sleeping.pop(group, None)
-        self._idleness.add(-1)
+        self._groups_awaiting_commit.pop(group, None)
+        self._idle_timer.add(-1)
 
 
-async def _acquire(lane: asyncio.Semaphore, seconds: float) -> bool:
+async def _acquire_lane(lane: asyncio.Semaphore, seconds: float) -> bool:
     try:
         async with asyncio.timeout(seconds):
             return await lane.acquire()
@@ -358,13 +373,13 @@ async def _acquire(lane: asyncio.Semaphore, seconds: float) -> bool:
         return False
 
 
-async def _until_polled(group: _Group) -> None:
+async def _wait_for_poll(group: _PollGroup) -> None:
     while not group.waiters:
         group.woken.clear()
         await group.woken.wait()
 
 
-async def _ends_while_wanted(group: _Group, reading: asyncio.Task[None], seen: str) -> bool:
+async def _wait_for_run_while_needed(group: _PollGroup, reading: asyncio.Task[None], seen: str) -> bool:
     """Wait for a run. Return False if only clients remain that need a newer state than the run sees."""
     misses = 0
     while not reading.done():
@@ -375,7 +390,7 @@ async def _ends_while_wanted(group: _Group, reading: asyncio.Task[None], seen: s
     return True
 
 
-def _blocked(waited: float, seconds: float) -> Failure:
+def _lane_timeout_failure(waited: float, seconds: float) -> Failure:
     """Return the failure for a live query that timed out before it ran. Clients would retry an `Overloaded`."""
     advice = "Other slow queries kept it from running. See `raylite queries`, or set a longer timeout."
     what = "the live query's wait for a read connection"

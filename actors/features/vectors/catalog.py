@@ -8,33 +8,43 @@ import msgspec
 
 from raylite.actors.sqlite.apsw_types import Connection, Row
 from raylite.policies import limits
-from raylite.policies.features.vectors import DISTANCE_FUNCTIONS, PREFIX, REQUESTS, IndexRequest, VectorIndex
+from raylite.policies.features.vectors import (
+    DISTANCE_FUNCTIONS,
+    REQUESTS_TABLE,
+    VECTOR_OBJECT_PREFIX,
+    IndexRequest,
+    VectorIndex,
+)
 
-BUILDS: Final = f"{PREFIX}builds"
-MODELS: Final = f"{PREFIX}models"
-CREATE_CATALOG: Final = f"""
-    CREATE TABLE IF NOT EXISTS {BUILDS} (id INTEGER PRIMARY KEY, metric TEXT, dimensions INTEGER,
+BUILDS_TABLE: Final = f"{VECTOR_OBJECT_PREFIX}builds"
+MODELS_TABLE: Final = f"{VECTOR_OBJECT_PREFIX}models"
+CREATE_CATALOG_SQL: Final = f"""
+    CREATE TABLE IF NOT EXISTS {BUILDS_TABLE} (id INTEGER PRIMARY KEY, metric TEXT, dimensions INTEGER,
         trained_rows INTEGER, probes INTEGER, oversampling INTEGER, recall REAL, next_rowid INTEGER, problem TEXT);
-    CREATE TABLE IF NOT EXISTS {MODELS} (id INTEGER PRIMARY KEY, model BLOB)"""
-_FIELDS: Final = "b.id, metric, dimensions, trained_rows, probes, oversampling, recall, next_rowid, problem"
-_ANCHOR: Final = f"'{PREFIX}' || b.id || '_anchor'"
-_ALL: Final = f"""
-    SELECT {_FIELDS}, ifnull(s.tbl_name, ''), ifnull((SELECT name FROM pragma_index_info({_ANCHOR})), '')
-    FROM {BUILDS} AS b LEFT JOIN sqlite_schema AS s ON s.type = 'index' AND s.name = {_ANCHOR} ORDER BY b.id"""
-_OF_COLUMN: Final = f"""
-    SELECT {_FIELDS}, ?1, c.name
-    FROM pragma_index_list(?1) AS i CROSS JOIN {BUILDS} AS b CROSS JOIN pragma_index_info(i.name) AS c
-    WHERE i.name = {_ANCHOR} AND c.name = ?2 COLLATE NOCASE ORDER BY b.id"""
-_REQUEST_FIELDS: Final = """CAST(table_name AS BLOB), CAST(column_name AS BLOB), CAST(metric AS BLOB),
+    CREATE TABLE IF NOT EXISTS {MODELS_TABLE} (id INTEGER PRIMARY KEY, model BLOB)"""
+_BUILD_COLUMNS_SQL: Final = (
+    "b.id, metric, dimensions, trained_rows, probes, oversampling, recall, next_rowid, problem"
+)
+_ANCHOR_INDEX_NAME_SQL: Final = f"'{VECTOR_OBJECT_PREFIX}' || b.id || '_anchor'"
+_ALL_BUILDS_SQL: Final = f"""
+    SELECT {_BUILD_COLUMNS_SQL}, ifnull(s.tbl_name, ''),
+    ifnull((SELECT name FROM pragma_index_info({_ANCHOR_INDEX_NAME_SQL})), '')
+    FROM {BUILDS_TABLE} AS b LEFT JOIN sqlite_schema AS s ON s.type = 'index'
+    AND s.name = {_ANCHOR_INDEX_NAME_SQL} ORDER BY b.id"""
+_BUILDS_OF_COLUMN_SQL: Final = f"""
+    SELECT {_BUILD_COLUMNS_SQL}, ?1, c.name
+    FROM pragma_index_list(?1) AS i CROSS JOIN {BUILDS_TABLE} AS b CROSS JOIN pragma_index_info(i.name) AS c
+    WHERE i.name = {_ANCHOR_INDEX_NAME_SQL} AND c.name = ?2 COLLATE NOCASE ORDER BY b.id"""
+_REQUEST_COLUMNS_SQL: Final = """CAST(table_name AS BLOB), CAST(column_name AS BLOB), CAST(metric AS BLOB),
     dimensions + 0, trained_rows + 0, probes + 0, oversampling + 0, recall + 0.0"""
 """The SQL that selects an index request's columns. The casts avoid the decoding of text that is not UTF-8."""
-_REQUEST_FOR: Final = (
-    f"SELECT {_REQUEST_FIELDS}, NULL FROM {REQUESTS} WHERE table_name = ? AND column_name = ?"
+_REQUEST_FOR_COLUMN_SQL: Final = (
+    f"SELECT {_REQUEST_COLUMNS_SQL}, NULL FROM {REQUESTS_TABLE} WHERE table_name = ? AND column_name = ?"
 )
-_EXISTS: Final = "SELECT 1 FROM sqlite_schema WHERE type = 'table' AND name = ?"
+_TABLE_EXISTS_SQL: Final = "SELECT 1 FROM sqlite_schema WHERE type = 'table' AND name = ?"
 
 
-class Build(msgspec.Struct, frozen=True):
+class IndexBuild(msgspec.Struct, frozen=True):
     """One version of the index of a column. A column has two while the newer one is being built.
 
     The names of the table and the column come from the build's anchor, an empty SQLite index on the column. They
@@ -59,7 +69,7 @@ class Build(msgspec.Struct, frozen=True):
     @property
     def name(self) -> str:
         """The name of the vec1 table, which also begins the names of the build's other objects."""
-        return f"{PREFIX}{self.id}"
+        return f"{VECTOR_OBJECT_PREFIX}{self.id}"
 
     @property
     def pending(self) -> str:
@@ -69,28 +79,32 @@ class Build(msgspec.Struct, frozen=True):
 
 def has_table(connection: Connection, name: str) -> bool:
     """Return whether a table of exactly this name exists."""
-    return bool(list(connection.execute(_EXISTS, (name,), can_cache=False)))
+    return bool(list(connection.execute(_TABLE_EXISTS_SQL, (name,), can_cache=False)))
 
 
-def builds(connection: Connection) -> list[Build]:
+def builds(connection: Connection) -> list[IndexBuild]:
     """Return all builds, the oldest first."""
-    if not has_table(connection, BUILDS):
+    if not has_table(connection, BUILDS_TABLE):
         return []
-    return [_build(row) for row in connection.execute(_ALL, can_cache=False)]
+    return [_build_from_row(row) for row in connection.execute(_ALL_BUILDS_SQL, can_cache=False)]
 
 
-def builds_of(connection: Connection, table: str, column: str) -> list[Build]:
+def read_column_builds(connection: Connection, table: str, column: str) -> list[IndexBuild]:
     """Return the builds of a column, the oldest first. Raise `apsw.SQLError` if the database has no index."""
-    return [_build(row) for row in connection.execute(_OF_COLUMN, (table, column))]
+    return [_build_from_row(row) for row in connection.execute(_BUILDS_OF_COLUMN_SQL, (table, column))]
 
 
-def _build(row: Row) -> Build:
-    return msgspec.convert(dict(zip(Build.__struct_fields__, row, strict=True)), Build)
+def _build_from_row(row: Row) -> IndexBuild:
+    return msgspec.convert(dict(zip(IndexBuild.__struct_fields__, row, strict=True)), IndexBuild)
 
 
-def request_of(connection: Connection, build: Build, *, with_model: bool = True) -> IndexRequest:
+def request_from_build(connection: Connection, build: IndexBuild, *, with_model: bool = True) -> IndexRequest:
     """Return the request that creates the same index again."""
-    models = connection.execute(f"SELECT model FROM {MODELS} WHERE id = ?", (build.id,)) if with_model else ()
+    models = (
+        connection.execute(f"SELECT model FROM {MODELS_TABLE} WHERE id = ?", (build.id,))
+        if with_model
+        else ()
+    )
     model = next((one for (one,) in list(models) if isinstance(one, bytes)), None)
     return IndexRequest(
         build.table, build.column, build.metric, build.dimensions, build.trained_rows, build.probes,
@@ -102,24 +116,24 @@ def requests(
     connection: Connection, *, with_models: bool = True, limit: int = -1
 ) -> list[IndexRequest | None]:
     """Return the waiting requests, the oldest first. Any writer can add one, so a malformed request is None."""
-    if not has_table(connection, REQUESTS):
+    if not has_table(connection, REQUESTS_TABLE):
         return []
     model = "CAST(model AS BLOB)" if with_models else "NULL"
-    sql = f"SELECT {_REQUEST_FIELDS}, {model} FROM {REQUESTS} ORDER BY rowid LIMIT {limit}"
-    return [_request(row) for row in connection.execute(sql, can_cache=False)]
+    sql = f"SELECT {_REQUEST_COLUMNS_SQL}, {model} FROM {REQUESTS_TABLE} ORDER BY rowid LIMIT {limit}"
+    return [_request_from_row(row) for row in connection.execute(sql, can_cache=False)]
 
 
-def request_for(connection: Connection, table: str, column: str) -> IndexRequest | None:
+def find_column_request(connection: Connection, table: str, column: str) -> IndexRequest | None:
     """Return the waiting request to create a column's index, without its model.
 
     Raises:
         apsw.SQLError: The database has no table of requests.
     """
-    found = [_request(row) for row in connection.execute(_REQUEST_FOR, (table, column))]
+    found = [_request_from_row(row) for row in connection.execute(_REQUEST_FOR_COLUMN_SQL, (table, column))]
     return next((one for one in found if one is not None and one.dimensions), None)
 
 
-def _request(row: Row) -> IndexRequest | None:
+def _request_from_row(row: Row) -> IndexRequest | None:
     try:
         texts = [one.decode() if isinstance(one, bytes) else one for one in row[:3]]
         fields = dict(zip(IndexRequest.__struct_fields__, (*texts, *row[3:]), strict=True))
@@ -130,12 +144,12 @@ def _request(row: Row) -> IndexRequest | None:
     return request if is_valid and 0 <= request.recall <= 1 else None
 
 
-def column_key(one: Build | IndexRequest | VectorIndex) -> tuple[bytes, bytes]:
+def column_key(one: IndexBuild | IndexRequest | VectorIndex) -> tuple[bytes, bytes]:
     """Return the names of the table and the column in the form in which SQLite compares them."""
     return one.table.encode().lower(), one.column.encode().lower()
 
 
-def indexes(connection: Connection) -> list[VectorIndex]:
+def describe_indexes(connection: Connection) -> list[VectorIndex]:
     """Describe the newest version of each index. An index whose request still waits counts as being built."""
     found = {
         column_key(one): VectorIndex(

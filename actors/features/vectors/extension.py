@@ -17,10 +17,10 @@ from raylite.actors.sqlite.errors import QUERY_ERRORS
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.sqlite.extension import Extension
 from raylite.policies.errors import Error
-from raylite.policies.features.vectors import PREFIX
+from raylite.policies.features.vectors import VECTOR_OBJECT_PREFIX
 from raylite.policies.sql.tokens import first_word
 
-_MAY_AFFECT_INDEXES: Final = re.compile("ALTER|TRIGGER", re.IGNORECASE)
+_ALTER_OR_TRIGGER_PATTERN: Final = re.compile("ALTER|TRIGGER", re.IGNORECASE)
 
 
 class VectorExtension(Extension):
@@ -32,10 +32,10 @@ class VectorExtension(Extension):
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
-        self._trusted = VectorFunctions(engine, self._mark_due).trusted
+        self._bypass_authorizer = VectorFunctions(engine, self._request_indexing).bypass_authorizer
         self.is_due = self._may_have_indexes = False
 
-    def index_step(self, seconds: float, refusal: Error | None) -> Execution:
+    def run_index_step(self, seconds: float, refusal: Error | None) -> Execution:
         """Run one step of the indexer in its own transaction. Set `is_due` if more work remains."""
         connection, state = self._engine.connection, (self.is_due, self._may_have_indexes)
 
@@ -43,7 +43,7 @@ class VectorExtension(Extension):
             nonlocal state
             row_id = connection.last_insert_rowid()
             try:
-                with self._trusted():
+                with self._bypass_authorizer():
                     state = self._indexer.step(), self._indexer.has_catalog()
             finally:
                 connection.set_last_insert_rowid(row_id)
@@ -57,34 +57,36 @@ class VectorExtension(Extension):
         """Schedule the indexer if the database has vector indexes, because a build may be incomplete."""
         self._indexer = VectorIndexer(self._engine.connection)
         try:
-            with self._trusted():
+            with self._bypass_authorizer():
                 self._may_have_indexes = self.is_due = self._indexer.has_catalog()
         except QUERY_ERRORS:  # the first step looks again, and reports an error that persists
             self.is_due = True
 
     def on_compile(self, sql: str, cursor: apsw.Cursor) -> None:
         """Schedule a step after a request for an index, and after a schema change that can concern one."""
-        if PREFIX not in sql.lower():
+        if VECTOR_OBJECT_PREFIX not in sql.lower():
             self.is_due = self.is_due or self._may_have_indexes
         elif not cursor.is_readonly:
             self._may_have_indexes = self.is_due = True
 
-    def watches(self, sql: str) -> bool:
+    def should_watch_statement(self, sql: str) -> bool:
         """Return whether the statement can make the triggers of an index outdated."""
         return self._may_have_indexes and (first_word(sql) == "ALTER" or changes_triggers(sql))
 
-    def watches_script(self, sql: str) -> bool:
+    def should_watch_script(self, sql: str) -> bool:
         """Return whether the script may alter a table or a trigger while the database has an index."""
-        return (self._may_have_indexes or PREFIX in sql) and _MAY_AFFECT_INDEXES.search(sql) is not None
+        return (self._may_have_indexes or VECTOR_OBJECT_PREFIX in sql) and _ALTER_OR_TRIGGER_PATTERN.search(
+            sql
+        ) is not None
 
     @contextlib.contextmanager
     def around_statement(self, sql: str) -> Generator[None]:
         """Adapt the indexes in the statement's transaction, so that no write meets outdated triggers."""
-        with self._trusted():
+        with self._bypass_authorizer():
             requested = self._indexer.requested_columns()
         yield
-        with self._trusted():
-            self._indexer.follow_schema(requested)
+        with self._bypass_authorizer():
+            self._indexer.adapt_to_schema_change(requested)
 
-    def _mark_due(self) -> None:
+    def _request_indexing(self) -> None:
         self.is_due = True

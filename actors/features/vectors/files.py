@@ -14,53 +14,70 @@ import msgspec
 from raylite.actors.features.vectors import catalog
 from raylite.actors.sqlite.apsw_types import Connection
 from raylite.policies.errors import ParameterError
-from raylite.policies.features.vector_guard import creates_requests, internal_names
-from raylite.policies.features.vectors import CREATE_REQUESTS, PREFIX, REQUESTS, IndexRequest
-from raylite.policies.sql.tokens import quoted, tokens, unquoted
-
-_IS_INTERNAL: Final = f"CAST(name AS TEXT) LIKE '{PREFIX.replace('_', '~_')}%' ESCAPE '~'"
-_OBJECTS: Final = (
-    f"SELECT lower(type), CAST(name AS TEXT) FROM sqlite_schema WHERE {_IS_INTERNAL} ORDER BY type = 'table'"
+from raylite.policies.features.vector_guard import internal_names, is_create_requests_table
+from raylite.policies.features.vectors import (
+    CREATE_REQUESTS_TABLE_SQL,
+    REQUESTS_TABLE,
+    VECTOR_OBJECT_PREFIX,
+    IndexRequest,
 )
-_DEFINITIONS: Final = "SELECT CAST(name AS BLOB), CAST(sql AS BLOB) FROM sqlite_schema WHERE sql NOT NULL"
+from raylite.policies.sql.tokens import quoted, tokens, unquote_token
+
+_IS_VECTOR_OBJECT_SQL: Final = (
+    f"CAST(name AS TEXT) LIKE '{VECTOR_OBJECT_PREFIX.replace('_', '~_')}%' ESCAPE '~'"
+)
+_VECTOR_OBJECTS_SQL: Final = (
+    "SELECT lower(type), CAST(name AS TEXT) FROM sqlite_schema WHERE "
+    f"{_IS_VECTOR_OBJECT_SQL} ORDER BY type = 'table'"
+)
+_SCHEMA_DEFINITIONS_SQL: Final = (
+    "SELECT CAST(name AS BLOB), CAST(sql AS BLOB) FROM sqlite_schema WHERE sql NOT NULL"
+)
 _CORRUPTION_ERRORS: Final = (apsw.SQLError, msgspec.ValidationError, ValueError)
 
 
-def take_indexes(connection: Connection) -> list[IndexRequest] | None:
+def remove_vector_indexes(connection: Connection) -> list[IndexRequest] | None:
     """Remove the indexes and return their requests, or None if nothing was removed. vec1 must not be loaded.
 
     Raises:
         ParameterError: The tables that describe the indexes are corrupt.
     """
     try:
-        if not list(connection.execute(_OBJECTS)):
+        if not list(connection.execute(_VECTOR_OBJECTS_SQL)):
             return None
         builds = [one for one in catalog.builds(connection) if one.table]
-        requests = [catalog.request_of(connection, one) for one in builds]
+        requests = [catalog.request_from_build(connection, one) for one in builds]
         requests += filter(None, catalog.requests(connection))
         _drop_objects(connection)
     except _CORRUPTION_ERRORS as error:
         raise ParameterError(
             f"the tables that describe the vector indexes are damaged: {error}",
-            f"Drop the tables whose names begin with {PREFIX}, and create the indexes again after the import.",
+            f"Drop the tables whose names begin with {VECTOR_OBJECT_PREFIX}, and "
+            "create the indexes again after the import.",
         ) from error
     newest = {catalog.column_key(one): one for one in requests}
     return [one for one in newest.values() if one.dimensions]
 
 
-def reduce_indexes(connection: Connection) -> bool:
-    """Replace vector indexes with requests to rebuild them, and return whether the file changed. See `take_indexes`."""
-    requests = take_indexes(connection)
+def replace_indexes_with_requests(connection: Connection) -> bool:
+    """Replace vector indexes with requests to rebuild them, and return whether the file changed.
+
+    See `remove_vector_indexes`.
+    """
+    requests = remove_vector_indexes(connection)
     for request in requests or ():
-        connection.execute(CREATE_REQUESTS)
+        connection.execute(CREATE_REQUESTS_TABLE_SQL)
         values = msgspec.structs.astuple(request)
-        connection.execute(f"INSERT INTO {REQUESTS} VALUES ({', '.join('?' * len(values))})", values)
+        connection.execute(f"INSERT INTO {REQUESTS_TABLE} VALUES ({', '.join('?' * len(values))})", values)
     return requests is not None
 
 
 def check_definitions(connection: Connection) -> None:
-    """Raise `ParameterError` if an object of an untrusted file could reach vec1. Call `reduce_indexes` first."""
-    for name, sql in connection.execute(_DEFINITIONS):
+    """Raise `ParameterError` if an object of an untrusted file could reach vec1.
+
+    Call `replace_indexes_with_requests` first.
+    """
+    for name, sql in connection.execute(_SCHEMA_DEFINITIONS_SQL):
         label, text = (one.decode(errors="replace") if isinstance(one, bytes) else "" for one in (name, sql))
         lowered = text.lower()
         if "vec1" in lowered and _module(text) == "vec1":
@@ -69,8 +86,8 @@ def check_definitions(connection: Connection) -> None:
                 "Copy its vectors to an ordinary table and drop it. After the import, call `create_vector_index`.",
             )
         if (
-            PREFIX in lowered
-            and not creates_requests(text)
+            VECTOR_OBJECT_PREFIX in lowered
+            and not is_create_requests_table(text)
             and (reserved := next(internal_names(text), None))
         ):
             raise ParameterError(
@@ -85,7 +102,7 @@ def _module(sql: str) -> str:
     words = [one.text.upper() for one in found]
     if words[1:2] != ["VIRTUAL"] or "USING" not in words[:-1]:
         return ""
-    return unquoted(found[words.index("USING") + 1]).lower()
+    return unquote_token(found[words.index("USING") + 1]).lower()
 
 
 def _drop_objects(connection: Connection) -> None:
@@ -94,10 +111,10 @@ def _drop_objects(connection: Connection) -> None:
     connection.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 0)
     connection.execute(
         "PRAGMA writable_schema=ON;"
-        f"DELETE FROM sqlite_schema WHERE {_IS_INTERNAL} AND type = 'table' AND rootpage = 0;"
+        f"DELETE FROM sqlite_schema WHERE {_IS_VECTOR_OBJECT_SQL} AND type = 'table' AND rootpage = 0;"
         "PRAGMA writable_schema=RESET"
     )
     connection.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, defensive)
-    for kind, name in list(connection.execute(_OBJECTS)):
+    for kind, name in list(connection.execute(_VECTOR_OBJECTS_SQL)):
         if kind in ("table", "index", "trigger", "view"):
             connection.execute(f"DROP {kind!s} IF EXISTS {quoted(str(name))}")

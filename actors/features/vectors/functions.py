@@ -12,7 +12,7 @@ import apsw
 import msgspec
 
 from raylite.actors.features.vectors import catalog, vec1
-from raylite.actors.features.vectors.catalog import Build
+from raylite.actors.features.vectors.catalog import IndexBuild
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.extension import Extension
 from raylite.policies import limits
@@ -21,18 +21,18 @@ from raylite.policies.features.vectors import (
     ELEMENT_BYTES,
     MAX_SQUARED_NORM,
     MIN_OVERSAMPLING,
-    TUNED_K,
+    TUNED_NEIGHBOUR_COUNT,
     IndexRequest,
     describe_mismatch,
 )
 from raylite.policies.query import Value
 
 CHECK: Final = "raylite_vector_check"
-CHANGED: Final = "raylite_vector_changed"
-_PROBE_GROWTH: Final = 0.3
+CHANGED_FUNCTION_NAME: Final = "raylite_vector_changed"
+_PROBE_GROWTH_EXPONENT: Final = 0.3
 """The exponent by which the searched buckets grow with k. Ten times the neighbours need about twice the buckets."""
 _CHANGES_PER_STEP: Final = limits.VECTOR_PENDING_ROWS // 4
-_TYPES: Final = {type(None): "null", int: "integer", float: "real", str: "text", bytes: "blob"}
+_SQLITE_TYPE_NAMES: Final = {type(None): "null", int: "integer", float: "real", str: "text", bytes: "blob"}
 
 
 class VectorFunctions(Extension):
@@ -50,16 +50,24 @@ class VectorFunctions(Extension):
         create = engine.connection.create_scalar_function
         # The flags make SQLite call the function once for each statement, and keep it out of indexes.
         create(
-            "raylite_vector_metric", self._metric, 2, flags=apsw.SQLITE_DETERMINISTIC | apsw.SQLITE_DIRECTONLY
+            "raylite_vector_metric",
+            self._find_index_metric,
+            2,
+            flags=apsw.SQLITE_DETERMINISTIC | apsw.SQLITE_DIRECTONLY,
         )
         for arguments in (4, 5):
-            create("raylite_vector_candidates", self._candidates, arguments, flags=apsw.SQLITE_DIRECTONLY)
-        create("raylite_vector_indexes", self._indexes, 0, flags=apsw.SQLITE_DIRECTONLY)
+            create(
+                "raylite_vector_candidates",
+                self._find_candidate_rowids,
+                arguments,
+                flags=apsw.SQLITE_DIRECTONLY,
+            )
+        create("raylite_vector_indexes", self._describe_indexes_json, 0, flags=apsw.SQLITE_DIRECTONLY)
         create(CHECK, self._check, 4)
-        create(CHANGED, self._changed, 0)
+        create(CHANGED_FUNCTION_NAME, self._changed, 0)
 
     @contextmanager
-    def trusted(self) -> Generator[None]:
+    def bypass_authorizer(self) -> Generator[None]:
         """Let raylite's own SQL, and the SQL that vec1 runs for it, bypass the authorizer and the profile callback.
 
         vec1 runs a statement for each bucket that it scans, and each callback would have to take the GIL.
@@ -72,33 +80,33 @@ class VectorFunctions(Extension):
             self._authorizer.is_bypassed = before
             self._set_profiling(True)
 
-    def _indexes(self) -> str:
-        with self.trusted():
-            return msgspec.json.encode(catalog.indexes(self._connection)).decode()
+    def _describe_indexes_json(self) -> str:
+        with self.bypass_authorizer():
+            return msgspec.json.encode(catalog.describe_indexes(self._connection)).decode()
 
-    def _metric(self, table: Value, column: Value) -> str | None:
-        index = self._current_build(table, column) or self._waiting_request(table, column)
+    def _find_index_metric(self, table: Value, column: Value) -> str | None:
+        index = self._current_build(table, column) or self._find_pending_request(table, column)
         return index.metric if index else None
 
-    def _waiting_request(self, table: Value, column: Value) -> IndexRequest | None:
+    def _find_pending_request(self, table: Value, column: Value) -> IndexRequest | None:
         try:
-            with self.trusted():
-                return catalog.request_for(self._connection, str(table), str(column))
+            with self.bypass_authorizer():
+                return catalog.find_column_request(self._connection, str(table), str(column))
         except apsw.SQLError:
             return None
 
-    def _current_build(self, table: Value, column: Value) -> Build | None:
+    def _current_build(self, table: Value, column: Value) -> IndexBuild | None:
         """Return the newest complete build of a column, or else the one in progress."""
         if not (isinstance(table, str) and isinstance(column, str)):
             raise ParameterError("the names of the table and the column of a vector search must be text")
         try:
-            with self.trusted():
-                found = catalog.builds_of(self._connection, table, column)
+            with self.bypass_authorizer():
+                found = catalog.read_column_builds(self._connection, table, column)
         except apsw.SQLError:
             return None
         return max(found, key=lambda one: (one.next_rowid is None, one.id), default=None)
 
-    def _candidates(
+    def _find_candidate_rowids(
         self, table: Value, column: Value, query: Value, k: Value, effort: Value = 1
     ) -> str | None:
         """Return a JSON array of rowids that should include the `k` nearest rows, or NULL if the search must be exact.
@@ -116,19 +124,21 @@ class VectorFunctions(Extension):
         _check_query(query, build)
         if not (effort and build.trained_rows and build.next_rowid is None):
             return None
-        k = max(k, TUNED_K)
+        k = max(k, TUNED_NEIGHBOUR_COUNT)
         count = k * max(MIN_OVERSAMPLING, build.oversampling * effort)
         if count > limits.VECTOR_CANDIDATES:
             return None
-        probes = math.ceil(build.probes * effort * (k / TUNED_K) ** _PROBE_GROWTH)
+        probes = math.ceil(build.probes * effort * (k / TUNED_NEIGHBOUR_COUNT) ** _PROBE_GROWTH_EXPONENT)
         try:
-            with self.trusted():
-                pending = self._rowids(f"{build.pending} LIMIT {limits.VECTOR_CANDIDATES}")
+            with self.bypass_authorizer():
+                pending = self._select_rowids(f"{build.pending} LIMIT {limits.VECTOR_CANDIDATES}")
                 if len(pending) == limits.VECTOR_CANDIDATES:
                     return None
-                nearest = self._rowids(f"{build.name}(?, ?)", query, f"{{k:{int(count)},nprobe:{probes}}}")
+                nearest = self._select_rowids(
+                    f"{build.name}(?, ?)", query, f"{{k:{int(count)},nprobe:{probes}}}"
+                )
         except apsw.Error as error:
-            if vec1.is_unreadable(error):  # for example, another version of vec1 wrote this state
+            if vec1.is_unreadable_index_error(error):  # for example, another version of vec1 wrote this state
                 return None
             raise
         changed = set(pending)
@@ -136,7 +146,7 @@ class VectorFunctions(Extension):
         padding = [None] * (MIN_OVERSAMPLING * k - len(ranked))
         return msgspec.json.encode([*ranked, *padding, *pending]).decode()
 
-    def _rowids(self, source: str, *params: Value) -> list[int]:
+    def _select_rowids(self, source: str, *params: Value) -> list[int]:
         """Select rowids as one JSON text, which is cheaper than many rows, because each row releases the GIL."""
         sql = f"SELECT json_group_array(id) FROM (SELECT rowid AS id FROM {source})"
         [(found,)] = self._connection.execute(sql, params)
@@ -146,7 +156,7 @@ class VectorFunctions(Extension):
         """Raise a constraint error unless a written value is NULL or a valid vector. An index's triggers call this."""
         if kind == "null" or (isinstance(squared_norm, float) and squared_norm <= MAX_SQUARED_NORM):
             return
-        with self.trusted():
+        with self.bypass_authorizer():
             found = catalog.builds(self._connection)
         for build in found:
             if build.id == build_id and isinstance(size, int):
@@ -161,10 +171,10 @@ class VectorFunctions(Extension):
             self._on_backlog()
 
 
-def _check_query(query: Value, build: Build) -> None:
+def _check_query(query: Value, build: IndexBuild) -> None:
     size = len(query) if isinstance(query, bytes) else 0
     fits = isinstance(query, bytes) and size == ELEMENT_BYTES * build.dimensions
     if fits and math.hypot(*array("f", cast("bytes", query))) ** 2 <= MAX_SQUARED_NORM:
         return
-    problem = describe_mismatch(_TYPES[type(query)], size, build.dimensions)
+    problem = describe_mismatch(_SQLITE_TYPE_NAMES[type(query)], size, build.dimensions)
     raise ParameterError(f"the query vector for {build.table}.{build.column} {problem}")

@@ -5,22 +5,25 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from raylite.actors.features.vectors.catalog import Build
-from raylite.actors.features.vectors.functions import CHANGED, CHECK
+from raylite.actors.features.vectors.catalog import IndexBuild
+from raylite.actors.features.vectors.functions import CHANGED_FUNCTION_NAME, CHECK
 from raylite.actors.sqlite.apsw_types import Connection
-from raylite.policies.features.vectors import NOT_INTERNAL, squared_norm_sql
+from raylite.policies.features.vectors import NOT_VECTOR_OBJECT_SQL, squared_norm_sql
 from raylite.policies.sql.tokens import quoted
 
-_TRIGGERS: Final = ("insert", "update", "delete", "before_insert", "before_update")
-_CONSTRAINTS: Final = """SELECT i.name, c.name, c.coll FROM pragma_index_list(?) AS i, pragma_index_xinfo(i.name) AS c
+_TRIGGER_SUFFIXES: Final = ("insert", "update", "delete", "before_insert", "before_update")
+_UNIQUE_CONSTRAINTS_SQL: Final = """SELECT i.name, c.name, c.coll FROM pragma_index_list(?) AS i,
+    pragma_index_xinfo(i.name) AS c
     WHERE i.origin != 'c' AND c.key"""
-_OWN_TRIGGERS: Final = "SELECT sql FROM sqlite_schema WHERE type = 'trigger' AND name GLOB ? ORDER BY rowid"
-_NEWER_TRIGGER: Final = f"""SELECT 1 FROM sqlite_schema
-    WHERE type = 'trigger' AND tbl_name = ?1 COLLATE NOCASE AND {NOT_INTERNAL}
+_BUILD_TRIGGERS_SQL: Final = (
+    "SELECT sql FROM sqlite_schema WHERE type = 'trigger' AND name GLOB ? ORDER BY rowid"
+)
+_NEWER_USER_TRIGGER_SQL: Final = f"""SELECT 1 FROM sqlite_schema
+    WHERE type = 'trigger' AND tbl_name = ?1 COLLATE NOCASE AND {NOT_VECTOR_OBJECT_SQL}
     AND rowid > (SELECT min(rowid) FROM sqlite_schema WHERE type = 'trigger' AND name GLOB ?2) LIMIT 1"""
 
 
-def create_statements(build: Build) -> Iterator[str]:
+def create_statements(build: IndexBuild) -> Iterator[str]:
     """Yield the statements that create everything except the triggers and the vec1 table."""
     # Besides tracking the names, this index makes VACUUM keep the rowids of a table without an INTEGER PRIMARY KEY.
     yield f"CREATE INDEX {build.name}_anchor ON {quoted(build.table)} ({quoted(build.column)}) WHERE 0"
@@ -28,7 +31,7 @@ def create_statements(build: Build) -> Iterator[str]:
         yield f"CREATE TABLE {build.pending} (id INTEGER PRIMARY KEY)"
 
 
-def drop_statements(build: Build) -> Iterator[str]:
+def drop_statements(build: IndexBuild) -> Iterator[str]:
     """Yield the statements that drop whatever remains of a build."""
     yield from _drop_triggers(build)
     yield f"DROP INDEX IF EXISTS {build.name}_anchor"
@@ -36,53 +39,58 @@ def drop_statements(build: Build) -> Iterator[str]:
     yield f"DROP TABLE IF EXISTS {build.name}"
 
 
-def is_preceded(connection: Connection, build: Build) -> bool:
+def has_newer_user_trigger(connection: Connection, build: IndexBuild) -> bool:
     """Return whether a user's trigger runs before those of the build, because SQLite runs the newest one first.
 
     Such a trigger can end the work on a row with `RAISE(IGNORE)` or a failure, although the row stays.
     """
-    return bool(list(connection.execute(_NEWER_TRIGGER, (build.table, f"{build.name}_*"), can_cache=False)))
+    return bool(
+        list(connection.execute(_NEWER_USER_TRIGGER_SQL, (build.table, f"{build.name}_*"), can_cache=False))
+    )
 
 
-def trigger_statements(connection: Connection, build: Build) -> list[str]:
+def trigger_statements(connection: Connection, build: IndexBuild) -> list[str]:
     """Return the statements that make the build's triggers match its table and run first. There may be none."""
     wanted = list(_create_triggers(connection, build))
-    stored = [sql for (sql,) in connection.execute(_OWN_TRIGGERS, (f"{build.name}_*",), can_cache=False)]
-    if stored == wanted and not is_preceded(connection, build):
+    stored = [
+        sql for (sql,) in connection.execute(_BUILD_TRIGGERS_SQL, (f"{build.name}_*",), can_cache=False)
+    ]
+    if stored == wanted and not has_newer_user_trigger(connection, build):
         return []
     return [*_drop_triggers(build), *wanted]
 
 
-def _drop_triggers(build: Build) -> Iterator[str]:
-    return (f"DROP TRIGGER IF EXISTS {build.name}_{one}" for one in _TRIGGERS)
+def _drop_triggers(build: IndexBuild) -> Iterator[str]:
+    return (f"DROP TRIGGER IF EXISTS {build.name}_{one}" for one in _TRIGGER_SUFFIXES)
 
 
-def _create_triggers(connection: Connection, build: Build) -> Iterator[str]:
+def _create_triggers(connection: Connection, build: IndexBuild) -> Iterator[str]:
     name, table, column = build.name, quoted(build.table), quoted(build.column)
     new, is_changed = f"new.{column}", f"old.{column} IS NOT new.{column} OR old._rowid_ != new._rowid_"
     check = f"SELECT {CHECK}({build.id}, typeof({new}), length({new}), {squared_norm_sql(new, build.dimensions)});"
     mark_new = mark_old = ""
     if build.trained_rows:
         mark_new, mark_old = (
-            _mark_pending(build, "SELECT new._rowid_ AS id"),
-            _mark_pending(build, "SELECT old._rowid_ AS id"),
+            _mark_pending_sql(build, "SELECT new._rowid_ AS id"),
+            _mark_pending_sql(build, "SELECT old._rowid_ AS id"),
         )
         yield f"CREATE TRIGGER {name}_delete AFTER DELETE ON {table} BEGIN {mark_old} END"
-        yield from _replace_triggers(connection, build)
+        yield from _create_conflict_triggers(connection, build)
     yield f"CREATE TRIGGER {name}_insert AFTER INSERT ON {table} BEGIN {check} {mark_new} END"
     body = f"{check} {mark_old} {mark_new}"
     yield f"CREATE TRIGGER {name}_update AFTER UPDATE ON {table} WHEN {is_changed} BEGIN {body} END"
 
 
-def _mark_pending(build: Build, select: str) -> str:
+def _mark_pending_sql(build: IndexBuild, select: str) -> str:
     """Return SQL that adds rowids to the pending table. It avoids OR IGNORE, which an outer statement overrides."""
     pending = build.pending
     return (
-        f"INSERT INTO {pending} SELECT id FROM ({select}) WHERE id NOT IN {pending} AND {CHANGED}() IS NULL;"
+        f"INSERT INTO {pending} SELECT id FROM ({select}) WHERE id NOT IN {pending} "
+        f"AND {CHANGED_FUNCTION_NAME}() IS NULL;"
     )
 
 
-def _replace_triggers(connection: Connection, build: Build) -> Iterator[str]:
+def _create_conflict_triggers(connection: Connection, build: IndexBuild) -> Iterator[str]:
     """Yield the triggers that mark each row which conflicts with a new one, because REPLACE fires no delete trigger.
 
     Only the table's own constraints count. If a separate unique index were dropped, each write would scan the table.
@@ -90,14 +98,16 @@ def _replace_triggers(connection: Connection, build: Build) -> Iterator[str]:
     constraints: dict[object, list[str]] = {}
     columns: dict[str, None] = {}
     table = quoted(build.table)
-    for index, name, collation in connection.execute(_CONSTRAINTS, (build.table,), can_cache=False):
+    for index, name, collation in connection.execute(
+        _UNIQUE_CONSTRAINTS_SQL, (build.table,), can_cache=False
+    ):
         column = quoted(str(name))
         constraints.setdefault(index, []).append(
             f"t.{column} = new.{column} COLLATE {quoted(str(collation))}"
         )
         columns[column] = None
     marks = " ".join(
-        _mark_pending(build, f"SELECT t._rowid_ AS id FROM {table} AS t WHERE {' AND '.join(terms)}")
+        _mark_pending_sql(build, f"SELECT t._rowid_ AS id FROM {table} AS t WHERE {' AND '.join(terms)}")
         for terms in constraints.values()
     )
     if marks:

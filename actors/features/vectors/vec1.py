@@ -22,20 +22,20 @@ from raylite.policies.errors import NotAllowed
 from raylite.policies.features.vectors import ELEMENT_BYTES, MAX_SQUARED_NORM
 
 PATH: Final = sqlite_extra.path("vec1") if sqlite_extra.has("vec1") else None
-_REFUSED: Final = {
+_REFUSED_FUNCTION_ADVICE: Final = {
     "vec1_train": "Training cannot be interrupted. Use `create_vector_index`, which trains in the client.",
     "vec1_config": "The setting would affect other clients. Pass `effort` to `vector_search` instead.",
 }
-_SCALARS: Final = {
+_SCALAR_ARGUMENT_COUNTS: Final = {
     "vec1_cos_distance": 2, "vec1_l2_distance": 2, "vec1_to_json": 1, "vec1_to_json_f": 1, "vec1_to_json_i": 1,
 }  # fmt: skip
 """The functions that a CHECK constraint can call, with their numbers of arguments."""
-_HEADER: Final = struct.Struct(">6I")
+_MODEL_HEADER: Final = struct.Struct(">6I")
 """The version, flags, dimensions, codebooks, buckets and metric of a model."""
 _VERSION: Final = 4
-_FLAGS: Final = 1
+_MODEL_FLAGS: Final = 1
 """The flags that a model's header must have: product quantization of whole vectors, without a rotation."""
-_METRICS: Final = {"l2": 1, "cosine": 2}
+_DISTANCE_METRIC_CODES: Final = {"l2": 1, "cosine": 2}
 _CODEBOOK_ENTRIES: Final = 256
 
 
@@ -55,13 +55,13 @@ def load_restricted(connection: Connection) -> None:
         return
     load(connection)
     connection.create_module("vec1cat", None)
-    _add_from_json(connection)
-    for name in _REFUSED:
+    _override_from_json_function(connection)
+    for name in _REFUSED_FUNCTION_ADVICE:
         for arguments in (1, 2):
-            connection.create_scalar_function(name, partial(_refuse, name), arguments)
+            connection.create_scalar_function(name, partial(_refuse_function, name), arguments)
 
 
-def add_scalars(connection: apsw.Connection) -> None:
+def add_scalar_functions(connection: apsw.Connection) -> None:
     """Give the scalar functions to a connection that must not have the extension, such as one to an untrusted file."""
     if PATH is None:
         return
@@ -76,19 +76,19 @@ def add_scalars(connection: apsw.Connection) -> None:
         result: apsw.SQLiteValue = scratch().execute(sql, values).get
         return result
 
-    for name, count in _SCALARS.items():
+    for name, count in _SCALAR_ARGUMENT_COUNTS.items():
         sql = f"SELECT {name}({', '.join('?' * count)})"
         connection.create_scalar_function(name, partial(call, sql), count, flags=apsw.SQLITE_INNOCUOUS)
-    _add_from_json(connection)
+    _override_from_json_function(connection)
 
 
-def _add_from_json(connection: Connection) -> None:
+def _override_from_json_function(connection: Connection) -> None:
     """Replace `vec1_from_json`, which reports bad JSON as a lack of memory, and parses a constant for each row."""
     flags = apsw.SQLITE_DETERMINISTIC | apsw.SQLITE_INNOCUOUS
-    connection.create_scalar_function("vec1_from_json", _from_json, 1, flags=flags)
+    connection.create_scalar_function("vec1_from_json", _vector_from_json, 1, flags=flags)
 
 
-def _from_json(*values: apsw.SQLiteValue) -> bytes | None:
+def _vector_from_json(*values: apsw.SQLiteValue) -> bytes | None:
     (text,) = values
     if text is None:
         return None
@@ -101,8 +101,8 @@ def _from_json(*values: apsw.SQLiteValue) -> bytes | None:
     raise apsw.SQLError("vec1_from_json: the argument must be text with a JSON array of one or more numbers")
 
 
-def _refuse(name: str, *_: object) -> NoReturn:
-    raise NotAllowed(f"the function {name}", _REFUSED[name])
+def _refuse_function(name: str, *_: object) -> NoReturn:
+    raise NotAllowed(f"the function {name}", _REFUSED_FUNCTION_ADVICE[name])
 
 
 def create_table(name: str) -> str:
@@ -112,24 +112,24 @@ def create_table(name: str) -> str:
     )
 
 
-def model_problem(model: bytes, metric: str, dimensions: int) -> str:
+def find_model_problem(model: bytes, metric: str, dimensions: int) -> str:
     """Return why a model is unusable, or "". Only the kind of model that raylite trains is accepted."""
-    if len(model) < _HEADER.size:
+    if len(model) < _MODEL_HEADER.size:
         return "the model is truncated"
-    version, flags, elements, codebooks, buckets, distance = _HEADER.unpack_from(model)
+    version, flags, elements, codebooks, buckets, distance = _MODEL_HEADER.unpack_from(model)
     if version != _VERSION:
         return f"the model has vec1's format {version}, but this release of raylite reads format {_VERSION}"
-    if (flags, elements, distance) != (_FLAGS, dimensions, _METRICS[metric]):
+    if (flags, elements, distance) != (_MODEL_FLAGS, dimensions, _DISTANCE_METRIC_CODES[metric]):
         return "the model was not trained for this index"
     if not (
         limits.VECTOR_TRAINED_DIMENSIONS <= codebooks <= elements and 2 <= buckets <= limits.VECTOR_BUCKETS
     ):
         return "the model's header is corrupt"
     values = _CODEBOOK_ENTRIES * codebooks * -(-elements // codebooks) + buckets * elements
-    if len(model) != _HEADER.size + ELEMENT_BYTES * values:
+    if len(model) != _MODEL_HEADER.size + ELEMENT_BYTES * values:
         return "the model has the wrong size"
     limit = MAX_SQUARED_NORM**0.5
-    if not all(abs(one) <= limit for one in array("f", model[_HEADER.size :])):
+    if not all(abs(one) <= limit for one in array("f", model[_MODEL_HEADER.size :])):
         return "the model contains NaN, infinity or a value that is too large"
     with closing(apsw.Connection(":memory:")) as scratch:
         try:
@@ -140,6 +140,6 @@ def model_problem(model: bytes, metric: str, dimensions: int) -> str:
     return ""
 
 
-def is_unreadable(error: apsw.Error) -> bool:
+def is_unreadable_index_error(error: apsw.Error) -> bool:
     """Return whether vec1 failed because of an index's format or content, rather than the disk or a timeout."""
     return isinstance(error, apsw.SQLError) or getattr(error, "extendedresult", 0) == apsw.SQLITE_CORRUPT_VTAB

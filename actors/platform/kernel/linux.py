@@ -15,9 +15,9 @@ from pathlib import Path
 BOOT_CLOCK: int = time.CLOCK_BOOTTIME
 KEEPS_MEMORY_ORDER = os.uname().machine == "x86_64"
 
-_CREDENTIALS = struct.Struct("iII")
+_PEER_CREDENTIALS_STRUCT = struct.Struct("iII")
 """`struct ucred`: the ids of a process, its user and its group."""
-_THREAD_NAME_BYTES = 15
+_MAX_THREAD_NAME_BYTES = 15
 
 
 def prepare_process() -> None:
@@ -68,8 +68,10 @@ def connect_locally(name: str) -> socket.socket | None:
     try:
         connected.setblocking(False)
         connected.connect(f"\0{name}")
-        credentials = connected.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-        if _CREDENTIALS.unpack(credentials)[1] == os.geteuid():
+        credentials = connected.getsockopt(
+            socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER_CREDENTIALS_STRUCT.size
+        )
+        if _PEER_CREDENTIALS_STRUCT.unpack(credentials)[1] == os.geteuid():
             return connected
     except OSError:  # there is no listener, or its backlog is full
         pass
@@ -131,4 +133,4 @@ def thread_usage(pid: int, name: str) -> tuple[int | None, float]:
 
 
 def _thread_name(name: str, thread_id: str) -> str:
-    return f"{name}-{thread_id}"[:_THREAD_NAME_BYTES]
+    return f"{name}-{thread_id}"[:_MAX_THREAD_NAME_BYTES]

@@ -25,9 +25,9 @@ _F_PREALLOCATE: Final = 42
 _F_FULLFSYNC: Final = 51
 _F_ALLOCATEALL: Final = 4
 _F_PEOFPOSMODE: Final = 3
-_FSTORE = struct.Struct("=Iiqqq")
+_FSTORE_STRUCT = struct.Struct("=Iiqqq")
 """`fstore_t`: flags, position mode, offset, length, and the bytes that were allocated."""
-_UNSUPPORTED: Final = frozenset((errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL))
+_UNSUPPORTED_ERRNOS: Final = frozenset((errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL))
 """The error numbers with which different file systems reject an unsupported `fcntl` command."""
 
 _TCP_KEEPALIVE: Final = 0x10
@@ -38,7 +38,7 @@ _TCP_KEEPCNT: Final = 0x102
 _OPEN_MAX: Final = 10_240
 """The highest limit on open files that every version of macOS accepts."""
 _FD_SETSIZE: Final = 1024
-_ZERO_BYTES: Final = 1 << 20
+_ZERO_FILL_BLOCK_BYTES: Final = 1 << 20
 
 
 def prepare_process() -> None:
@@ -79,7 +79,7 @@ def sync(descriptor: int) -> None:
         except InterruptedError:  # older versions of Python do not repeat `fcntl` after a signal
             continue
         except OSError as error:
-            if error.errno not in _UNSUPPORTED:
+            if error.errno not in _UNSUPPORTED_ERRNOS:
                 raise
             os.fsync(descriptor)
         return
@@ -97,13 +97,13 @@ def allocate(descriptor: int, offset: int, size: int) -> None:
         return
     try:
         fcntl.fcntl(
-            descriptor, _F_PREALLOCATE, _FSTORE.pack(_F_ALLOCATEALL, _F_PEOFPOSMODE, 0, end - start, 0)
+            descriptor, _F_PREALLOCATE, _FSTORE_STRUCT.pack(_F_ALLOCATEALL, _F_PEOFPOSMODE, 0, end - start, 0)
         )
     except OSError as error:
-        if error.errno not in _UNSUPPORTED:
+        if error.errno not in _UNSUPPORTED_ERRNOS:
             raise
         while start < end:
-            start += os.pwrite(descriptor, bytes(min(_ZERO_BYTES, end - start)), start)
+            start += os.pwrite(descriptor, bytes(min(_ZERO_FILL_BLOCK_BYTES, end - start)), start)
     else:
         os.ftruncate(descriptor, end)
 

@@ -7,7 +7,13 @@ from collections.abc import Generator
 
 from raylite.policies.catalogue import DatabaseEntry, DatabaseState
 from raylite.policies.hosting import GuestConfig
-from raylite.policies.system import PrimaryConfig, ReplicaConfig, copy_directory, database_of, primary_name
+from raylite.policies.system import (
+    PrimaryConfig,
+    ReplicaConfig,
+    database_of,
+    primary_name,
+    primary_or_replica_directory,
+)
 
 
 class AwakeDatabases:
@@ -25,7 +31,7 @@ class AwakeDatabases:
         self.hosted = 0
         self._names_by_id: dict[str, str] = {}
         self._guests_by_host: dict[str, dict[str, None]] = {}
-        self._reserved: dict[str, str] = {}
+        self._reserved_host_by_actor: dict[str, str] = {}
 
     def put(self, name: str, entry: DatabaseEntry | None) -> None:
         """Mirror the catalogue's entry for a name. None, or a hibernating entry, removes the name."""
@@ -63,40 +69,43 @@ class AwakeDatabases:
 
     def guest_configs(self, host: str) -> tuple[GuestConfig, ...]:
         """Return the configurations of a host's guests, primaries first."""
-        return tuple(config_of(self.by_name[database_of(one)], one) for one in sorted(self.guests(host)))
+        return tuple(guest_config(self.by_name[database_of(one)], one) for one in sorted(self.guests(host)))
 
     def load(self, host: str) -> int:
         """Return the number of a host's guests, or of dedicated databases for "". Reservations count."""
         placed = self._guests_by_host.get(host, {}) if host else self.dedicated
-        return len(placed) + sum(one == host for one in self._reserved.values())
+        return len(placed) + sum(one == host for one in self._reserved_host_by_actor.values())
 
     @contextlib.contextmanager
-    def reserved(self, actor: str, host: str) -> Generator[None]:
+    def reserve_slot(self, actor: str, host: str) -> Generator[None]:
         """Reserve a slot in a host, or a dedicated slot for "", until the placement is committed."""
-        self._reserved[actor] = host
+        self._reserved_host_by_actor[actor] = host
         try:
             yield
         finally:
-            del self._reserved[actor]
+            del self._reserved_host_by_actor[actor]
 
 
 def primary_config(entry: DatabaseEntry, lock_seconds: float = 0.0) -> PrimaryConfig:
     """Return the configuration of a database's primary."""
     assert entry.members is not None, "a database without members has no primary"
-    directory = copy_directory(entry.database_id, "primary")
+    directory = primary_or_replica_directory(entry.database_id, "primary")
     return PrimaryConfig(entry.database_id, entry.name, entry.members, entry.region, directory, lock_seconds)
 
 
-def config_of(entry: DatabaseEntry, actor: str) -> GuestConfig:
+def guest_config(entry: DatabaseEntry, actor: str) -> GuestConfig:
     """Return the configuration of a database's primary or replica."""
     if actor == primary_name(entry.name):
         return primary_config(entry)
-    region = region_of(actor)
+    region = region_of_replica(actor)
     return ReplicaConfig(
-        entry.database_id, entry.name, region, copy_directory(entry.database_id, f"replica-{region}")
+        entry.database_id,
+        entry.name,
+        region,
+        primary_or_replica_directory(entry.database_id, f"replica-{region}"),
     )
 
 
-def region_of(replica: str) -> str:
+def region_of_replica(replica: str) -> str:
     """Return the region in a replica's name."""
     return replica.rpartition(":")[2]

@@ -27,9 +27,11 @@ _SELECT_ENTRIES = (
     f"SELECT {COLUMNS}, parent, bookmark, time_us, rebuilt FROM databases"
     " LEFT JOIN forks USING (id) LEFT JOIN rebuilt USING (id)"
 )
-_AWAKE = "state IN ('active', 'recovering')"
+_AWAKE_CONDITION = "state IN ('active', 'recovering')"
 """The SQL condition that selects awake databases. It matches the partial index `awake`."""
-_SET_NO_LOG = f"members = NULL, hosts = '{{}}', state = iif({_AWAKE}, 'recovering', 'creating')"
+_CLEAR_MEMBERS_SQL = (
+    f"members = NULL, hosts = '{{}}', state = iif({_AWAKE_CONDITION}, 'recovering', 'creating')"
+)
 
 RunQuery = Callable[[Query], Awaitable[Answer | Failure]]
 
@@ -192,7 +194,9 @@ class Catalogue:
         assert isinstance(count, int), "the table is STRICT"
         return count
 
-    async def with_members(self, followers: Collection[str], after: str, limit: int) -> list[DatabaseEntry]:
+    async def page_with_members(
+        self, followers: Collection[str], after: str, limit: int
+    ) -> list[DatabaseEntry]:
         """Return one page of the databases in which one of the followers is a member, sorted by name."""
         condition, values = _member_condition(followers)
         select = f"{_SELECT_ENTRIES} WHERE name > ? AND ({condition}) ORDER BY name LIMIT ?"
@@ -211,7 +215,10 @@ class Catalogue:
             before = _decode_regions(replicas)
             wanted = Replication.parse(str(replication)).wanted({*regions, *before})
             if not {*wanted} <= {*before}:
-                update = f"UPDATE databases SET replicas = ? WHERE replication = ? AND replicas = ? AND NOT {_AWAKE}"
+                update = (
+                    "UPDATE databases SET replicas = ? WHERE replication = ? AND "
+                    f"replicas = ? AND NOT {_AWAKE_CONDITION}"
+                )
                 await self.run(update, ",".join(wanted), replication, replicas)
 
     async def delete(self, entry: DatabaseEntry, deleted_us: int) -> None:
@@ -247,7 +254,7 @@ class Catalogue:
         """Record that all followers have dropped a deleted database."""
         await self.run("UPDATE deleted SET told = 1 WHERE id = ?", database_id)
 
-    async def last_deleted(self, name: str) -> DeletedDatabase | None:
+    async def find_last_deleted(self, name: str) -> DeletedDatabase | None:
         """Return the deleted database with this id, or the latest with this name, unless it has been restored."""
         rows = await self.run(
             f"SELECT {_RESTORED_COLUMNS}, id, members, deleted_us FROM former JOIN deleted USING (id) "
@@ -294,16 +301,16 @@ class Catalogue:
         insert = "INSERT OR REPLACE INTO rebuilt (id, rebuilt) SELECT key, value FROM json_each(?)"
         await self._run_all(
             Statement("INSERT INTO systems (id) VALUES (?)", (system_id,)),
-            Statement(f"UPDATE databases SET {_SET_NO_LOG}", ()),
+            Statement(f"UPDATE databases SET {_CLEAR_MEMBERS_SQL}", ()),
             Statement("UPDATE deleted SET members = NULL", ()),
             Statement(insert, (msgspec.json.encode(rebuilt).decode(),)),
         )
 
-    async def rebuild_one(self, database_id: str, rebuilt: Rebuilt) -> None:
+    async def record_database_rebuild(self, database_id: str, rebuilt: Rebuilt) -> None:
         """Record one database's recovery point and remove its members, in one transaction."""
         insert = "INSERT OR REPLACE INTO rebuilt (id, rebuilt) VALUES (?, ?)"
         await self._run_all(
-            Statement(f"UPDATE databases SET {_SET_NO_LOG} WHERE id = ?", (database_id,)),
+            Statement(f"UPDATE databases SET {_CLEAR_MEMBERS_SQL} WHERE id = ?", (database_id,)),
             Statement(insert, (database_id, msgspec.json.encode(rebuilt).decode())),
         )
 
@@ -327,7 +334,7 @@ class Catalogue:
 
 
 def _name_condition(pattern: str, awake: bool) -> tuple[str, tuple[Value, ...]]:
-    condition = _AWAKE if awake else "TRUE"
+    condition = _AWAKE_CONDITION if awake else "TRUE"
     return (condition, ()) if pattern in ("", "*") else (f"{condition} AND name GLOB ?", (pattern,))
 
 
@@ -399,4 +406,4 @@ def _decode_entry(row: tuple[Value, ...]) -> DatabaseEntry:
         str(placement),
         state=state,
     )
-    return entry if hosts == "{}" else entry.in_hosts(msgspec.json.decode(str(hosts), type=dict[str, str]))
+    return entry if hosts == "{}" else entry.with_hosts(msgspec.json.decode(str(hosts), type=dict[str, str]))

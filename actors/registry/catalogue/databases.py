@@ -18,7 +18,7 @@ from raylite.policies.errors import DatabaseNotFound, Unreachable
 from raylite.policies.quorum import Members
 from raylite.policies.rebuilt import Rebuilt
 
-_LOCK_SECONDS: Final = 2 * limits.START_SECONDS
+_LOCK_WAIT_SECONDS: Final = 2 * limits.START_SECONDS
 """Time that a change waits for earlier changes to the same database."""
 
 
@@ -34,10 +34,10 @@ class Databases:
     """
 
     def __init__(self, catalogue: Catalogue, on_in_doubt: Callable[[str], None]) -> None:
-        self.catalogue, self.awake, self._on_in_doubt = catalogue, AwakeDatabases(), on_in_doubt
+        self.catalogue, self.awake, self._on_write_in_doubt = catalogue, AwakeDatabases(), on_in_doubt
         self._locks: dict[str, asyncio.Lock] = {}
         self._lock_users: Counter[str] = Counter()
-        self._stale: set[str] = set()
+        self._stale_names: set[str] = set()
 
     async def load(self) -> None:
         """Read the awake databases from the catalogue."""
@@ -45,14 +45,16 @@ class Databases:
             self.awake.put(entry.name, entry)
 
     @property
-    def is_changing(self) -> bool:
+    def has_change_in_progress(self) -> bool:
         """Whether a task holds or awaits the lock of any database."""
         return bool(self._locks)
 
     def active(self, name: str) -> DatabaseEntry | None:
         """Return the database if it is known to be active. This needs no lock."""
         entry = self.awake.by_name.get(name)
-        return entry if entry and entry.state is DatabaseState.ACTIVE and name not in self._stale else None
+        return (
+            entry if entry and entry.state is DatabaseState.ACTIVE and name not in self._stale_names else None
+        )
 
     async def get(self, name: str, database_id: str = "") -> DatabaseEntry:
         """Return the database with this name, and with this id if one is given. Raises `DatabaseNotFound`."""
@@ -68,13 +70,13 @@ class Databases:
         self._lock_users[name] += 1
         try:
             try:
-                async with asyncio.timeout(_LOCK_SECONDS):
+                async with asyncio.timeout(_LOCK_WAIT_SECONDS):
                     await lock.acquire()
             except TimeoutError:
-                reason = f"an earlier change to the database did not finish within {_LOCK_SECONDS:g} s"
+                reason = f"an earlier change to the database did not finish within {_LOCK_WAIT_SECONDS:g} s"
                 raise Unreachable(f"database {name!r}", reason) from None
             try:
-                if name in self._stale:
+                if name in self._stale_names:
                     await self._reload(name)
                 yield
             finally:
@@ -85,7 +87,7 @@ class Databases:
                 del self._locks[name], self._lock_users[name]
 
     @contextlib.asynccontextmanager
-    async def locked_entry(self, entry: DatabaseEntry) -> AsyncGenerator[DatabaseEntry]:
+    async def lock_entry(self, entry: DatabaseEntry) -> AsyncGenerator[DatabaseEntry]:
         """Lock a database and yield its current entry. Raise `DatabaseNotFound` if it has been deleted."""
         async with self.locked(entry.name):
             yield await self.get(entry.name, entry.database_id)
@@ -104,7 +106,7 @@ class Databases:
 
     async def commit(self, entry: DatabaseEntry, members: Members | None = None) -> DatabaseEntry:
         """Store a changed entry, with new members if they are given, and return it."""
-        with self._writing(entry.name):
+        with self._mark_stale_on_error(entry.name):
             await self.catalogue.update(entry, members)
         current = self.awake.by_id(entry.database_id) or entry
         entry = msgspec.structs.replace(entry, members=members or current.members)
@@ -113,25 +115,25 @@ class Databases:
 
     async def delete(self, entry: DatabaseEntry, deleted_us: int) -> None:
         """Replace a database with its tombstone."""
-        with self._writing(entry.name):
+        with self._mark_stale_on_error(entry.name):
             await self.catalogue.delete(entry, deleted_us)
         self.awake.put(entry.name, None)
 
     async def rebuild(self, entry: DatabaseEntry, rebuilt: Rebuilt) -> None:
         """Record that a database has lost its log, and where a new log begins."""
-        with self._writing(entry.name):
-            await self.catalogue.rebuild_one(entry.database_id, rebuilt)
+        with self._mark_stale_on_error(entry.name):
+            await self.catalogue.record_database_rebuild(entry.database_id, rebuilt)
             await self._reload(entry.name)
 
     @contextlib.contextmanager
-    def _writing(self, name: str) -> Generator[None]:
+    def _mark_stale_on_error(self, name: str) -> Generator[None]:
         try:
             yield
         except BaseException:  # a cancelled write may commit too
-            self._stale.add(name)
-            self._on_in_doubt(name)
+            self._stale_names.add(name)
+            self._on_write_in_doubt(name)
             raise
 
     async def _reload(self, name: str) -> None:
         self.awake.put(name, await self.catalogue.find_by_name(name, after_writes=True))
-        self._stale.discard(name)
+        self._stale_names.discard(name)

@@ -8,7 +8,7 @@ import msgspec
 
 from raylite.actors.platform.machine import boottime
 from raylite.actors.ports.actors import Registrar
-from raylite.actors.ports.cluster import Surroundings
+from raylite.actors.ports.cluster import ActorEnvironment
 from raylite.actors.primary.primary import Primary
 from raylite.policies.config import Config
 from raylite.policies.query import Answer, Failure, Query
@@ -33,7 +33,7 @@ class CataloguePrimary(Primary):
         self,
         config: PrimaryConfig,
         settings: Settings,
-        surroundings: Surroundings,
+        surroundings: ActorEnvironment,
         registrar: Registrar,
         opened: Callable[[], Awaitable[None]],
         problems: Callable[[], Sequence[str]],
@@ -46,7 +46,7 @@ class CataloguePrimary(Primary):
             actor_ports=given.actor_ports,
         )
         super().__init__(config, msgspec.structs.replace(settings, config=own), surroundings)
-        self._registry, self._opened, self._registry_problems = registrar, opened, problems
+        self._registry, self._opened, self._get_registry_problems = registrar, opened, problems
 
     def _actor_name(self) -> str:
         return REGISTRY
@@ -62,7 +62,7 @@ class CataloguePrimary(Primary):
     async def status(self) -> ActorStatus:
         """Return the primary's status with the registry's problems."""
         found = await super().status()
-        return msgspec.structs.replace(found, problems=(*found.problems, *self._registry_problems()))
+        return msgspec.structs.replace(found, problems=(*found.problems, *self._get_registry_problems()))
 
     async def execute(self, query: Query) -> Answer | Failure:
         """Run a query of the registry."""
@@ -71,7 +71,7 @@ class CataloguePrimary(Primary):
     @property
     def epoch(self) -> int:
         """The primary's epoch, or 0."""
-        return self._epoch()
+        return self._current_epoch()
 
     @property
     def members(self) -> Members:
@@ -84,9 +84,11 @@ class CataloguePrimary(Primary):
 
     def has_quorum(self) -> bool:
         """Return False if it is known that too few followers respond."""
-        leader = self._leader()
-        return leader is None or leader.voters.has_quorum(boottime())
+        leader = self._leader_state()
+        return leader is None or leader.voters.has_responsive_quorum(boottime())
 
     async def has_foreign_archive(self) -> bool:
         """Return whether cold storage holds another history of the catalogue."""
-        return self.archiving is not None and await self.archiving.foreign_entry() is not None
+        return (
+            self.archive_manager is not None and await self.archive_manager.find_foreign_entry() is not None
+        )

@@ -66,7 +66,7 @@ MIGRATIONS: Final[tuple[tuple[str, ...], ...]] = (
     ("ALTER TABLE former ADD COLUMN placement TEXT NOT NULL DEFAULT 'auto'",),
 )
 
-_CREATE_MIGRATIONS: Final = "CREATE TABLE IF NOT EXISTS migrations (number INTEGER PRIMARY KEY) STRICT"
+_CREATE_MIGRATIONS_TABLE: Final = "CREATE TABLE IF NOT EXISTS migrations (number INTEGER PRIMARY KEY) STRICT"
 
 
 async def migrate(run: RunStatements, migrations: Sequence[Sequence[str]] = MIGRATIONS) -> None:
@@ -78,8 +78,8 @@ async def migrate(run: RunStatements, migrations: Sequence[Sequence[str]] = MIGR
     Raises:
         UnsupportedVersion: A later release has migrated the catalogue.
     """
-    while (applied := await _applied_count(run)) < len(migrations):
-        statements = [Statement(_CREATE_MIGRATIONS, ())]
+    while (applied := await _count_applied_migrations(run)) < len(migrations):
+        statements = [Statement(_CREATE_MIGRATIONS_TABLE, ())]
         for number, migration in enumerate(migrations[applied:], applied + 1):
             statements.append(Statement("INSERT INTO migrations VALUES (?)", (number,)))
             statements += [Statement(sql, ()) for sql in migration]
@@ -88,12 +88,12 @@ async def migrate(run: RunStatements, migrations: Sequence[Sequence[str]] = MIGR
         except OutcomeUnknown:
             continue
         except ConstraintError:
-            if await _applied_count(run) == applied:  # the migration itself failed
+            if await _count_applied_migrations(run) == applied:  # the migration itself failed
                 raise
     check_stored("the catalogue", applied, len(migrations))
 
 
-async def _applied_count(run: RunStatements) -> int:
+async def _count_applied_migrations(run: RunStatements) -> int:
     if not await run(Statement("SELECT 1 FROM sqlite_schema WHERE name = 'migrations'", ())):
         return 0
     ((number,),) = await run(Statement("SELECT max(number) FROM migrations", ()))

@@ -17,21 +17,21 @@ from raylite.actors.platform import log
 from raylite.actors.platform.machine import boottime
 from raylite.actors.ports.cluster import Cluster
 from raylite.actors.registry.catalogue.primary import CataloguePrimary
-from raylite.actors.registry.draining.evacuation import Evacuation
-from raylite.actors.registry.draining.retirement import Retirement
+from raylite.actors.registry.draining.evacuation import NodeEvacuator
+from raylite.actors.registry.draining.retirement import FollowerRetirement
 from raylite.actors.registry.followers.surveyor import NodeSurveyor
 from raylite.actors.registry.repair.audit import FollowerAudit
 from raylite.policies import limits
 from raylite.policies.errors import DrainIncomplete, Error, NotAllowed
 from raylite.policies.placement.draining import has_other_node
 from raylite.policies.status import DrainStatus, Overview
-from raylite.policies.system import REGISTRY, ROUTING, Node, Settings, Site
+from raylite.policies.system import REGISTRY, ROUTING, FollowerSite, Node, Settings
 
 _NO_OTHER_NODE = "there is no other node that raylite may use"
 
 
-class Drains:
-    """Watches for draining nodes, and directs their `Evacuation` and the `Retirement` of their followers.
+class DrainCoordinator:
+    """Watches for draining nodes, and directs their `NodeEvacuator` and the `FollowerRetirement` of their followers.
 
     Args:
         survey_soon: Has the surveyor check the nodes, so that it starts the followers that are now missing.
@@ -41,35 +41,35 @@ class Drains:
         self,
         primary: CataloguePrimary,
         surveyor: NodeSurveyor,
-        evacuation: Evacuation,
-        retirement: Retirement,
+        evacuation: NodeEvacuator,
+        retirement: FollowerRetirement,
         audit: FollowerAudit,
         cluster: Cluster,
         settings: Settings,
         survey_soon: Callable[[], None],
     ) -> None:
-        self._primary, self._surveyor, self._evacuation = primary, surveyor, evacuation
+        self._primary, self._surveyor, self._evacuator = primary, surveyor, evacuation
         self._retirement, self._audit, self._cluster = retirement, audit, cluster
-        self._settings, self._survey_soon = settings, survey_soon
+        self._settings, self._request_survey = settings, survey_soon
         self._statuses: dict[str, DrainStatus] = {}
-        self._last_draining: Mapping[str, bool] = {}
-        self._verify_at = 0.0
-        self._checking, self._due = asyncio.Lock(), asyncio.Event()
+        self._draining_at_last_check: Mapping[str, bool] = {}
+        self._next_recheck_at = 0.0
+        self._check_lock, self._wakeup = asyncio.Lock(), asyncio.Event()
 
     async def run(self) -> None:
         """Check for drains until cancelled."""
-        self._primary.spawn(self._retirement.run(self._evacuation.is_quiet))
+        self._primary.spawn(self._retirement.run(self._evacuator.no_critical_moves))
         while True:
-            self._due.clear()
+            self._wakeup.clear()
             with contextlib.suppress(Error):  # the next check tries again
                 await self._check()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(limits.DRAIN_CHECK_SECONDS):
-                    await self._due.wait()
+                    await self._wakeup.wait()
 
     async def request(self, node: str) -> DrainStatus:
         """Start to drain a node, and return the progress. See `Registry.drain`."""
-        async with self._checking:  # two requests must not each count on the other's node
+        async with self._check_lock:  # two requests must not each count on the other's node
             if node not in await self._cluster.draining():
                 if not self._has_other_node(await self._surveyor.live_nodes(), (node,)):
                     raise NotAllowed(
@@ -84,7 +84,7 @@ class Drains:
 
     async def undo(self, node: str) -> None:
         """Undo the drain of a node. See `Registry.undrain`."""
-        async with self._checking:
+        async with self._check_lock:
             if (await self._cluster.draining()).get(node):
                 raise NotAllowed(
                     f"undoing the drain of node {node[:8]}",
@@ -103,7 +103,7 @@ class Drains:
 
     def add_to_overview(self, overview: Overview) -> Overview:
         """Add the drains to an overview, and leave out the followers that were stopped on purpose."""
-        actors = tuple(one for one in overview.actors if one not in self._surveyor.retired)
+        actors = tuple(one for one in overview.actors if one not in self._surveyor.retired_followers)
         return msgspec.structs.replace(overview, actors=actors, drains=tuple(self._statuses.values()))
 
     def _has_other_node(self, nodes: Sequence[Node], leaving: Collection[str]) -> bool:
@@ -111,56 +111,63 @@ class Drains:
         return not self._settings.virtual and has_other_node(nodes, held, leaving)
 
     async def _check(self) -> None:
-        async with self._checking:
+        async with self._check_lock:
             draining = await self._cluster.draining()
             are_all_done = all(one.done for one in self._statuses.values())
             if (
-                draining == self._last_draining
+                draining == self._draining_at_last_check
                 and are_all_done
-                and (not draining or boottime() < self._verify_at)
+                and (not draining or boottime() < self._next_recheck_at)
             ):
                 return
-            await self._advance(draining)
-            if draining != self._last_draining:
-                self._survey_soon()
-            self._last_draining, self._verify_at = draining, boottime() + limits.DRAINED_CHECK_SECONDS
+            await self._advance_drains(draining)
+            if draining != self._draining_at_last_check:
+                self._request_survey()
+            self._draining_at_last_check, self._next_recheck_at = (
+                draining,
+                boottime() + limits.DRAINED_CHECK_SECONDS,
+            )
 
-    async def _advance(self, draining: Mapping[str, bool]) -> None:
+    async def _advance_drains(self, draining: Mapping[str, bool]) -> None:
         """Find out what is left on each node, and start the next steps."""
         nodes, sites = await self._surveyor.live_nodes(), self._surveyor.sites
         alive, can_leave = {node.id for node in nodes}, self._has_other_node(nodes, draining)
-        actors = await self._actors_on(alive.intersection(draining), sites)
+        actors = await self._find_actors_on_nodes(alive.intersection(draining), sites)
         statuses: dict[str, DrainStatus] = {}
         for node, by_ray in draining.items():
             own = [site for site in sites if site.node == node]
             there = tuple(actor for actor, where in actors.items() if where == node)
             if own or there or not by_ray:  # the autoscaler also drains nodes that raylite has never used
                 status = await self._check_node(DrainStatus(node, by_ray, there), own, is_alive=node in alive)
-                statuses[node] = msgspec.structs.replace(status, problem=self._problem(status, can_leave))
+                statuses[node] = msgspec.structs.replace(
+                    status, problem=self._describe_problem(status, can_leave)
+                )
 
         unfinished = [one for one in statuses.values() if not one.done]
         # A node that raylite cannot leave may end at any moment, so the uploads are repeated.
         if any(one.node not in self._statuses or (one.by_ray and not can_leave) for one in unfinished):
-            self._evacuation.upload()
+            self._evacuator.upload()
         self._log_changes(statuses)
         done = {node for node, status in statuses.items() if status.done}
-        self._surveyor.retired = {site.follower for site in sites if site.node in done}
+        self._surveyor.retired_followers = {site.follower for site in sites if site.node in done}
         self._statuses = {node: one for node, one in statuses.items() if node in alive or node not in done}
 
         # A follower shows that a node works. Without one, Ray could start a moved actor where it was.
         has_target = can_leave and any(site.node in alive and site.node not in draining for site in sites)
         followers = {site.follower for site in sites}
         movable = {actor: node for actor, node in actors.items() if has_target and actor not in followers}
-        self._evacuation.advance(movable, self._due.set)
+        self._evacuator.start_next_moves(movable, self._wakeup.set)
         members_on = {one.node for one in unfinished if one.databases and can_leave}
         self._retirement.replace([site.follower for site in sites if site.node in members_on])
         for node in sorted(done - alive):
             await self._cluster.request_drain(node, False)
 
-    async def _check_node(self, found: DrainStatus, sites: Sequence[Site], *, is_alive: bool) -> DrainStatus:
+    async def _check_node(
+        self, found: DrainStatus, sites: Sequence[FollowerSite], *, is_alive: bool
+    ) -> DrainStatus:
         """Count the databases that need a node's followers. Stop the followers if nothing else is left there."""
         followers, running = [site.follower for site in sites], {*found.actors}
-        if found.by_ray and not self._last_draining.get(
+        if found.by_ray and not self._draining_at_last_check.get(
             found.node
         ):  # Ray forgets the notice when the node ends
             await self._cluster.request_drain(found.node, True)
@@ -172,15 +179,17 @@ class Drains:
         await self._stop_followers(followers, found.actors)
         return msgspec.structs.replace(found, actors=())
 
-    def _problem(self, status: DrainStatus, can_leave: bool) -> str:
+    def _describe_problem(self, status: DrainStatus, can_leave: bool) -> str:
         if not self._surveyor.has_surveyed:
             return "the registry is still looking for followers"
         if not status.done and not can_leave:
             return _NO_OTHER_NODE
-        problems = [self._evacuation.problems.get(actor, "") for actor in status.actors]
+        problems = [self._evacuator.problems.get(actor, "") for actor in status.actors]
         return next(filter(None, problems), self._retirement.problem if status.databases else "")
 
-    async def _actors_on(self, nodes: Collection[str], sites: Sequence[Site]) -> dict[str, str]:
+    async def _find_actors_on_nodes(
+        self, nodes: Collection[str], sites: Sequence[FollowerSite]
+    ) -> dict[str, str]:
         """Return the node of each actor that runs on one of these nodes."""
         if not nodes:
             return {}
@@ -194,7 +203,7 @@ class Drains:
         """Stop followers that are members of no database. Their journals stay on the node's disk."""
         if running:
             await self._cluster.note_registry_members(self._primary.members)
-        self._surveyor.retired.update(followers)
+        self._surveyor.retired_followers.update(followers)
         self._audit.forget_followers(followers)
         for follower in running:
             await self._cluster.kill(follower)

@@ -13,76 +13,76 @@ from raylite.actors.host.host import Host
 from raylite.actors.platform import log, machine
 from raylite.actors.platform.machine import boottime
 from raylite.actors.ports.cluster import Cluster
-from raylite.actors.ports.rpc import actor_in_words
+from raylite.actors.ports.rpc import describe_actor
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.catalogue.databases import Databases
 from raylite.actors.registry.followers.surveyor import NodeSurveyor
 from raylite.actors.registry.placement.host_supervisor import HostSupervisor
-from raylite.actors.registry.placement.hosts import Hosts
-from raylite.actors.registry.placement.moves import DRAIN_SECONDS, Moves
+from raylite.actors.registry.placement.hosts import HostPool
+from raylite.actors.registry.placement.moves import DRAIN_SECONDS, DatabaseMover
 from raylite.actors.registry.placement.route_publisher import RoutePublisher
 from raylite.actors.routing.routing import Routing
-from raylite.actors.service.service import Spawn
+from raylite.actors.service.service import SpawnTask
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Error, Unreachable
-from raylite.policies.hosting import HOST_PREFIX, is_copy
-from raylite.policies.status import BLOCKED
-from raylite.policies.system import REGISTRY, ROUTING, Settings, Site, database_of, primary_name
+from raylite.policies.hosting import HOST_PREFIX, is_primary_or_replica
+from raylite.policies.status import BLOCKED_STATE
+from raylite.policies.system import REGISTRY, ROUTING, FollowerSite, Settings, database_of, primary_name
 
 T = TypeVar("T")
 
 _MOVE_PAUSE_SECONDS: Final = 0.1
 """Pause after a move. It keeps a move that had no effect from being repeated in a tight loop."""
-_GUESTS_AT_ONCE: Final = 16
-_PROCESSES_AT_ONCE: Final = 2 * limits.REPAIR_WAKES_PER_NODE
+_MAX_CONCURRENT_GUEST_MOVES: Final = 16
+_MAX_CONCURRENT_ACTOR_MOVES: Final = 2 * limits.REPAIR_WAKES_PER_NODE
 """Dedicated actors that move at a time. Starting processes delay each other."""
 
 
-class Evacuation:
-    """Moves actors off draining nodes, with one task for each actor. The next `advance` retries a failed move.
+class NodeEvacuator:
+    """Moves actors off draining nodes, with one task for each actor. The next `start_next_moves` retries a failed move.
 
     The routing actor moves first, because it then replaces the registry. The registry is next: without it, nothing
     could fail over when the node ends. Primaries and hosts follow, then replicas, and gateways last.
 
     Attributes:
         problems: Why the last attempt failed, by actor.
-        is_quiet: Set while no move runs that the databases' availability depends on.
+        no_critical_moves: Set while no move runs that the databases' availability depends on.
     """
 
     def __init__(
         self,
         databases: Databases,
-        moves: Moves,
-        hosts: Hosts,
+        moves: DatabaseMover,
+        hosts: HostPool,
         surveyor: NodeSurveyor,
         route_publisher: RoutePublisher,
         cluster: Cluster,
         settings: Settings,
-        spawn: Spawn,
+        spawn: SpawnTask,
     ) -> None:
-        self._databases, self._moves, self._hosts, self._surveyor = databases, moves, hosts, surveyor
+        self._databases, self._mover, self._hosts, self._surveyor = databases, moves, hosts, surveyor
         self._route_publisher, self._cluster, self._settings, self._spawn = (
             route_publisher,
             cluster,
             settings,
             spawn,
         )
-        self._moving: set[str] = set()
+        self._moving_actors: set[str] = set()
         self._is_uploading = False
-        self._guest_slots = asyncio.Semaphore(_GUESTS_AT_ONCE)
-        self._process_slots = asyncio.Semaphore(_PROCESSES_AT_ONCE)
+        self._guest_slots = asyncio.Semaphore(_MAX_CONCURRENT_GUEST_MOVES)
+        self._process_slots = asyncio.Semaphore(_MAX_CONCURRENT_ACTOR_MOVES)
         self.problems: dict[str, str] = {}
-        self.is_quiet = asyncio.Event()
-        self.is_quiet.set()
+        self.no_critical_moves = asyncio.Event()
+        self.no_critical_moves.set()
 
     def upload(self) -> None:
         """Have every awake database upload its log, in the background. Any of them may have followers on the node."""
         if self._settings.cold and not self._is_uploading:
             self._is_uploading = True
-            self._spawn(self._upload())
+            self._spawn(self._upload_logs())
 
-    async def _upload(self) -> None:
+    async def _upload_logs(self) -> None:
         seconds = limits.COLD_FLUSH_SECONDS
         primaries = (REGISTRY, *map(primary_name, self._databases.awake.dedicated))
         await asyncio.gather(
@@ -92,35 +92,36 @@ class Evacuation:
         )
         self._is_uploading = False
 
-    def advance(self, actors: Mapping[str, str], moved: Callable[[], None]) -> None:
+    def start_next_moves(self, actors: Mapping[str, str], moved: Callable[[], None]) -> None:
         """Start the next stage of moves. `actors` maps each actor that must move to its current node."""
         self.problems = {actor: why for actor, why in self.problems.items() if actor in actors}
         # A move that has failed does not hold up the later ones.
         stage = min((_move_order(actor) for actor in actors if actor not in self.problems), default=0)
         for actor, node in actors.items():
-            if actor not in self._moving and (_move_order(actor) <= stage or actor in self.problems):
-                self._moving.add(actor)
+            if actor not in self._moving_actors and (_move_order(actor) <= stage or actor in self.problems):
+                self._moving_actors.add(actor)
                 self._spawn(self._attempt(actor, node, moved))
-        self._update_quiet()
+        self._update_no_critical_moves()
 
-    def _update_quiet(self) -> None:
+    def _update_no_critical_moves(self) -> None:
         if any(
-            _move_order(actor) <= _move_order(HOST_PREFIX) for actor in self._moving - self.problems.keys()
+            _move_order(actor) <= _move_order(HOST_PREFIX)
+            for actor in self._moving_actors - self.problems.keys()
         ):
-            self.is_quiet.clear()
+            self.no_critical_moves.clear()
         else:
-            self.is_quiet.set()
+            self.no_critical_moves.set()
 
     async def _attempt(self, actor: str, node: str, moved: Callable[[], None]) -> None:
         try:
             await self._move(actor, node)
         except Error as error:
-            self.problems[actor] = f"could not move {actor_in_words(actor)}: {error.summary}"
+            self.problems[actor] = f"could not move {describe_actor(actor)}: {error.summary}"
             await asyncio.sleep(limits.DRAIN_CHECK_SECONDS)
         else:
             self.problems.pop(actor, None)
             await asyncio.sleep(_MOVE_PAUSE_SECONDS)
-        self._moving.discard(actor)
+        self._moving_actors.discard(actor)
         moved()
 
     async def _move(self, actor: str, node: str) -> None:
@@ -133,12 +134,12 @@ class Evacuation:
             await self._route_publisher.publish()
         elif actor == REGISTRY:
             await self._move_registry(node)
-        elif is_copy(actor):
+        elif is_primary_or_replica(actor):
             async with self._process_slots:
                 await self._move_dedicated(actor, node)
         else:
             region = next((one.region for one in await self._surveyor.live_nodes() if one.id == node), "")
-            await self._cluster.move_gateway(actor, (await self._choose_target(region)).node)
+            await self._cluster.move_gateway(actor, (await self._choose_target_site(region)).node)
 
     async def _move_registry(self, node: str) -> None:
         """Have the routing actor replace this registry, after a short wait for running changes.
@@ -146,7 +147,7 @@ class Evacuation:
         An interrupted change is safe, but its caller would not learn the outcome.
         """
         until = boottime() + DRAIN_SECONDS
-        while self._databases.is_changing and boottime() < until:  # noqa: ASYNC110 - a short, rare wait
+        while self._databases.has_change_in_progress and boottime() < until:  # noqa: ASYNC110 - a short, rare wait
             await asyncio.sleep(DRAIN_SECONDS / 100)
         log.write_event(log.Event("state", f"moving the registry off node {node[:8]}"))
         await self._cluster.actor(Routing, ROUTING).replace_registry(node)
@@ -154,10 +155,10 @@ class Evacuation:
     async def _move_dedicated(self, actor: str, node: str) -> None:
         entry, destination = self._databases.active(database_of(actor)), ""
         if entry is not None and actor == primary_name(entry.name) and node in self._surveyor.draining:
-            destination = (await self._choose_target(entry.region)).node
-            await self._prefetch(entry, destination)
+            destination = (await self._choose_target_site(entry.region)).node
+            await self._prefetch_database(entry, destination)
         if node in self._surveyor.draining:  # the drain may have been undone meanwhile
-            await self._moves.relocate(actor, node, destination)
+            await self._mover.relocate_dedicated(actor, node, destination)
 
     async def _move_host(self, host: HostSupervisor) -> None:
         """Move the guests, the busiest first, and then stop the host."""
@@ -166,7 +167,7 @@ class Evacuation:
             return
         rates = dict(host.busy)
         guests = sorted(self._databases.awake.guests(host.name), key=lambda one: -rates.get(one, 0.0))
-        await run_limited(self._guest_slots, partial(self._move_guest, host), guests)
+        await run_with_concurrency_limit(self._guest_slots, partial(self._move_guest, host), guests)
         await self._hosts.remove(host.name)
 
     async def _move_guest(self, source: HostSupervisor, actor: str) -> None:
@@ -174,20 +175,20 @@ class Evacuation:
         if entry is None or not source.is_draining:
             return
         if actor == primary_name(entry.name):
-            node = await self._moves.next_node(actor, source)
-            await self._prefetch(entry, node)
+            node = await self._mover.choose_target_node(actor, source)
+            await self._prefetch_database(entry, node)
         if source.is_draining:
-            await self._moves.evacuate(actor, source, node, limits.DRAIN_TRANSACTION_SECONDS)
+            await self._mover.evacuate_guest(actor, source, node, limits.DRAIN_TRANSACTION_SECONDS)
 
-    async def _prefetch(self, entry: DatabaseEntry, node: str) -> None:
+    async def _prefetch_database(self, entry: DatabaseEntry, node: str) -> None:
         """Download a database to a node while the old primary serves. Raise if the primary should stay for now."""
         actor, state = primary_name(entry.name), ""
         primary = self._cluster.actor(Primary, actor, host=entry.host)
         with contextlib.suppress(Error):  # a silent primary moves too, and the followers have its whole log
             state = (await primary.status()).state
-            if state != BLOCKED:
+            if state != BLOCKED_STATE:
                 await primary.flush()
-        if state == BLOCKED:  # a primary elsewhere would open without the missing write
+        if state == BLOCKED_STATE:  # a primary elsewhere would open without the missing write
             raise Unreachable(
                 actor, "its node may hold the only evidence of a lost write. See `raylite status`"
             )
@@ -196,7 +197,7 @@ class Evacuation:
             follower = self._cluster.actor(Follower, name, seconds=limits.DRAIN_PREFETCH_SECONDS)
             await follower.prefetch(entry.database_id)
 
-    async def _choose_target(self, region: str) -> Site:
+    async def _choose_target_site(self, region: str) -> FollowerSite:
         """Choose a follower on a node that stays, as near to the region as possible."""
         sites = [*await self._surveyor.available_sites()]
         if not sites:
@@ -214,7 +215,7 @@ def _move_order(actor: str) -> int:
     return next((number for number, names in enumerate(stages) if actor.startswith(names)), len(stages))
 
 
-async def run_limited(
+async def run_with_concurrency_limit(
     slots: asyncio.Semaphore, work: Callable[[T], Awaitable[None]], items: Iterable[T]
 ) -> None:
     """Run `work` for all items, as many at a time as the semaphore admits. Then raise the first `Error`, if any."""

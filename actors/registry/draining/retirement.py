@@ -11,9 +11,9 @@ from raylite.actors.ports.cluster import Cluster
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.catalogue.databases import Databases
 from raylite.actors.registry.catalogue.primary import CataloguePrimary
-from raylite.actors.registry.draining.evacuation import run_limited
+from raylite.actors.registry.draining.evacuation import run_with_concurrency_limit
 from raylite.actors.registry.followers.surveyor import NodeSurveyor
-from raylite.actors.registry.lifecycle.hibernation import EVICTION_IDLE_SECONDS, Hibernation
+from raylite.actors.registry.lifecycle.hibernation import EVICTION_IDLE_SECONDS, Hibernator
 from raylite.actors.registry.lifecycle.waking import DatabaseWaker
 from raylite.actors.service.service import Service
 from raylite.policies import limits
@@ -22,16 +22,16 @@ from raylite.policies.errors import DatabaseNotFound, Error, Unreachable
 from raylite.policies.quorum import Members
 from raylite.policies.system import REGISTRY, REGISTRY_DATABASE, primary_name
 
-_DATABASES_AT_ONCE: Final = 64
-_PAGE_DATABASES: Final = 8 * _DATABASES_AT_ONCE
+_MAX_CONCURRENT_DATABASES: Final = 64
+_DATABASES_PER_PAGE: Final = 8 * _MAX_CONCURRENT_DATABASES
 _REPLACE_SECONDS: Final = 3 * limits.CALL_SECONDS
 """Time to wait for one follower's replacement. The primary continues a slower one, and the next pass asks again."""
-_YIELD_SECONDS: Final = 10.0
+_EVACUATION_WAIT_SECONDS: Final = 10.0
 """Time that a pass waits for primaries to move. The download of a large database must not hold up the others."""
 _HIBERNATION_ATTEMPTS: Final = 10
 
 
-class Retirement:
+class FollowerRetirement:
     """Has each database's primary replace the followers on draining nodes. The catalogue shows what is left to do.
 
     Attributes:
@@ -44,15 +44,15 @@ class Retirement:
         databases: Databases,
         surveyor: NodeSurveyor,
         waking: DatabaseWaker,
-        hibernation: Hibernation,
+        hibernation: Hibernator,
         cluster: Cluster,
     ) -> None:
         self._primary, self._databases, self._surveyor = primary, databases, surveyor
-        self._waking, self._hibernation, self._cluster = waking, hibernation, cluster
-        self._slots = asyncio.Semaphore(_DATABASES_AT_ONCE)
-        self._awaited: set[str] = set()
+        self._waker, self._hibernation, self._cluster = waking, hibernation, cluster
+        self._database_slots = asyncio.Semaphore(_MAX_CONCURRENT_DATABASES)
+        self._awaited_spares: set[str] = set()
         self._followers: Collection[str] = ()
-        self._due = asyncio.Event()
+        self._wakeup = asyncio.Event()
         self.problem = ""
 
     async def remaining(self, followers: Collection[str]) -> int:
@@ -64,7 +64,7 @@ class Retirement:
         """Set the followers to replace. A pass that is running continues with the new set."""
         self._followers = followers
         if followers:
-            self._due.set()
+            self._wakeup.set()
         else:
             self.problem = ""
 
@@ -74,29 +74,31 @@ class Retirement:
         Each pass first waits a limited time for the event, which is set while no critical move runs.
         """
         while True:
-            await self._due.wait()
+            await self._wakeup.wait()
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_YIELD_SECONDS):
+                async with asyncio.timeout(_EVACUATION_WAIT_SECONDS):
                     await is_quiet.wait()
-            self._due.clear()
+            self._wakeup.clear()
             try:
-                await self._await_spares()
+                await self._wait_for_spare_followers()
                 await self._replace_everywhere()
             except Error as error:
                 self.problem = error.summary
             else:
                 self.problem = ""
 
-    async def _await_spares(self) -> None:
+    async def _wait_for_spare_followers(self) -> None:
         """Raise unless there are enough other followers. Otherwise a pass would wake every database in vain."""
         names = [site.follower for site in await self._surveyor.available_sites()]
         if len(names) < limits.FOLLOWERS:
             raise Unreachable(
                 "waiting for followers to start", f"the other nodes have {len(names)} of {limits.FOLLOWERS}"
             )
-        starting = (self._cluster.actor(Service, one).endpoint() for one in names if one not in self._awaited)
+        starting = (
+            self._cluster.actor(Service, one).endpoint() for one in names if one not in self._awaited_spares
+        )
         await asyncio.gather(*starting, return_exceptions=True)
-        self._awaited = {*names}
+        self._awaited_spares = {*names}
 
     async def _replace_everywhere(self) -> None:
         """Replace the followers in every database.
@@ -113,18 +115,20 @@ class Retirement:
         after, tried = "", {one.name for one in awake}
         while batch:
             try:
-                await run_limited(self._slots, self._replace_in, batch)
+                await run_with_concurrency_limit(self._database_slots, self._replace_in_database, batch)
             except Error as error:
                 failure, self.problem = failure or error, error.summary
             batch = []
             while not batch and (
-                page := await self._databases.catalogue.with_members(self._followers, after, _PAGE_DATABASES)
+                page := await self._databases.catalogue.page_with_members(
+                    self._followers, after, _DATABASES_PER_PAGE
+                )
             ):
                 after, batch = page[-1].name, [one for one in page if one.name not in tried]
         if failure is not None:
             raise failure
 
-    async def _replace_in(self, entry: DatabaseEntry | None) -> None:
+    async def _replace_in_database(self, entry: DatabaseEntry | None) -> None:
         """Replace the followers in one database, or in the catalogue's for None."""
         try:
             if entry is None:
@@ -139,7 +143,7 @@ class Retirement:
 
     async def _wake_and_replace(self, seen: DatabaseEntry) -> None:
         was_awake = self._databases.active(seen.name) is not None
-        entry = await self._waking.wake(seen.name, briefly=True)
+        entry = await self._waker.wake(seen.name, briefly=True)
         await self._change_members(primary_name(entry.name), entry.host, entry.members)
         for _ in range(0 if was_awake else _HIBERNATION_ATTEMPTS):  # a database that is in use stays awake
             current = self._databases.awake.by_id(entry.database_id)
@@ -157,4 +161,4 @@ class Retirement:
 
 
 def _members_among(members: Members | None, followers: Collection[str]) -> list[str]:
-    return [one.follower for one in members.everyone if one.follower in followers] if members else []
+    return [one.follower for one in members.all_members if one.follower in followers] if members else []

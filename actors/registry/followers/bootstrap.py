@@ -6,11 +6,11 @@ import asyncio
 import contextlib
 from collections.abc import Sequence
 
-from raylite.actors.cold.fork import fork_base
-from raylite.actors.cold.recovery import rebuilt_base
+from raylite.actors.cold.fork import fork_start_position
+from raylite.actors.cold.recovery import recovered_log_base
 from raylite.actors.core import messages as m
 from raylite.actors.core.log_index import LogBase
-from raylite.actors.registry.followers.calls import FollowerCalls
+from raylite.actors.registry.followers.calls import FollowerClient
 from raylite.actors.registry.followers.surveyor import NodeSurveyor
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
@@ -21,7 +21,7 @@ from raylite.policies.placement.followers import choose_followers
 from raylite.policies.quorum import Member, Members, is_quorum
 from raylite.policies.regions import Regions
 
-_REMEMBERED_LOGS = 4096
+_MAX_REMEMBERED_LOGS = 4096
 """Number of new logs that are remembered, so that a database's first wake need not bootstrap its log again."""
 
 
@@ -31,10 +31,10 @@ class LogBootstrapper:
     Both steps are idempotent.
     """
 
-    def __init__(self, followers: FollowerCalls, surveyor: NodeSurveyor, regions: Regions) -> None:
+    def __init__(self, followers: FollowerClient, surveyor: NodeSurveyor, regions: Regions) -> None:
         self._followers, self._surveyor, self._regions = followers, surveyor, regions
         self._pending: set[asyncio.Task[Member | None]] = set()
-        self._bootstrapped: SqlCache[Members | None] = SqlCache(_REMEMBERED_LOGS)
+        self._bootstrapped_members: SqlCache[Members | None] = SqlCache(_MAX_REMEMBERED_LOGS)
 
     async def join(self, entry: DatabaseEntry) -> Members:
         """Choose five followers and have them join. An unresponsive follower is replaced by another.
@@ -66,7 +66,7 @@ class LogBootstrapper:
     async def _join_followers(self, entry: DatabaseEntry, chosen: Sequence[str]) -> list[Member]:
         former = {one.follower: one.incarnation for one in entry.rebuilt.former} if entry.rebuilt else {}
         joins = {one: m.Join(entry.database_id, former.get(one, "")) for one in chosen}
-        asked = (self._followers.call_shared(*one) for one in joins.items())
+        asked = (self._followers.call_on_shared_connection(*one) for one in joins.items())
         answers = await asyncio.gather(*asked, return_exceptions=True)
         joined = zip(chosen, answers, strict=True)
         return [Member(one, answer.incarnation) for one, answer in joined if isinstance(answer, m.Joined)]
@@ -81,7 +81,9 @@ class LogBootstrapper:
         excluded = {*beside, *without}
         if all(site.follower in excluded for site in await self._surveyor.available_sites()):
             await self._surveyor.add_node()
-        stay = [site for site in await self._surveyor.present_sites(cached=True) if site.follower in beside]
+        stay = [
+            site for site in await self._surveyor.sites_on_live_nodes(cached=True) if site.follower in beside
+        ]
         left = [
             site
             for site in await self._surveyor.available_sites(cached=True)
@@ -105,7 +107,7 @@ class LogBootstrapper:
             Unreachable: No quorum has created the log.
         """
         assert entry.members is not None, "members are written before the log is founded"
-        everyone, base = entry.members.current, base_of(entry, entry.members)
+        everyone, base = entry.members.current, initial_log_base(entry, entry.members)
         left = {
             asyncio.create_task(
                 self._bootstrap_member(
@@ -128,26 +130,28 @@ class LogBootstrapper:
                 "Run `raylite status` to find the missing followers, and try again when they are back.",
             )
         if len(bootstrapped) + len(left) == len(everyone):
-            self._bootstrapped.put(entry.database_id, entry.members)
+            self._bootstrapped_members.put(entry.database_id, entry.members)
 
     async def bootstrap_once(self, entry: DatabaseEntry) -> None:
         """Bootstrap a database's log, unless that has succeeded recently and no member has failed to respond."""
-        if self._bootstrapped.get(entry.database_id, None) != entry.members:
+        if self._bootstrapped_members.get(entry.database_id, None) != entry.members:
             await self.bootstrap(entry)
 
     async def _bootstrap_member(self, member: Member, message: m.Bootstrap) -> Member | None:
         with contextlib.suppress(Error):
-            if isinstance(await self._followers.call_shared(member.follower, message), m.Bootstrapped):
+            if isinstance(
+                await self._followers.call_on_shared_connection(member.follower, message), m.Bootstrapped
+            ):
                 return member
-        self._bootstrapped.put(message.database, None)
+        self._bootstrapped_members.put(message.database, None)
         return None
 
 
-def base_of(entry: DatabaseEntry, members: Members) -> LogBase | None:
+def initial_log_base(entry: DatabaseEntry, members: Members) -> LogBase | None:
     """Return where the log of a fork or a recovered database begins. Cold storage has the earlier entries."""
     if entry.rebuilt is not None:
-        return rebuilt_base(entry.rebuilt, members)
+        return recovered_log_base(entry.rebuilt, members)
     if entry.fork is None:
         return None
-    position = fork_base(entry.database_id, Bookmark.parse(entry.fork.bookmark))
+    position = fork_start_position(entry.database_id, Bookmark.parse(entry.fork.bookmark))
     return LogBase(position, members, (), entry.fork.time_us)

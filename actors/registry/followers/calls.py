@@ -13,7 +13,7 @@ from raylite.policies import limits
 from raylite.policies.errors import Error
 from raylite.policies.quorum import Member
 
-AskOnce = Callable[[str, Payload], Awaitable[object]]
+SendRequest = Callable[[str, Payload], Awaitable[object]]
 """Sends one request to the named actor and returns the response, or raises an `Error`."""
 
 
@@ -21,32 +21,34 @@ Dial = Callable[[str], Coroutine[object, object, Connection]]
 """Opens a connection to the named actor, or raises an `Error`."""
 
 
-class FollowerCalls:
+class FollowerClient:
     """Sends requests to followers by name. `catalogue_id` is the id of the catalogue's database."""
 
-    def __init__(self, ask: AskOnce, dial: Dial, catalogue_id: str) -> None:
+    def __init__(self, ask: SendRequest, dial: Dial, catalogue_id: str) -> None:
         self._ask, self._dial, self._catalogue_id = ask, dial, catalogue_id
-        self._dials: dict[str, asyncio.Task[Connection]] = {}
+        self._shared_connections: dict[str, asyncio.Task[Connection]] = {}
 
-    async def call_shared(self, follower: str, message: m.Join | m.Bootstrap) -> object:
+    async def call_on_shared_connection(self, follower: str, message: m.Join | m.Bootstrap) -> object:
         """Send a request over a connection that many databases share. Return the response, or raise an `Error`.
 
         Both requests are idempotent, so they are retried on a new connection if the shared one fails or times out.
         """
-        shared_dial = self._dials.get(follower)
+        shared_dial = self._shared_connections.get(follower)
         if shared_dial is not None:
             try:
                 return await (await asyncio.shield(shared_dial)).call(message, limits.CONNECT_SECONDS)
             except Error:
-                if self._dials.get(follower) is shared_dial:
-                    _close_dial(self._dials.pop(follower))
-        if follower not in self._dials:
-            self._dials[follower] = asyncio.create_task(self._dial(follower))
-        return await (await asyncio.shield(self._dials[follower])).call(message, limits.CALL_SECONDS)
+                if self._shared_connections.get(follower) is shared_dial:
+                    _close_dial(self._shared_connections.pop(follower))
+        if follower not in self._shared_connections:
+            self._shared_connections[follower] = asyncio.create_task(self._dial(follower))
+        return await (await asyncio.shield(self._shared_connections[follower])).call(
+            message, limits.CALL_SECONDS
+        )
 
     def close(self) -> None:
         """Close the shared connections."""
-        for dial in self._dials.values():
+        for dial in self._shared_connections.values():
             _close_dial(dial)
 
     async def ask(self, follower: str, message: m.InspectLog | m.Drop | m.CheckLogs | m.ReadChunks) -> object:

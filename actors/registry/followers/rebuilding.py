@@ -12,12 +12,12 @@ from collections.abc import Awaitable, Callable, Collection
 
 import msgspec
 
-from raylite.actors.cold.archive import Archive, without_prefix
+from raylite.actors.cold.archive import Archive, strip_corruption_prefix
 from raylite.actors.cold.catch_up import open_archive
 from raylite.actors.cold.names import folder
 from raylite.actors.cold.recovery import RescueStore, archive_recovery_entry, plan_recovery
 from raylite.actors.cold.snapshot import SnapshotUpload
-from raylite.actors.cold.uploader import until_clock_set_back
+from raylite.actors.cold.uploader import chunks_before_clock_regression
 from raylite.actors.core import messages as m
 from raylite.actors.platform.machine import boottime, token_hex
 from raylite.actors.registry.catalogue.catalogue import Catalogue
@@ -41,10 +41,10 @@ class RemainingLogs(msgspec.Struct, frozen=True):
     longest: str
 
 
-_UNKNOWN = Rebuilt("", 0, problem="cold storage has not been read yet")
+_UNREAD_RECOVERY_POINT = Rebuilt("", 0, problem="cold storage has not been read yet")
 
 
-def _retry_problem(error: Error) -> str:
+def _format_retry_problem(error: Error) -> str:
     """Return the status problem of a recovery that is retried after this error."""
     return f"recovery from cold storage failed and will be retried: {error.summary}"
 
@@ -67,34 +67,38 @@ class DatabaseRebuilder:
         ask: CallFollower,
     ) -> None:
         self._catalogue, self._settings, self._ask = catalogue, settings, ask
-        self._registry_id, self._rebuilt = registry_id, rebuilt
+        self._registry_id, self._catalogue_recovery_point = registry_id, rebuilt
         self.problem = ""
         self._recovery_points: dict[str, Rebuilt] = {}
 
     async def run(self) -> None:
         """Record the recovery points of all databases, once per rebuilt system. Retry while cold storage fails."""
         system_id = self._settings.system_id
-        while self._rebuilt is not None and not await self._catalogue.was_rebuilt_for(system_id):
+        while self._catalogue_recovery_point is not None and not await self._catalogue.was_rebuilt_for(
+            system_id
+        ):
             try:
-                await self._record_points(system_id)
+                await self._record_recovery_points(system_id)
             except Error as error:  # even for denied access, because the registry cannot open without it
-                self.problem = _retry_problem(error)
+                self.problem = _format_retry_problem(error)
                 await asyncio.sleep(limits.COLD_RETRY_SECONDS)
         self.problem = ""
 
-    async def _record_points(self, system_id: str) -> None:
+    async def _record_recovery_points(self, system_id: str) -> None:
         """Read and record the recovery points of all databases. A retry reuses them, as each takes about a second."""
-        entries, slots = await self._catalogue.all(), asyncio.Semaphore(limits.RECONCILED_AT_ONCE)
+        entries, slots = await self._catalogue.all(), asyncio.Semaphore(limits.CONCURRENT_RECONCILIATIONS)
 
         async def read_point(entry: DatabaseEntry) -> None:
             async with slots:
-                if self._recovery_points.get(entry.database_id, _UNKNOWN).problem:
+                if self._recovery_points.get(entry.database_id, _UNREAD_RECOVERY_POINT).problem:
                     try:
                         self._recovery_points[entry.database_id] = await asyncio.to_thread(
                             self._recovery_point_or_problem, entry
                         )
                     except Error as error:
-                        self.problem = _retry_problem(error)  # now, because the other reads may take long
+                        self.problem = _format_retry_problem(
+                            error
+                        )  # now, because the other reads may take long
                         raise
 
         for failed in await asyncio.gather(*map(read_point, entries), return_exceptions=True):
@@ -114,23 +118,23 @@ class DatabaseRebuilder:
                 f"recovering database {entry.name!r} without cold storage",
                 "Recovery rebuilds a database from cold storage, which is turned off for this system.",
             )
-        left = await self.remaining_logs(entry, present, gone)
+        left = await self.inspect_remaining_logs(entry, present, gone)
         if left.longest:
             if entry.members is not None:  # otherwise the recorded recovery point needs the rescued entries
                 await self._drop_stale_rescue(entry.database_id, left.logs[left.longest])
-            await self._rescue(entry.database_id, left.longest, left.logs[left.longest].incarnation)
-        found = await asyncio.to_thread(self._recovery_point, entry)
+            await self._rescue_entries(entry.database_id, left.longest, left.logs[left.longest].incarnation)
+        found = await asyncio.to_thread(self._read_recovery_point, entry)
         held = (Member(one, log.incarnation) for one, log in left.logs.items())
-        recorded = entry.members.everyone if entry.members else ()
+        recorded = entry.members.all_members if entry.members else ()
         return msgspec.structs.replace(
-            found, former=tuple(sorted({*left.members.everyone, *recorded, *held}))
+            found, former=tuple(sorted({*left.members.all_members, *recorded, *held}))
         )
 
-    async def remaining_logs(
+    async def inspect_remaining_logs(
         self, entry: DatabaseEntry, present: Collection[str], gone: Collection[str]
     ) -> RemainingLogs:
         """Return a database's remaining logs. Raise `NotAllowed` unless it has certainly lost its quorum."""
-        recorded = entry.members.everyone if entry.members else ()
+        recorded = entry.members.all_members if entry.members else ()
         asked = sorted({*present, *(one.follower for one in recorded)}.difference(gone))
         requests = (self._ask(one, m.InspectLog(entry.database_id)) for one in asked)
         answers = dict(zip(asked, await asyncio.gather(*requests, return_exceptions=True), strict=True))
@@ -144,22 +148,22 @@ class DatabaseRebuilder:
                 f"recovering database {entry.name!r} before it has followers",
                 "The database needs no recovery. raylite assigns its followers at the next query.",
             )
-        await self._check_lost(entry, members, gone)
+        await self._check_quorum_lost(entry, members, gone)
         return RemainingLogs(members, logs, longest)
 
-    async def _check_lost(self, entry: DatabaseEntry, members: Members, gone: Collection[str]) -> None:
+    async def _check_quorum_lost(self, entry: DatabaseEntry, members: Members, gone: Collection[str]) -> None:
         """Raise `NotAllowed` if a quorum has the log, or if an unresponsive follower may have acknowledged writes.
 
         The followers of a new database hold it before they know its members. The members in the catalogue are checked
         too, because `members` may come from the log of a follower that was replaced.
         """
-        recorded = entry.members.everyone if entry.members else ()
-        asked = [one for one in dict.fromkeys((*recorded, *members.everyone)) if one.follower not in gone]
+        recorded = entry.members.all_members if entry.members else ()
+        asked = [one for one in dict.fromkeys((*recorded, *members.all_members)) if one.follower not in gone]
         requests = (
             self._ask(one.follower, m.CheckLogs("", ((entry.database_id, one.incarnation),))) for one in asked
         )
         answers = dict(zip(asked, await asyncio.gather(*requests, return_exceptions=True), strict=True))
-        holding = [one for one in members.everyone if answers.get(one) == m.MissingLogs("", ())]
+        holding = [one for one in members.all_members if answers.get(one) == m.MissingLogs("", ())]
         silent = dict.fromkeys(one.follower for one in asked if isinstance(answers[one], BaseException))
         if is_quorum(members, holding):
             raise NotAllowed(
@@ -179,12 +183,12 @@ class DatabaseRebuilder:
 
         def drop() -> None:
             rescue = RescueStore(self._open_archive(database_id).store, database_id)
-            if rescue.last_staged < (log.tail.epoch, log.tail.sequence):
-                rescue.discard()
+            if rescue.last_staged_entry < (log.tail.epoch, log.tail.sequence):
+                rescue.discard_staged()
 
         await asyncio.to_thread(drop)
 
-    async def _rescue(self, database_id: str, follower: str, incarnation: str) -> None:
+    async def _rescue_entries(self, database_id: str, follower: str, incarnation: str) -> None:
         archive = self._archive_with_rescue(database_id)
         held = await asyncio.to_thread(archive.inspect)
         if held is None:
@@ -196,17 +200,17 @@ class DatabaseRebuilder:
             )
             if not isinstance(found, m.Chunks) or not found.chunks:
                 return
-            chunks = until_clock_set_back(found.chunks, last_us)
+            chunks = chunks_before_clock_regression(found.chunks, last_us)
             segment = await asyncio.to_thread(archive.upload, after, chunks)
             after, last_us = segment.last, segment.last_us
 
     def _recovery_point_or_problem(self, entry: DatabaseEntry) -> Rebuilt:
         try:
-            return self._recovery_point(entry)
+            return self._read_recovery_point(entry)
         except Corrupt as error:
             return Rebuilt("", 0, problem=error.summary)
 
-    def _recovery_point(self, entry: DatabaseEntry) -> Rebuilt:
+    def _read_recovery_point(self, entry: DatabaseEntry) -> Rebuilt:
         """Read a database's recovery point from cold storage.
 
         Raise `Corrupt` for a fork without an archive, because a fork's archive is written before its catalogue entry.
@@ -232,7 +236,8 @@ class DatabaseRebuilder:
             raise Corrupt(
                 "cold storage",
                 f"database {entry.name!r}",
-                f"the database could not be rebuilt: {without_prefix(entry.rebuilt.problem).removesuffix('.')}",
+                "the database could not be rebuilt: "
+                f"{strip_corruption_prefix(entry.rebuilt.problem).removesuffix('.')}",
                 f"Restore the missing or corrupt objects, then run `raylite recover {entry.name}`.",
             )
         await asyncio.to_thread(self._write_log_base, entry.database_id, entry.rebuilt)
@@ -254,6 +259,8 @@ class DatabaseRebuilder:
         entries, deleted = await self._catalogue.all(), await self._catalogue.tombstone_ids()
         ids = [self._registry_id, *(one.database_id for one in entries)]
         known = (*ids, *deleted)
-        own = self._rebuilt and RebuiltDatabase(REGISTRY_DATABASE, self._registry_id, self._rebuilt)
+        own = self._catalogue_recovery_point and RebuiltDatabase(
+            REGISTRY_DATABASE, self._registry_id, self._catalogue_recovery_point
+        )
         found = [RebuiltDatabase(one.name, one.database_id, one.rebuilt) for one in entries if one.rebuilt]
         return Recovery((own, *found) if own else tuple(found), known)

@@ -17,8 +17,8 @@ from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import DatabaseNotFound, Error
 
 
-class Deletion:
-    """Turns databases into tombstones. `FollowerRemoval` and `ColdRemoval` then remove their data."""
+class DatabaseDeleter:
+    """Turns databases into tombstones. `FollowerDataRemover` and `ColdStorageRemover` then remove their data."""
 
     def __init__(
         self,
@@ -38,7 +38,7 @@ class Deletion:
             seen = await self._databases.get(name, database_id)
             database_id, instance = seen.database_id, self._reconciler.primary_instance(name)
             until = await self._quiesce_and_upload(seen) if self._cold and not seen.asleep else math.inf
-            async with self._databases.locked_entry(seen) as entry:
+            async with self._databases.lock_entry(seen) as entry:
                 has_moved = until < math.inf and self._reconciler.primary_instance(name) is not instance
                 if (seen.asleep and not entry.asleep) or has_moved or boottime() >= until:
                     continue  # a primary may have acknowledged writes that are not in cold storage

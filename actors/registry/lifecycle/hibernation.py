@@ -13,7 +13,7 @@ from raylite.actors.ports.cluster import Cluster
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.catalogue.databases import Databases
 from raylite.actors.registry.placement.reconciler import Reconciler, has_static_replicas
-from raylite.actors.service.service import Service, Spawn
+from raylite.actors.service.service import Service, SpawnTask
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry, DatabaseState
 from raylite.policies.errors import Error
@@ -24,17 +24,17 @@ from raylite.policies.system import database_of, primary_name
 
 EVICTION_IDLE_SECONDS: Final = 0.25
 """Minimum idle time before a host evicts a primary or replica. The client that woke it may still be connecting."""
-_CLOSING_PER_HOST: Final = 64
+_MAX_PENDING_CLOSES_PER_HOST: Final = 64
 """Maximum number of one host's guests that are being closed or are queued for it."""
-_CLOSING_AT_ONCE: Final = 8
+_MAX_CONCURRENT_CLOSES: Final = 8
 """Guests of one host that upload and close at a time."""
-_RETRY_SECONDS: Final = 2.0
+_CLOSE_RETRY_SECONDS: Final = 2.0
 """Time before another attempt to close a hosted primary or replica. The host's other guests are tried meanwhile."""
 _REPLICATED_RETRY_SECONDS: Final = 30.0
 """The longest retry delay for a database with replicas. Its primary can be idle for days while a replica is in use."""
 
 
-class Hibernation:
+class Hibernator:
     """Stops the primaries and replicas of idle databases, whether dedicated or hosted.
 
     Attributes:
@@ -47,16 +47,16 @@ class Hibernation:
         reconciler: Reconciler,
         cluster: Cluster,
         seconds: float,
-        spawn: Spawn,
+        spawn: SpawnTask,
         on_hibernated: Callable[[Members], None],
     ) -> None:
         self._databases, self._reconciler, self._cluster = databases, reconciler, cluster
         self.seconds, self._spawn, self._on_hibernated = seconds, spawn, on_hibernated
         self._closing: dict[str, set[str]] = {}
-        self._slots: dict[str, asyncio.Semaphore] = {}
+        self._close_slots_by_host: dict[str, asyncio.Semaphore] = {}
         self._retry_at: dict[str, dict[str, float]] = {}
 
-    async def hibernate_if_due(self, entry: DatabaseEntry) -> bool:
+    async def hibernate_if_idle(self, entry: DatabaseEntry) -> bool:
         """Hibernate a database if it has been idle for `seconds`. Return whether it hibernated."""
         # With a short idle time, no primary would run long enough to compact its followers' logs.
         return await self.hibernate(
@@ -72,12 +72,12 @@ class Hibernation:
             Unreachable: Ray's head does not respond, so a wake could not start an actor. An evicted database
                 hibernates nevertheless, because it wakes in a host.
         """
-        if not self._reconciler.is_adopted(entry):
+        if not self._reconciler.is_host_adopted(entry):
             return False
         instance = self._reconciler.primary_instance(entry.name)
-        replicas = (self._idle_seconds(one.actor, one.host) for one in entry.route.replicas)
+        replicas = (self._fetch_idle_seconds(one.actor, one.host) for one in entry.route.replicas)
         primary = (
-            () if entry.host else (self._idle_seconds(primary_name(entry.name), ""),)
+            () if entry.host else (self._fetch_idle_seconds(primary_name(entry.name), ""),)
         )  # `quiesce` checks too
         if min(await asyncio.gather(*primary, *replicas), default=math.inf) < idle_seconds:
             return False
@@ -89,12 +89,12 @@ class Hibernation:
         until = (
             boottime() + limits.QUIESCED_RESTART_SECONDS / 2
         )  # later, the primary restarts and accepts writes
-        async with self._databases.locked_entry(entry) as now:
+        async with self._databases.lock_entry(entry) as now:
             is_same_primary = self._reconciler.primary_instance(entry.name) is instance
             if boottime() >= until or not is_same_primary or now.state is not DatabaseState.ACTIVE:
                 return False
             try:
-                await self._databases.commit(now.in_state(DatabaseState.HIBERNATED), members)
+                await self._databases.commit(now.with_state(DatabaseState.HIBERNATED), members)
             except BaseException:
                 self._reconciler.restart(entry.name)
                 raise
@@ -127,7 +127,7 @@ class Hibernation:
             is_due = bool(self.seconds) and idle_seconds >= due_seconds
             is_due = is_due and (is_primary or not has_static_replicas(entry))
             is_evicted = excess > 0 and idle_seconds >= EVICTION_IDLE_SECONDS
-            if (is_due or is_evicted) and len(closing) < _CLOSING_PER_HOST:
+            if (is_due or is_evicted) and len(closing) < _MAX_PENDING_CLOSES_PER_HOST:
                 excess -= 1
                 closing.add(actor)
                 self._spawn(self._close(host, entry, actor, idle_seconds, is_evicted=is_evicted))
@@ -136,7 +136,7 @@ class Hibernation:
         self, host: str, entry: DatabaseEntry, actor: str, idle_seconds: float, *, is_evicted: bool
     ) -> None:
         is_closed = False
-        async with self._slots.setdefault(host, asyncio.Semaphore(_CLOSING_AT_ONCE)):
+        async with self._close_slots_by_host.setdefault(host, asyncio.Semaphore(_MAX_CONCURRENT_CLOSES)):
             with contextlib.suppress(Error):
                 if actor != primary_name(entry.name) and not has_static_replicas(entry):
                     is_closed = await self._close_replica(entry, actor)
@@ -145,23 +145,23 @@ class Hibernation:
                         entry, EVICTION_IDLE_SECONDS, compacts=True, is_evicted=True
                     )
                 else:
-                    is_closed = await self.hibernate_if_due(entry)
+                    is_closed = await self.hibernate_if_idle(entry)
         self._closing[host].discard(actor)
         if not is_closed:
             seconds = min(idle_seconds / 2, _REPLICATED_RETRY_SECONDS) if entry.route.replicas else 0.0
-            self._retry_at[host][actor] = boottime() + max(seconds, _RETRY_SECONDS)
+            self._retry_at[host][actor] = boottime() + max(seconds, _CLOSE_RETRY_SECONDS)
 
     async def _close_replica(self, entry: DatabaseEntry, actor: str) -> bool:
-        async with self._databases.locked_entry(entry) as now:
+        async with self._databases.lock_entry(entry) as now:
             if actor in now.hosts:
                 others = {name: host for name, host in now.hosts.items() if name != actor}
-                await self._databases.commit(now.in_hosts(others))
+                await self._databases.commit(now.with_hosts(others))
                 await self._reconciler.reconcile(entry.name)
         return True
 
-    async def _idle_seconds(self, actor: str, host: str) -> float:
+    async def _fetch_idle_seconds(self, actor: str, host: str) -> float:
         try:
-            copy = self._cluster.actor(Service, actor, host=host, seconds=limits.REGISTRY_SECONDS)
+            copy = self._cluster.actor(Service, actor, host=host, seconds=limits.LIVENESS_CHECK_SECONDS)
             return (await copy.status()).idle_seconds
         except Error:  # an actor that does not respond serves no client
             return math.inf

@@ -9,7 +9,7 @@ from raylite.actors.cold import marker
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.folder_store import open_store
 from raylite.actors.cold.fork import fork
-from raylite.actors.cold.retention import delete_archive, orphaned_forks, trusted_time
+from raylite.actors.cold.retention import delete_archive, find_orphaned_forks, update_trusted_time
 from raylite.actors.cold.store import Store
 from raylite.actors.core import messages as m
 from raylite.actors.platform.machine import boottime
@@ -29,7 +29,7 @@ from raylite.policies.system import Settings
 SendDrop = Callable[[str, m.Drop], Awaitable[object]]
 
 
-class FollowerRemoval:
+class FollowerDataRemover:
     """Asks the followers to drop deleted databases, until none of them can hold any data.
 
     A follower drops its log and removes the database's files on its node. Every follower is asked immediately, and
@@ -37,23 +37,23 @@ class FollowerRemoval:
     is asked when it returns. After `FOLLOWER_GONE_SECONDS` it is no longer awaited, because it checks its own logs with
     the registry on its return.
 
-    With `cold`, a tombstone stays until `ColdRemoval` has removed the database's objects too.
+    With `cold`, a tombstone stays until `ColdStorageRemover` has removed the database's objects too.
 
     Attributes:
-        due: Whether a tombstone may need another round.
+        has_pending_tombstones: Whether a tombstone may need another round.
     """
 
     def __init__(self, catalogue: Catalogue, ask: SendDrop, *, cold: bool) -> None:
-        self.due = True
+        self.has_pending_tombstones = True
         self._catalogue, self._ask, self._cold = catalogue, ask, cold
-        self._dropped: dict[tuple[str, bool], set[str]] = {}
+        self._confirmed_drops: dict[tuple[str, bool], set[str]] = {}
 
     async def run(self, present: Collection[str], now_us: int) -> None:
         """Run one round over the `present` followers if one is due. Raises the catalogue's errors."""
-        if not self.due:
+        if not self.has_pending_tombstones:
             return
         deleted = await self._catalogue.undropped_tombstones()
-        self.due, responsive = bool(deleted), set(present)
+        self.has_pending_tombstones, responsive = bool(deleted), set(present)
         for one in deleted:
             seconds = (now_us - one.deleted_us) / 1e6
             if await self._drop(one, present, responsive, seconds) and seconds >= FINAL_DROP_SECONDS:
@@ -61,7 +61,7 @@ class FollowerRemoval:
                 if not self._cold:
                     await self._catalogue.remove_tombstone(one.database_id)
                 for final in (False, True):
-                    self._dropped.pop((one.database_id, final), None)
+                    self._confirmed_drops.pop((one.database_id, final), None)
 
     async def _drop(
         self, deleted: Tombstone, present: Collection[str], responsive: set[str], seconds: float
@@ -71,7 +71,7 @@ class FollowerRemoval:
         A follower that fails is removed from `responsive`, and is skipped until the next round. `seconds` is the time
         since the deletion.
         """
-        done = self._dropped.setdefault((deleted.database_id, seconds >= FINAL_DROP_SECONDS), set())
+        done = self._confirmed_drops.setdefault((deleted.database_id, seconds >= FINAL_DROP_SECONDS), set())
         asked = sorted(responsive - done)
         request = m.Drop(deleted.database_id)
         answers = await asyncio.gather(*(self._ask(one, request) for one in asked), return_exceptions=True)
@@ -79,14 +79,14 @@ class FollowerRemoval:
             one for one, answer in zip(asked, answers, strict=True) if isinstance(answer, BaseException)
         }
         done |= {one for one, answer in zip(asked, answers, strict=True) if isinstance(answer, m.Dropped)}
-        members = deleted.members.everyone if deleted.members and seconds < FOLLOWER_GONE_SECONDS else ()
+        members = deleted.members.all_members if deleted.members and seconds < FOLLOWER_GONE_SECONDS else ()
         return done >= {one.follower for one in members}.union(present)
 
 
 Clock = Callable[[], int]
 
 
-class ColdRemoval:
+class ColdStorageRemover:
     """Removes the objects of deleted databases and abandoned forks from cold storage.
 
     A deleted database's objects stay for the retention period. A fork is written to cold storage before the catalogue,
@@ -109,15 +109,15 @@ class ColdRemoval:
     def __init__(
         self,
         catalogue: Catalogue,
-        removal: FollowerRemoval,
+        removal: FollowerDataRemover,
         settings: Settings,
         clock_us: Clock,
         open_at: Callable[[str], Store] = open_store,
         is_foreign: Callable[[], Awaitable[bool]] | None = None,
     ) -> None:
-        self.problem, self._is_unavailable = "", False
-        self._open_at, self._is_foreign = open_at, is_foreign
-        self._catalogue, self._removal, self._settings = catalogue, removal, settings
+        self.problem, self._is_store_unavailable = "", False
+        self._open_store_at, self._has_foreign_archive = open_at, is_foreign
+        self._catalogue, self._follower_removal, self._settings = catalogue, removal, settings
         self._clock_us = clock_us
 
     async def run(self) -> None:
@@ -125,12 +125,12 @@ class ColdRemoval:
         while self._settings.cold:
             await self.run_once()
             pause = COLD_RETENTION_CHECK_SECONDS if self.problem else COLD_GRACE_SECONDS
-            await asyncio.sleep(COLD_LONGEST_RETRY_SECONDS if self._is_unavailable else pause)
+            await asyncio.sleep(COLD_LONGEST_RETRY_SECONDS if self._is_store_unavailable else pause)
 
     async def run_once(self) -> None:
         """Run one round, and record its failures in `problem`."""
         problems: list[str] = []
-        self._is_unavailable = False
+        self._is_store_unavailable = False
         try:
             store = await asyncio.to_thread(self._open)
             now = await asyncio.to_thread(store.now)
@@ -141,8 +141,12 @@ class ColdRemoval:
                     "Deleted databases stay in cold storage until the wrong clock is corrected"
                 )
             else:
-                settled_at = await asyncio.to_thread(trusted_time, store, now)
-                if settled_at is not None and self._is_foreign is not None and await self._is_foreign():
+                settled_at = await asyncio.to_thread(update_trusted_time, store, now)
+                if (
+                    settled_at is not None
+                    and self._has_foreign_archive is not None
+                    and await self._has_foreign_archive()
+                ):
                     problems.append(
                         "deleted databases are not removed from cold storage, because cold storage holds a "
                         "conflicting history of the catalogue. See docs/operations/recovery.md"
@@ -151,9 +155,9 @@ class ColdRemoval:
                     await self._record_abandoned_forks(store, settled_at)
                     until_us = int((settled_at - self._settings.retention_seconds) * 1e6)
                     due = await self._catalogue.tombstone_ids(until_us)
-                    problems += [await self._remove(store, one, settled_at) for one in due]
+                    problems += [await self._remove_expired_objects(store, one, settled_at) for one in due]
         except Error as error:
-            self._is_unavailable = isinstance(error, Unavailable)
+            self._is_store_unavailable = isinstance(error, Unavailable)
             problems.append(f"could not remove deleted databases from cold storage: {error.summary}")
         self.problem = "; ".join(one for one in problems if one)
 
@@ -186,10 +190,10 @@ class ColdRemoval:
 
         return await asyncio.to_thread(make)
 
-    async def _remove(self, store: Store, database_id: str, now: float) -> str:
+    async def _remove_expired_objects(self, store: Store, database_id: str, now: float) -> str:
         """Remove a database's expired objects. Return the reason for a failure or "", so that the round continues."""
         try:
-            segments = await asyncio.to_thread(Archive(store, database_id).segments)
+            segments = await asyncio.to_thread(Archive(store, database_id).list_segments)
             deleted_by = now - self._settings.retention_seconds + COLD_CLOCK_SKEW_SECONDS
             if any(one.modified > deleted_by for _, one in segments):
                 return ""  # a clone's original still uploads to it, or the store was copied since
@@ -201,11 +205,11 @@ class ColdRemoval:
 
     async def _record_abandoned_forks(self, store: Store, now: float) -> None:
         known = [*await self._catalogue.ids(), *await self._catalogue.tombstone_ids()]
-        for one in sorted(await asyncio.to_thread(orphaned_forks, store, frozenset(known), now)):
+        for one in sorted(await asyncio.to_thread(find_orphaned_forks, store, frozenset(known), now)):
             await self._catalogue.add_abandoned_fork(one, self._clock_us())
-            self._removal.due = True
+            self._follower_removal.has_pending_tombstones = True
 
     def _open(self) -> Store:
-        store = self._open_at(self._settings.cold)
+        store = self._open_store_at(self._settings.cold)
         marker.upgrade(store, self._settings.system_id)
         return store

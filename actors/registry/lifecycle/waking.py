@@ -7,16 +7,16 @@ from typing import Final
 
 from raylite.actors.registry.catalogue.databases import Databases
 from raylite.actors.registry.placement.reconciler import Reconciler, has_static_replicas
-from raylite.actors.service.service import Spawn
+from raylite.actors.service.service import SpawnTask
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Error, Overloaded, Unreachable
 
 _WAIT_SECONDS: Final = 0.8 * limits.CALL_SECONDS
 """Time that one call waits for a wake. The caller gets the reason before its call times out, and can call again."""
-_CHECK_SECONDS: Final = 0.05
+_START_POLL_SECONDS: Final = 0.05
 """Interval at which a caller checks whether a dedicated primary has had its turn to start."""
-_WAKES_AT_ONCE: Final = 64
+_MAX_CONCURRENT_WAKES: Final = 64
 """Maximum number of wakes that use the catalogue and the hosts at once. One group commit holds that many writes."""
 _MAX_WAITING_WAKES: Final = 10_000
 
@@ -26,13 +26,16 @@ WakeOutcome = asyncio.Future[DatabaseEntry | Error]
 class DatabaseWaker:
     """Wakes databases. A wake goes on if its caller gives up, and concurrent callers share it."""
 
-    def __init__(self, databases: Databases, reconciler: Reconciler, spawn: Spawn) -> None:
+    def __init__(self, databases: Databases, reconciler: Reconciler, spawn: SpawnTask) -> None:
         self._databases, self._reconciler, self._spawn = databases, reconciler, spawn
         self._outcomes: dict[str, WakeOutcome] = {}
-        self._slots = asyncio.Semaphore(_WAKES_AT_ONCE)
+        self._wake_slots = asyncio.Semaphore(_MAX_CONCURRENT_WAKES)
 
     async def wake(self, name: str, *, briefly: bool = False) -> DatabaseEntry:
-        """Wake a database and return its entry. See `Registry.wake`, and `Reconciler.activation` for `briefly`."""
+        """Wake a database and return its entry.
+
+        See `Registry.wake`, and `Reconciler.prepare_activation` for `briefly`.
+        """
         if name not in self._outcomes:
             entry, instance = self._databases.active(name), self._reconciler.primary_instance(name)
             if entry and instance and instance.is_started:
@@ -49,7 +52,7 @@ class DatabaseWaker:
                     raise outcome
                 awaited = "other databases"
                 while (instance := self._reconciler.primary_instance(name)) and not instance.is_started:  # noqa: ASYNC110
-                    await asyncio.sleep(_CHECK_SECONDS)
+                    await asyncio.sleep(_START_POLL_SECONDS)
         except TimeoutError:
             raise Unreachable(
                 f"database {name!r}", f"the database is waking, and may be waiting for {awaited} to start"
@@ -70,9 +73,12 @@ class DatabaseWaker:
     async def _start_primary(self, name: str, *, briefly: bool) -> DatabaseEntry:
         async with self._databases.locked(name):
             if (entry := self._databases.active(name)) is None:
-                async with self._slots:
+                async with self._wake_slots:
                     entry = await self._databases.get(name)
-                async with self._reconciler.activation(entry, briefly=briefly) as active, self._slots:
+                async with (
+                    self._reconciler.prepare_activation(entry, briefly=briefly) as active,
+                    self._wake_slots,
+                ):
                     entry = await self._databases.commit(active)
                 if not entry.host or has_static_replicas(entry):
                     self._reconciler.schedule(name)  # for the replicas

@@ -13,93 +13,95 @@ from raylite.actors.ports.cluster import Cluster
 from raylite.actors.registry.catalogue.databases import Databases
 from raylite.actors.registry.followers.surveyor import NodeSurveyor
 from raylite.actors.registry.placement.host_supervisor import HostSupervisor
-from raylite.actors.registry.placement.moves import Moves
-from raylite.actors.service.service import Service, Spawn
+from raylite.actors.registry.placement.moves import DatabaseMover
+from raylite.actors.service.service import Service, SpawnTask
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.config import Config
 from raylite.policies.errors import Error
 from raylite.policies.hosting import HostReport, PlacementMode
 from raylite.policies.placement import promotion
-from raylite.policies.placement.hosts import dedicated_slots, effective_mode
+from raylite.policies.placement.hosts import dedicated_slots, effective_placement_mode
 
 _RETRY_SECONDS: Final = 15.0
 """Time before a failed move is tried again. Each attempt pauses the database's queries."""
-_SAMPLE_SECONDS: Final = 10.0
+_LOAD_SAMPLE_SECONDS: Final = 10.0
 """Period over which the load of the dedicated databases is measured, while a hosted one waits for a slot."""
-_SAMPLED_AT_ONCE: Final = 16
+_MAX_CONCURRENT_SAMPLES: Final = 16
 
 
-class Balancer:
+class PlacementBalancer:
     """Moves databases between hosts and dedicated actors, one at a time: first misplaced ones, then the busiest."""
 
     def __init__(
         self,
         databases: Databases,
-        moves: Moves,
+        moves: DatabaseMover,
         cluster: Cluster,
         surveyor: NodeSurveyor,
         config: Config,
-        spawn: Spawn,
+        spawn: SpawnTask,
     ) -> None:
-        self._databases, self._moves, self._cluster, self._surveyor = databases, moves, cluster, surveyor
+        self._databases, self._mover, self._cluster, self._surveyor = databases, moves, cluster, surveyor
         self._config, self._spawn = config, spawn
         self._busy = promotion.BusyDatabases()
-        self._to_check: dict[str, None] = {}
+        self._databases_to_check: dict[str, None] = {}
         self._retry_at: dict[str, float] = {}
-        self._stays_until: dict[str, float] = {}
-        self._due = asyncio.Event()
+        self._no_move_until: dict[str, float] = {}
+        self._wakeup = asyncio.Event()
 
     def check_placement(self, name: str) -> None:
         """Schedule a check that moves a database if it does not run as its `PlacementMode` requires."""
-        self._to_check[name] = None
-        self._due.set()
+        self._databases_to_check[name] = None
+        self._wakeup.set()
 
     def on_host_report(self, host: HostSupervisor, report: HostReport) -> None:
         """Record the load in a host's report, and start to replace the host if one of its guests is stuck."""
         self._busy.observe(report.busy, boottime())
         if self._busy.candidates(boottime()):
-            self._due.set()
-        if report.stuck and not host.is_stuck:
-            host.is_stuck = True
-            self._spawn(self._retire(host, report.stuck))
+            self._wakeup.set()
+        if report.stuck and not host.has_stuck_guest:
+            host.has_stuck_guest = True
+            self._spawn(self._retire_host(host, report.stuck))
 
     async def run(self) -> None:
         """Move databases until cancelled."""
-        self._to_check |= dict.fromkeys(
+        self._databases_to_check |= dict.fromkeys(
             self._databases.awake.by_name
         )  # the system's placement may have changed
         while True:
-            self._due.clear()
+            self._wakeup.clear()
             now = boottime()
             self._retry_at = {name: at for name, at in self._retry_at.items() if at > now}
-            self._stays_until = {name: at for name, at in self._stays_until.items() if at > now}
-            for name in [*self._to_check]:
+            self._no_move_until = {name: at for name, at in self._no_move_until.items() if at > now}
+            for name in [*self._databases_to_check]:
                 if name not in self._retry_at:
                     await self._enforce_placement(name)
             with contextlib.suppress(Error):
                 await self._promote_busiest()
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_RETRY_SECONDS if self._to_check else None):
-                    await self._due.wait()
+                async with asyncio.timeout(_RETRY_SECONDS if self._databases_to_check else None):
+                    await self._wakeup.wait()
 
-    async def _retire(self, host: HostSupervisor, stuck: tuple[str, ...]) -> None:
+    async def _retire_host(self, host: HostSupervisor, stuck: tuple[str, ...]) -> None:
         log.write_event(
             log.Event("state", f"replacing {host.name}, because {', '.join(stuck)} cannot be stopped")
         )
         with contextlib.suppress(Error):  # the next report starts another attempt
-            await self._moves.retire(host, stuck)
-        host.is_stuck = False
+            await self._mover.retire_host(host, stuck)
+        host.has_stuck_guest = False
 
     async def _enforce_placement(self, name: str) -> None:
-        del self._to_check[name]
+        del self._databases_to_check[name]
         entry = self._databases.awake.by_name.get(name)
-        if entry is None or self._mode(entry) is not (
+        if entry is None or self._placement_mode(entry) is not (
             PlacementMode.DEDICATED if entry.host else PlacementMode.SHARED
         ):
             return
-        await self._move(name, self._moves.promote if entry.host else self._moves.demote)
-        self._to_check[name] = None  # the move may have failed, or the placement may have changed again
+        await self._move(name, self._mover.promote_to_dedicated if entry.host else self._mover.demote_to_host)
+        self._databases_to_check[name] = (
+            None  # the move may have failed, or the placement may have changed again
+        )
 
     async def _promote_busiest(self) -> None:
         awake = self._databases.awake
@@ -109,16 +111,16 @@ class Balancer:
                 continue
             slots = dedicated_slots(self._config, len(await self._surveyor.serving_nodes(cached=True)))
             if awake.load("") >= slots:
-                displaced_name = promotion.displaced(await self._dedicated_rates(), rate)
+                displaced_name = promotion.database_to_demote(await self._measure_dedicated_rates(), rate)
                 is_still_busy = name in dict(self._busy.candidates(boottime()))
                 if not (
                     displaced_name
                     and is_still_busy
-                    and await self._move(displaced_name, self._moves.demote, for_load=True)
+                    and await self._move(displaced_name, self._mover.demote_to_host, for_load=True)
                 ):
                     return
             if awake.load("") < slots:
-                await self._move(name, self._moves.promote, for_load=True)
+                await self._move(name, self._mover.promote_to_dedicated, for_load=True)
             return
 
     async def _move(
@@ -129,42 +131,42 @@ class Balancer:
             return False
         with contextlib.suppress(Error):
             if await move(name):
-                self._stays_until[name] = boottime() + promotion.MINIMUM_STAY_SECONDS
+                self._no_move_until[name] = boottime() + promotion.MINIMUM_STAY_SECONDS
                 return True
         self._retry_at[name] = boottime() + _RETRY_SECONDS
         return False
 
-    def _mode(self, entry: DatabaseEntry) -> PlacementMode:
-        return effective_mode(entry.placement, self._config)
+    def _placement_mode(self, entry: DatabaseEntry) -> PlacementMode:
+        return effective_placement_mode(entry.placement, self._config)
 
     def _may_move(self, entry: DatabaseEntry) -> bool:
-        is_cooling_down = entry.name in self._stays_until or entry.name in self._retry_at
-        return self._mode(entry) is PlacementMode.AUTO and not is_cooling_down
+        is_cooling_down = entry.name in self._no_move_until or entry.name in self._retry_at
+        return self._placement_mode(entry) is PlacementMode.AUTO and not is_cooling_down
 
-    async def _dedicated_rates(self) -> dict[str, float]:
+    async def _measure_dedicated_rates(self) -> dict[str, float]:
         """Measure the queries per second of the dedicated databases that may be demoted."""
         awake = self._databases.awake
         entries = [awake.by_name[name] for name in awake.dedicated if self._may_move(awake.by_name[name])]
         if not entries:
             return {}
-        began, before = boottime(), await self._query_counts(entries)
-        await asyncio.sleep(_SAMPLE_SECONDS)
-        after, seconds = await self._query_counts(entries), boottime() - began
+        began, before = boottime(), await self._fetch_query_counts(entries)
+        await asyncio.sleep(_LOAD_SAMPLE_SECONDS)
+        after, seconds = await self._fetch_query_counts(entries), boottime() - began
         return {
             entry.name: max(abs(after.get(one, 0) - before.get(one, 0)) for one in entry.copies) / seconds
             for entry in entries
             if all(entry.route.primary.actor in counts for counts in (before, after))
         }
 
-    async def _query_counts(self, entries: list[DatabaseEntry]) -> dict[str, int]:
+    async def _fetch_query_counts(self, entries: list[DatabaseEntry]) -> dict[str, int]:
         counts: dict[str, int] = {}
-        slots = asyncio.Semaphore(_SAMPLED_AT_ONCE)
+        slots = asyncio.Semaphore(_MAX_CONCURRENT_SAMPLES)
 
         async def sample(actor: str) -> None:
             async with slots:
                 with contextlib.suppress(Error):
                     status = await self._cluster.actor(
-                        Service, actor, seconds=limits.REGISTRY_SECONDS
+                        Service, actor, seconds=limits.LIVENESS_CHECK_SECONDS
                     ).status()
                     counts[actor] = status.work.queries
 

@@ -13,32 +13,32 @@ from raylite.actors.platform import log
 from raylite.actors.platform.machine import boottime
 from raylite.actors.ports.cluster import Cluster
 from raylite.actors.registry.catalogue.databases import Databases
-from raylite.actors.registry.followers.calls import FollowerCalls
+from raylite.actors.registry.followers.calls import FollowerClient
 from raylite.actors.registry.followers.surveyor import NodeSurveyor
 from raylite.actors.registry.placement.versions import MessageVersions
 from raylite.actors.registry.supervision import restarts
 from raylite.actors.registry.supervision.liveness import FailureDetector
-from raylite.actors.service.service import Spawn
+from raylite.actors.service.service import SpawnTask
 from raylite.policies import limits
 from raylite.policies.errors import Error
 from raylite.policies.hosting import Assignments, GuestConfig, HostReport
 from raylite.policies.placement.hosts import HostLoad
 from raylite.policies.quorum import majority
-from raylite.policies.restarts import Cause
+from raylite.policies.restarts import RestartCause
 
 REPORT_SECONDS: Final = 1.0
 """Duration of one long poll for a host's report."""
 _PROBE_SECONDS: Final = 0.25
 """Interval of further polls while a report is overdue. Ray takes up to 2 s to fail a call to a dead process."""
-_OVERDUE_SECONDS: Final = 1.0
+_REPORT_OVERDUE_SECONDS: Final = 1.0
 """Time by which a host's report may be late before the host gets no new guests."""
-_SILENT_SECONDS: Final = 3.0
+_HOST_SILENT_SECONDS: Final = 3.0
 """Time after which a host with an overdue report may have failed. Polls add load, so they then slow to one a second."""
-_ASSIGN_SECONDS: Final = 1.0
+_ASSIGN_WAIT_SECONDS: Final = 1.0
 """Time to wait for a host to start or stop its guests as assigned. A slower host applies the change later."""
 _CUT_OFF_SECONDS: Final = 5.0
 """Time for which a host must miss a quorum of reachable followers before it moves to another node."""
-_RELOCATION_SECONDS: Final = 30.0
+_RELOCATION_INTERVAL_SECONDS: Final = 30.0
 """Minimum time between two moves of a host that was cut off, because the next node may be no better."""
 
 
@@ -56,9 +56,9 @@ class HostContext:
     databases: Databases
     versions: MessageVersions
     surveyor: NodeSurveyor
-    followers: FollowerCalls
+    followers: FollowerClient
     detector: FailureDetector
-    spawn: Spawn
+    spawn: SpawnTask
     on_report: Callable[[HostSupervisor, HostReport], None]
     unclosable_guests: Callable[[str], tuple[str, ...]]
     on_capacity_change: Callable[[], None]
@@ -71,22 +71,22 @@ class HostSupervisor:
         node: The node on which the host runs or should start, or "".
         capacity: The capacity in the host's last report, or 0.
         busy: The busiest guests in the host's last report, with their queries per second.
-        is_stuck: Whether the host's process is about to be replaced, because a guest cannot be stopped.
+        has_stuck_guest: Whether the host's process is about to be replaced, because a guest cannot be stopped.
         is_adopted: Whether the host has applied a complete list from this registry.
     """
 
     def __init__(self, name: str, node: str, context: HostContext) -> None:
         self.name, self.region, self.node, self._context = name, name.split(":")[1], node, context
-        self.capacity, self.is_stuck, self.is_adopted = 0, False, False
+        self.capacity, self.has_stuck_guest, self.is_adopted = 0, False, False
         self.busy: tuple[tuple[str, float], ...] = ()
-        self._cluster, self._awake = context.cluster, context.databases.awake
+        self._cluster, self._awake_databases = context.cluster, context.databases.awake
         self._is_responding = self._is_synced = False
-        self._sync_request = 0
-        self._sync_due = asyncio.Event()
+        self._sync_request_id = 0
+        self._sync_needed = asyncio.Event()
         self._cut_off_at: float | None = None
         self._relocate_after = 0.0
-        self._replacing = asyncio.Lock()
-        self._is_stopped = asyncio.Event()
+        self._replace_lock = asyncio.Lock()
+        self._stop_event = asyncio.Event()
         context.spawn(self._run())
 
     @property
@@ -97,28 +97,28 @@ class HostSupervisor:
     @property
     def is_retiring(self) -> bool:
         """Whether the host's process is about to end, and takes no new guests."""
-        return self.is_stuck or self.is_draining
+        return self.has_stuck_guest or self.is_draining
 
     async def _run(self) -> None:
         async with asyncio.TaskGroup() as group:
-            tasks = group.create_task(self._supervise()), group.create_task(self._synchronize())
-            await self._is_stopped.wait()
+            tasks = group.create_task(self._supervise()), group.create_task(self._run_guest_sync())
+            await self._stop_event.wait()
             for task in tasks:
                 task.cancel()
 
     async def stop(self) -> None:
         """Kill the host, and stop supervising it. Raises an `Error`, and the supervision then continues."""
-        async with self._replacing:
+        async with self._replace_lock:
             await self._context.databases.catalogue.check_lease()
             await self._cluster.kill(self.name)
-            self._is_stopped.set()
+            self._stop_event.set()
 
     @property
     def load(self) -> HostLoad:
         """The host's load for placement decisions. Its capacity is 0 while the host cannot take guests."""
         is_available = self._is_responding and self._is_synced and not self.is_retiring
         return HostLoad(
-            self.name, self.node, self._awake.load(self.name), self.capacity if is_available else 0
+            self.name, self.node, self._awake_databases.load(self.name), self.capacity if is_available else 0
         )
 
     # Assignments
@@ -136,7 +136,7 @@ class HostSupervisor:
 
         self._context.spawn(send())
         try:
-            async with asyncio.timeout(_ASSIGN_SECONDS):
+            async with asyncio.timeout(_ASSIGN_WAIT_SECONDS):
                 await done.wait()
         except TimeoutError:
             if stop:  # if the database returned here first, the host would keep the old guest
@@ -144,24 +144,27 @@ class HostSupervisor:
 
     def _request_sync(self) -> None:
         self._is_synced = False
-        self._sync_due.set()
+        self._sync_needed.set()
 
-    async def _synchronize(self) -> None:
+    async def _run_guest_sync(self) -> None:
         while True:
-            await self._sync_due.wait()
-            self._sync_due.clear()
-            request = self._sync_request
+            await self._sync_needed.wait()
+            self._sync_needed.clear()
+            request = self._sync_request_id
             try:
                 # A deposed registry must not fill a restarted host with the guests of an earlier catalogue.
                 await self._context.databases.catalogue.check_lease()
-                version, guests = self._context.versions.next_version(), self._awake.guest_configs(self.name)
+                version, guests = (
+                    self._context.versions.next_version(),
+                    self._awake_databases.guest_configs(self.name),
+                )
                 host = self._cluster.actor(Host, self.name)
                 await host.assign(Assignments(version, guests, (), True, request))
             except Error:
-                self._sync_due.set()
+                self._sync_needed.set()
                 await asyncio.sleep(_PROBE_SECONDS)
             else:
-                self._is_synced, self.is_adopted = not self._sync_due.is_set(), True
+                self._is_synced, self.is_adopted = not self._sync_needed.is_set(), True
                 self._context.on_capacity_change()
 
     # Supervision
@@ -169,7 +172,7 @@ class HostSupervisor:
     async def refresh(self) -> None:
         """Fetch and handle the host's report now. Never raises."""
         with contextlib.suppress(Error):
-            host = self._cluster.actor(Host, self.name, seconds=limits.REGISTRY_SECONDS)
+            host = self._cluster.actor(Host, self.name, seconds=limits.LIVENESS_CHECK_SECONDS)
             self._handle_report(await host.report(0.0, self._context.unclosable_guests(self.name)))
 
     async def locate(self) -> None:
@@ -178,15 +181,15 @@ class HostSupervisor:
 
     async def replace(self, *, elsewhere: bool = False) -> None:
         """Kill the host's process and start another. On the same node, guests keep their files. Raises an `Error`."""
-        async with self._replacing:
+        async with self._replace_lock:
             await self._context.databases.catalogue.check_lease()  # it may be the registry that is cut off
             self._is_responding = False
             await self._cluster.kill(self.name)
             node, avoid = ("", self.node) if elsewhere else (self.node, "")
             await self._cluster.start_host(self.name, self.region, node, avoid, strictly=elsewhere)
 
-    async def _replace_failed(self, cause: Cause) -> None:
-        await self.replace(elsewhere=cause is Cause.NODE_LOST)
+    async def _replace_after_failure(self, cause: RestartCause) -> None:
+        await self.replace(elsewhere=cause is RestartCause.NODE_LOST)
         restarts.report(self.name, cause)
         self._context.detector.record_replacement(self.name)
 
@@ -206,27 +209,27 @@ class HostSupervisor:
     def _handle_report(self, report: HostReport) -> None:
         self.capacity, self.busy, self._is_responding = report.capacity, report.busy, True
         if report.sync_request:
-            self._sync_request = report.sync_request
-            self._sync_due.set()
+            self._sync_request_id = report.sync_request
+            self._sync_needed.set()
         self._context.on_report(self, report)
         self._context.on_capacity_change()
 
     async def _next_report(self) -> HostReport:
         """Poll until the host responds, and replace it meanwhile if it has failed."""
         arrived: asyncio.Future[HostReport] = asyncio.get_running_loop().create_future()
-        polling = asyncio.create_task(self._poll(arrived))
+        polling = asyncio.create_task(self._poll_for_report(arrived))
         try:
-            await asyncio.wait([arrived], timeout=REPORT_SECONDS + _OVERDUE_SECONDS)
+            await asyncio.wait([arrived], timeout=REPORT_SECONDS + _REPORT_OVERDUE_SECONDS)
             while not arrived.done():
                 self._is_responding = False
-                await asyncio.wait([arrived], timeout=_SILENT_SECONDS)
+                await asyncio.wait([arrived], timeout=_HOST_SILENT_SECONDS)
                 with contextlib.suppress(Error):
                     await self._replace_if_failed(arrived)
         finally:
             polling.cancel()
         return arrived.result()
 
-    async def _poll(self, arrived: asyncio.Future[HostReport]) -> None:
+    async def _poll_for_report(self, arrived: asyncio.Future[HostReport]) -> None:
         async def ask(seconds: float) -> None:
             with contextlib.suppress(Error):
                 host = self._cluster.actor(Host, self.name, seconds=limits.START_SECONDS)
@@ -235,7 +238,7 @@ class HostSupervisor:
                     arrived.set_result(report)
 
         seconds = REPORT_SECONDS if self._is_responding else 0.0
-        eager_until = boottime() + seconds + _OVERDUE_SECONDS + _SILENT_SECONDS
+        eager_until = boottime() + seconds + _REPORT_OVERDUE_SECONDS + _HOST_SILENT_SECONDS
         while True:
             self._context.spawn(ask(seconds))
             await asyncio.sleep(seconds + _PROBE_SECONDS if boottime() < eager_until else REPORT_SECONDS)
@@ -246,12 +249,12 @@ class HostSupervisor:
         if failure is None:
             return
         self.node = failure.process.node or self.node
-        if failure.cause is Cause.CRASH:  # no actor has the name
-            async with self._replacing:
+        if failure.cause is RestartCause.CRASH:  # no actor has the name
+            async with self._replace_lock:
                 await self._cluster.start_host(self.name, self.region, self.node)
         else:
             log.write_event(log.Event("state", f"replacing {self.name}, which does not respond"))
-            await self._replace_failed(failure.cause)
+            await self._replace_after_failure(failure.cause)
 
     async def _check_followers(self, report: HostReport) -> None:
         """Move the host to another node if it cannot reach followers that the registry can."""
@@ -268,6 +271,8 @@ class HostSupervisor:
         elif self._cut_off_at is None:
             self._cut_off_at = now
         elif now - self._cut_off_at >= _CUT_OFF_SECONDS:
-            self._relocate_after = now + _RELOCATION_SECONDS * self._context.detector.backoff(self.name)
+            self._relocate_after = now + _RELOCATION_INTERVAL_SECONDS * self._context.detector.backoff_factor(
+                self.name
+            )
             log.write_event(log.Event("state", f"moving {self.name}, which cannot reach its followers"))
-            await self._replace_failed(Cause.NODE_LOST)
+            await self._replace_after_failure(RestartCause.NODE_LOST)

@@ -11,12 +11,12 @@ from typing import Final
 from raylite.actors.platform.machine import boottime
 from raylite.actors.ports.cluster import Cluster
 from raylite.actors.registry.catalogue.databases import Databases
-from raylite.actors.registry.followers.calls import FollowerCalls
+from raylite.actors.registry.followers.calls import FollowerClient
 from raylite.actors.registry.followers.surveyor import NodeSurveyor
 from raylite.actors.registry.placement.host_supervisor import HostContext, HostSupervisor
 from raylite.actors.registry.placement.versions import MessageVersions
 from raylite.actors.registry.supervision.liveness import FailureDetector
-from raylite.actors.service.service import Spawn
+from raylite.actors.service.service import SpawnTask
 from raylite.policies import limits
 from raylite.policies.errors import Overloaded, Unreachable
 from raylite.policies.hosting import HostReport, host_name
@@ -32,13 +32,13 @@ from raylite.policies.system import Node, Settings, database_of, primary_name
 
 _SLOT_WAIT_SECONDS: Final = 3.0
 """Time that a primary or replica waits for a slot while all hosts are full."""
-_EVICTION_SECONDS: Final = 0.1
+_EVICTION_POLL_SECONDS: Final = 0.1
 """Interval at which full hosts are asked for idle guests to evict, while a primary or replica waits for a slot."""
-_REMEMBERED_GUESTS: Final = 65_536
+_MAX_REMEMBERED_GUESTS: Final = 65_536
 """Number of closed hosted actors whose last node is remembered. Others may have to restore from cold storage."""
 
 
-class Hosts:
+class HostPool:
     """The supervisors of all hosts. `HostContext` describes the callbacks."""
 
     def __init__(
@@ -47,10 +47,10 @@ class Hosts:
         databases: Databases,
         versions: MessageVersions,
         surveyor: NodeSurveyor,
-        followers: FollowerCalls,
+        followers: FollowerClient,
         detector: FailureDetector,
         settings: Settings,
-        spawn: Spawn,
+        spawn: SpawnTask,
         on_report: Callable[[HostSupervisor, HostReport], None],
         unclosable_guests: Callable[[str], tuple[str, ...]],
     ) -> None:
@@ -66,11 +66,11 @@ class Hosts:
             unclosable_guests,
             self.notify_waiters,
         )
-        self._awake, self._settings = databases.awake, settings
+        self._awake_databases, self._settings = databases.awake, settings
         self._supervisors: dict[str, HostSupervisor] = {}
         self._changed = asyncio.Event()
         self._refreshed_at: dict[str, float] = {}
-        self._last_nodes: SqlCache[str] = SqlCache(_REMEMBERED_GUESTS)
+        self._last_node_by_guest: SqlCache[str] = SqlCache(_MAX_REMEMBERED_GUESTS)
 
     @property
     def names(self) -> list[str]:
@@ -82,14 +82,14 @@ class Hosts:
             self._supervisors[name] = HostSupervisor(name, "", self._context)
         return self._supervisors[name]
 
-    async def adopt(self) -> None:
+    async def adopt_existing_hosts(self) -> None:
         """Supervise the hosts that run, and those that have guests in the catalogue."""
-        for name in sorted({*await self._context.cluster.hosts(), *self._awake.hosts}):
+        for name in sorted({*await self._context.cluster.hosts(), *self._awake_databases.hosts}):
             _ = self[name]
 
     async def remove(self, name: str) -> None:
         """Stop a host that has no guests, without a successor. Raises an `Error`."""
-        if guests := self._awake.load(name):
+        if guests := self._awake_databases.load(name):
             raise Unreachable(name, f"the host still has {guests:,} guests")
         await self[name].stop()
         del self._supervisors[name]
@@ -101,7 +101,7 @@ class Hosts:
 
     def on_guest_closed(self, actor: str, host: str) -> None:
         """Note that a guest has left a host, whose node keeps the guest's files."""
-        self._last_nodes.put(actor, self[host].node)
+        self._last_node_by_guest.put(actor, self[host].node)
         self.notify_waiters()
 
     @contextlib.asynccontextmanager
@@ -114,35 +114,35 @@ class Hosts:
             Overloaded: The region's hosts are full of databases that are in use.
             Unreachable: No host of the region responds.
         """
-        in_region = await self._nodes_in(region)
+        in_region = await self._nodes_in_region(region)
         is_primary, began = actor == primary_name(database_of(actor)), boottime()
         while True:
-            loads = self._loads(region)
+            loads = self._host_loads(region)
             if needs_host([one for one in loads if not self[one.name].is_retiring], for_primary=is_primary):
                 self._start_host(region, in_region)
-            last_node = self._last_nodes.get(actor, "")
+            last_node = self._last_node_by_guest.get(actor, "")
             if host := choose_host(loads, node) if node else choose_host_for_wake(loads, last_node):
                 break
             await self._wait_for_slot(actor, region, boottime() - began)
-        with self._awake.reserved(actor, host):
+        with self._awake_databases.reserve_slot(actor, host):
             yield host
 
-    async def has_alternative(self, host: HostSupervisor) -> bool:
+    async def has_alternative_host(self, host: HostSupervisor) -> bool:
         """Return whether another host of the region has a free slot, or can start."""
-        nodes, loads = await self._nodes_in(host.region), self._loads(host.region)
+        nodes, loads = await self._nodes_in_region(host.region), self._host_loads(host.region)
         can_start = self._node_for_host(host.region, nodes) is not None
         return can_start or any(one.name != host.name and one.guests < (one.capacity or 1) for one in loads)
 
-    async def _nodes_in(self, region: str) -> list[Node]:
+    async def _nodes_in_region(self, region: str) -> list[Node]:
         nodes = () if self._settings.virtual else await self._context.surveyor.serving_nodes(cached=True)
         return [one for one in nodes if one.region == region]
 
     def _node_for_host(self, region: str, nodes: list[Node]) -> str | None:
         ids, head = [one.id for one in nodes], next((one.id for one in nodes if one.head), "")
-        staying = [one for one in self._loads(region) if not self[one.name].is_draining]
+        staying = [one for one in self._host_loads(region) if not self[one.name].is_draining]
         return node_for_host(staying, ids, self._settings.config.hosts_per_node, head)
 
-    def _loads(self, region: str) -> list[HostLoad]:
+    def _host_loads(self, region: str) -> list[HostLoad]:
         return [one.load for one in self._supervisors.values() if one.region == region]
 
     def _start_host(self, region: str, nodes: list[Node]) -> None:
@@ -154,7 +154,7 @@ class Hosts:
             self._supervisors[name] = HostSupervisor(name, node, self._context)
 
     async def _wait_for_slot(self, actor: str, region: str, waited_seconds: float) -> None:
-        loads, changed = self._loads(region), self._changed
+        loads, changed = self._host_loads(region), self._changed
         if all(one.capacity for one in loads) and waited_seconds >= _SLOT_WAIT_SECONDS:
             raise Overloaded(
                 f"The hosts of region {region!r} are full, and none of their databases is idle.",
@@ -164,9 +164,9 @@ class Hosts:
         if waited_seconds >= limits.START_SECONDS:
             raise Unreachable(actor, f"no host in region {region!r} is ready to run it")
         for one in loads:
-            if one.capacity and boottime() - self._refreshed_at.get(one.name, 0.0) >= _EVICTION_SECONDS:
+            if one.capacity and boottime() - self._refreshed_at.get(one.name, 0.0) >= _EVICTION_POLL_SECONDS:
                 self._refreshed_at[one.name] = boottime()
                 self._context.spawn(self[one.name].refresh())  # its report starts evictions
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_EVICTION_SECONDS):
+            async with asyncio.timeout(_EVICTION_POLL_SECONDS):
                 await changed.wait()

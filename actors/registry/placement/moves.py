@@ -17,7 +17,7 @@ from raylite.actors.ports.cluster import Cluster
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.catalogue.databases import Databases
 from raylite.actors.registry.placement.host_supervisor import HostSupervisor
-from raylite.actors.registry.placement.hosts import Hosts
+from raylite.actors.registry.placement.hosts import HostPool
 from raylite.actors.registry.placement.reconciler import Reconciler
 from raylite.actors.service.service import Service
 from raylite.policies import limits
@@ -28,20 +28,22 @@ from raylite.policies.system import database_of, primary_name
 
 DRAIN_SECONDS: Final = 2.0
 """Time that a move waits for a primary's queries and transactions. New queries wait meanwhile."""
-_SERVING_SECONDS: Final = 1.0
+_DRAIN_RETRY_SECONDS: Final = 1.0
 """Pause between two attempts to drain a primary. It is longer than a client's longest pause between retries."""
 _EVACUATION_SECONDS: Final = 30.0
 """Time that the guests of a retiring host have to move. The rest restart with the host."""
-_EVACUATED_AT_ONCE: Final = 16
+_MAX_CONCURRENT_EVACUATIONS: Final = 16
 
 
-class Moves:
+class DatabaseMover:
     """Moves a database's actors between processes. If a method raises an `Error`, the reconciler cleans up."""
 
-    def __init__(self, databases: Databases, reconciler: Reconciler, hosts: Hosts, cluster: Cluster) -> None:
+    def __init__(
+        self, databases: Databases, reconciler: Reconciler, hosts: HostPool, cluster: Cluster
+    ) -> None:
         self._databases, self._reconciler, self._hosts, self._cluster = databases, reconciler, hosts, cluster
 
-    async def promote(self, name: str) -> bool:
+    async def promote_to_dedicated(self, name: str) -> bool:
         """Move a hosted database to dedicated actors. Return False if it is not hosted or does not drain."""
         actor = primary_name(name)
         async with self._databases.locked(name):
@@ -50,18 +52,18 @@ class Moves:
                 return False
             try:
                 await self._reconciler.reconcile(name, replicas=False)  # an earlier standby must be gone
-                with self._databases.awake.reserved(actor, ""):
+                with self._databases.awake.reserve_slot(actor, ""):
                     await self._reconciler.start_standby(entry, self._hosts[entry.host].node)
                     await self._cluster.actor(Primary, actor, seconds=limits.START_SECONDS).status()
                     if is_drained := await self._drain(entry):
-                        await self._databases.commit(entry.in_hosts({}))
+                        await self._databases.commit(entry.with_hosts({}))
             except BaseException:
                 self._reconciler.schedule(name)
                 raise
             await self._reconciler.reconcile(name)
             return is_drained
 
-    async def demote(self, name: str) -> bool:
+    async def demote_to_host(self, name: str) -> bool:
         """Move a dedicated database to a host. Return False if it is not dedicated or does not drain."""
         actor = primary_name(name)
         async with self._databases.locked(name):
@@ -72,40 +74,40 @@ class Moves:
             async with self._hosts.reserve_slot(actor, entry.region, node) as host:
                 if not await self._drain(entry):
                     return False
-                await self._databases.commit(entry.in_hosts({actor: host}))
+                await self._databases.commit(entry.with_hosts({actor: host}))
             await self._reconciler.reconcile(name)
             return True
 
-    async def retire(self, host: HostSupervisor, stuck: tuple[str, ...]) -> None:
+    async def retire_host(self, host: HostSupervisor, stuck: tuple[str, ...]) -> None:
         """Replace a host that cannot stop some guests. First make their databases dedicated, and move the rest."""
         for name in dict.fromkeys(map(database_of, stuck)):
             with contextlib.suppress(DatabaseNotFound):
-                await self._isolate(name, stuck)
-        slots = asyncio.Semaphore(_EVACUATED_AT_ONCE)
+                await self._pin_to_dedicated(name, stuck)
+        slots = asyncio.Semaphore(_MAX_CONCURRENT_EVACUATIONS)
 
         async def evacuate(actor: str) -> None:
             async with slots:
                 with contextlib.suppress(Error):
-                    await self.evacuate(actor, host, host.node)
+                    await self.evacuate_guest(actor, host, host.node)
 
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_EVACUATION_SECONDS):
-                if await self._hosts.has_alternative(host):
+                if await self._hosts.has_alternative_host(host):
                     await asyncio.gather(*map(evacuate, self._databases.awake.guests(host.name)))
         await host.replace()
 
-    async def _isolate(self, name: str, stuck: tuple[str, ...]) -> None:
+    async def _pin_to_dedicated(self, name: str, stuck: tuple[str, ...]) -> None:
         async with self._databases.locked(name):
             entry = await self._databases.get(name)
             if entry.host and primary_name(name) not in stuck:
                 with contextlib.suppress(Error):
                     await self._drain_within(entry, 0.0)
             pinned = msgspec.structs.replace(entry, placement=PlacementMode.DEDICATED.value)
-            await self._databases.commit(pinned.in_hosts({}))
+            await self._databases.commit(pinned.with_hosts({}))
             with contextlib.suppress(Error):  # it goes on in the background
                 await self._reconciler.reconcile(name)
 
-    async def relocate(self, actor: str, source: str, node: str = "") -> None:
+    async def relocate_dedicated(self, actor: str, source: str, node: str = "") -> None:
         """Move a dedicated actor off the node `source`, and wait until it is up. A primary prefers `node`."""
         name = database_of(actor)
         async with self._databases.locked(name):
@@ -121,7 +123,7 @@ class Moves:
             await self._reconciler.relocate(entry, actor, source, node)
         await self._cluster.actor(Service, actor, seconds=limits.START_SECONDS).up()
 
-    async def next_node(self, actor: str, source: HostSupervisor) -> str:
+    async def choose_target_node(self, actor: str, source: HostSupervisor) -> str:
         """Return the node of a host with a free slot for an actor that leaves `source`. Start a host if necessary."""
         async with (
             self._databases.locked(database_of(actor)),
@@ -129,7 +131,9 @@ class Moves:
         ):
             return self._hosts[host].node
 
-    async def evacuate(self, actor: str, source: HostSupervisor, node: str, seconds: float = 0.0) -> None:
+    async def evacuate_guest(
+        self, actor: str, source: HostSupervisor, node: str, seconds: float = 0.0
+    ) -> None:
         """Move a primary or replica out of a retiring host, preferably to `node`. A primary has `seconds` to drain."""
         name = database_of(actor)
         async with self._databases.locked(name):
@@ -139,7 +143,7 @@ class Moves:
             async with self._hosts.reserve_slot(actor, source.region, node) as host:
                 if actor == primary_name(name):
                     await self._drain_within(entry, seconds)
-                await self._databases.commit(entry.in_hosts(entry.hosts | {actor: host}))
+                await self._databases.commit(entry.with_hosts(entry.hosts | {actor: host}))
             await self._reconciler.reconcile(name)
 
     async def _drain_within(self, entry: DatabaseEntry, seconds: float) -> None:
@@ -157,13 +161,13 @@ class Moves:
                 if boottime() >= until:
                     is_drained = await self._drain(entry, force=True)
                     break
-                await asyncio.sleep(_SERVING_SECONDS)
+                await asyncio.sleep(_DRAIN_RETRY_SECONDS)
         if not is_drained:
             raise Unreachable(
                 primary_name(entry.name), "the move waits for a running script, import or restore"
             )
 
     async def _drain(self, entry: DatabaseEntry, *, force: bool = False) -> bool:
-        seconds = DRAIN_SECONDS + limits.REGISTRY_SECONDS
+        seconds = DRAIN_SECONDS + limits.LIVENESS_CHECK_SECONDS
         primary = self._cluster.actor(Primary, primary_name(entry.name), host=entry.host, seconds=seconds)
         return await primary.drain(DRAIN_SECONDS, force)

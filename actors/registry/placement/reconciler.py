@@ -13,15 +13,15 @@ import msgspec
 from raylite.actors.platform import machine
 from raylite.actors.ports.cluster import Cluster
 from raylite.actors.primary.primary import Primary
-from raylite.actors.registry.catalogue.awake import config_of, primary_config, region_of
+from raylite.actors.registry.catalogue.awake import guest_config, primary_config, region_of_replica
 from raylite.actors.registry.catalogue.databases import Databases
 from raylite.actors.registry.followers.bootstrap import LogBootstrapper
 from raylite.actors.registry.followers.rebuilding import DatabaseRebuilder
 from raylite.actors.registry.followers.surveyor import NodeSurveyor
-from raylite.actors.registry.placement.hosts import Hosts
+from raylite.actors.registry.placement.hosts import HostPool
 from raylite.actors.registry.placement.route_publisher import RoutePublisher
 from raylite.actors.registry.placement.start_queue import STARTS_PER_NODE, StartQueue
-from raylite.actors.service.service import Spawn
+from raylite.actors.service.service import SpawnTask
 from raylite.policies import limits
 from raylite.policies.backoff import Backoff
 from raylite.policies.catalogue import DatabaseEntry, DatabaseState
@@ -29,7 +29,7 @@ from raylite.policies.config import Config
 from raylite.policies.errors import Error
 from raylite.policies.hosting import PlacementMode
 from raylite.policies.placement import hosts as host_placement
-from raylite.policies.placement.hosts import effective_mode
+from raylite.policies.placement.hosts import effective_placement_mode
 from raylite.policies.placement.replication import Replication, ReplicationMode
 from raylite.policies.system import database_of, primary_name, replica_name
 
@@ -58,43 +58,50 @@ class Reconciler:
         self,
         databases: Databases,
         cluster: Cluster,
-        hosts: Hosts,
+        hosts: HostPool,
         surveyor: NodeSurveyor,
         bootstrapper: LogBootstrapper,
         rebuilding: DatabaseRebuilder,
         route_publisher: RoutePublisher,
         config: Config,
-        spawn: Spawn,
+        spawn: SpawnTask,
     ) -> None:
-        self._databases, self._awake, self._cluster, self._hosts = databases, databases.awake, cluster, hosts
+        self._databases, self._awake_databases, self._cluster, self._hosts = (
+            databases,
+            databases.awake,
+            cluster,
+            hosts,
+        )
         self._surveyor, self._bootstrapper, self._rebuilding = surveyor, bootstrapper, rebuilding
         self._route_publisher, self._config, self._spawn = route_publisher, config, spawn
         self._instances: dict[str, list[ActorInstance]] = {}
-        self._scheduled: dict[str, bool] = {}
-        self._failures: dict[str, str] = {}
-        self._slots = asyncio.Semaphore(limits.RECONCILED_AT_ONCE)
-        self._starts = StartQueue(cluster, self.schedule, spawn)
+        self._needs_another_pass: dict[str, bool] = {}
+        self._failure_by_database: dict[str, str] = {}
+        self._reconcile_slots = asyncio.Semaphore(limits.CONCURRENT_RECONCILIATIONS)
+        self._start_queue = StartQueue(cluster, self.schedule, spawn)
 
     @property
     def problems(self) -> tuple[str, ...]:
         """The databases that do not match the catalogue, with the reasons."""
-        found = [f"database {name!r} could not start: {why}" for name, why in self._failures.items()]
+        found = [
+            f"database {name!r} could not start: {why}" for name, why in self._failure_by_database.items()
+        ]
         hidden = len(found) - _MAX_LISTED_PROBLEMS
         return (
             *found[:_MAX_LISTED_PROBLEMS],
             *([f"{hidden:,} more databases could not start"] if hidden > 0 else ()),
         )
 
-    async def adopt(self) -> None:
+    async def adopt_running_actors(self) -> None:
         """Record and reconcile the actors left by an earlier registry, which may have died at any step."""
         running = dict.fromkeys(await self._cluster.copies())
-        await self._hosts.adopt()  # each host gets a complete list
-        for name, entry in self._awake.by_name.items():
+        await self._hosts.adopt_existing_hosts()  # each host gets a complete list
+        for name, entry in self._awake_databases.by_name.items():
             self._instances[name] = [
                 ActorInstance(actor, host, entry.database_id, bool(host) or actor in running)
                 for actor, host in entry.copies.items()
             ]
-            if not entry.host or _eager_regions(entry):
+            if not entry.host or _unstarted_static_regions(entry):
                 self.schedule(name)
         for actor in running:
             self.mark_possibly_running(database_of(actor), (actor,))
@@ -115,7 +122,7 @@ class Reconciler:
             for instance in instances
         )
 
-    def is_adopted(self, entry: DatabaseEntry) -> bool:
+    def is_host_adopted(self, entry: DatabaseEntry) -> bool:
         """Return whether a database is dedicated, or its host has applied a complete list from this registry.
 
         Until then, that list may still restart the hosted primary.
@@ -124,23 +131,23 @@ class Reconciler:
 
     def schedule(self, name: str) -> None:
         """Reconcile a database in the background, and retry until that succeeds."""
-        if name not in self._scheduled:
+        if name not in self._needs_another_pass:
             self._spawn(self._retry(name))
-        self._scheduled[name] = True
+        self._needs_another_pass[name] = True
 
     async def _retry(self, name: str) -> None:
         attempt = 0
-        while self._scheduled[name]:
-            self._scheduled[name] = False
+        while self._needs_another_pass[name]:
+            self._needs_another_pass[name] = False
             try:
-                async with self._slots, self._databases.locked(name):
+                async with self._reconcile_slots, self._databases.locked(name):
                     await self.reconcile(name)
             except Error as error:
-                self._failures[name], self._scheduled[name] = error.summary, True
+                self._failure_by_database[name], self._needs_another_pass[name] = error.summary, True
                 await asyncio.sleep(_RETRY_BACKOFF.delay(attempt, machine.here.random()))
                 attempt += 1
-        del self._scheduled[name]
-        self._failures.pop(name, None)
+        del self._needs_another_pass[name]
+        self._failure_by_database.pop(name, None)
 
     # The caller of each of the following methods holds the database's lock.
 
@@ -171,7 +178,7 @@ class Reconciler:
                 await self._cluster.start_primary(primary_config(entry), avoid, strictly=True, node=node)
             else:
                 await self._cluster.kill(actor)
-                await self._cluster.start_replica(entry, region_of(actor), avoid, strictly=True)
+                await self._cluster.start_replica(entry, region_of_replica(actor), avoid, strictly=True)
         except BaseException:
             self.restart(entry.name)
             raise
@@ -186,7 +193,7 @@ class Reconciler:
         return entry
 
     @contextlib.asynccontextmanager
-    async def activation(
+    async def prepare_activation(
         self, entry: DatabaseEntry, *, briefly: bool = False
     ) -> AsyncGenerator[DatabaseEntry]:
         """Choose and reserve where a database runs, and yield its active entry. Commit the entry in the block.
@@ -199,27 +206,30 @@ class Reconciler:
             await self._surveyor.serving_nodes(cached=True),
             await self._surveyor.regions(cached=True),
         )
-        entry, actor = with_regions(entry, regions).in_state(DatabaseState.ACTIVE), primary_name(entry.name)
-        if await self._wakes_dedicated(entry, len(nodes), briefly=briefly):
-            with self._awake.reserved(actor, ""):
+        entry, actor = (
+            with_replica_regions(entry, regions).with_state(DatabaseState.ACTIVE),
+            primary_name(entry.name),
+        )
+        if await self._should_wake_dedicated(entry, len(nodes), briefly=briefly):
+            with self._awake_databases.reserve_slot(actor, ""):
                 yield entry
         else:
             async with self._hosts.reserve_slot(actor, entry.region) as host:
-                yield entry.in_hosts({actor: host})
+                yield entry.with_hosts({actor: host})
 
-    async def _wakes_dedicated(self, entry: DatabaseEntry, nodes: int, *, briefly: bool) -> bool:
+    async def _should_wake_dedicated(self, entry: DatabaseEntry, nodes: int, *, briefly: bool) -> bool:
         """Return whether a database wakes in its own actors, which takes seconds.
 
         With automatic placement it does so only if every database, awake or not, can have a slot. Among more databases
         wakes are frequent, and the slots are kept for the busy ones.
         """
-        mode = effective_mode(entry.placement, self._config)
+        mode = effective_placement_mode(entry.placement, self._config)
         if mode is not PlacementMode.AUTO:
             return mode is PlacementMode.DEDICATED
         slots = host_placement.dedicated_slots(self._config, nodes)
-        if briefly or len(self._awake.by_name) > slots:
+        if briefly or len(self._awake_databases.by_name) > slots:
             return False
-        return await self._databases.catalogue.count() <= slots and self._awake.load("") < slots
+        return await self._databases.catalogue.count() <= slots and self._awake_databases.load("") < slots
 
     async def reconcile(self, name: str, *, replicas: bool = True) -> None:
         """Make a database's actors and route match the catalogue. After an error, go on in the background.
@@ -228,9 +238,9 @@ class Reconciler:
         must wait for its turn starts in the background.
         """
         try:
-            entry = self._awake.by_name.get(name)
+            entry = self._awake_databases.by_name.get(name)
             if entry is not None and entry.state is DatabaseState.RECOVERING:
-                async with self.activation(entry) as active:
+                async with self.prepare_activation(entry) as active:
                     entry = await self._databases.commit(active)
             if entry is None:
                 self._route_publisher.mark_changed(name)
@@ -249,7 +259,7 @@ class Reconciler:
         """Place and start a replica of a hosted database."""
         actor = replica_name(entry.name, region)
         async with self._hosts.reserve_slot(actor, region) as host:
-            entry = await self._databases.commit(entry.in_hosts(entry.hosts | {actor: host}))
+            entry = await self._databases.commit(entry.with_hosts(entry.hosts | {actor: host}))
         try:
             await self._start(entry, actor)
         finally:
@@ -260,7 +270,7 @@ class Reconciler:
         await self._stop_unwanted(entry.name)
         for actor in entry.copies:
             await self._start(entry, actor)
-        for region in _eager_regions(entry):
+        for region in _unstarted_static_regions(entry):
             entry = await self.open_replica(entry, region)
 
     async def _start(self, entry: DatabaseEntry, actor: str) -> None:
@@ -271,31 +281,31 @@ class Reconciler:
         if instance.is_started:
             return
         if host:
-            await self._hosts[host].assign(start=(config_of(entry, actor),))
-        elif not await self._start_process(entry, actor):
+            await self._hosts[host].assign(start=(guest_config(entry, actor),))
+        elif not await self._start_dedicated_actor(entry, actor):
             return
         instance.is_started = True
 
-    async def _start_process(self, entry: DatabaseEntry, actor: str) -> bool:
+    async def _start_dedicated_actor(self, entry: DatabaseEntry, actor: str) -> bool:
         """Start a dedicated actor. Return False if it must wait: the queue then schedules its database."""
         max_starts = sum(
             max(STARTS_PER_NODE, node.cpus) for node in await self._surveyor.serving_nodes(cached=True)
         )
-        if not self._starts.take_turn(actor, max_starts):
+        if not self._start_queue.try_take_turn(actor, max_starts):
             return False
         try:
             if actor == primary_name(entry.name):
                 await self._cluster.start_primary(primary_config(entry))
             else:
-                await self._cluster.start_replica(entry, region_of(actor))
+                await self._cluster.start_replica(entry, region_of_replica(actor))
         except BaseException:
-            self._starts.remove(actor)
+            self._start_queue.remove(actor)
             raise
-        self._starts.started(actor)
+        self._start_queue.started(actor)
         return True
 
     async def _stop_unwanted(self, name: str, only: str = "") -> None:
-        entry, instances = self._awake.by_name.get(name), self._instances.get(name, [])
+        entry, instances = self._awake_databases.by_name.get(name), self._instances.get(name, [])
         wanted = (
             {(actor, host, entry.database_id) for actor, host in entry.copies.items()} if entry else set()
         )
@@ -318,17 +328,19 @@ class Reconciler:
             await self._hosts[instance.host].assign(stop=(instance.actor,))
             self._hosts.on_guest_closed(instance.actor, instance.host)
             return
-        self._starts.remove(instance.actor)
+        self._start_queue.remove(instance.actor)
         if gracefully:  # it releases its lease, so that its successor need not wait
             with contextlib.suppress(Error):
-                await self._cluster.actor(Primary, instance.actor, seconds=limits.REGISTRY_SECONDS).stop()
+                await self._cluster.actor(
+                    Primary, instance.actor, seconds=limits.LIVENESS_CHECK_SECONDS
+                ).stop()
         await self._cluster.kill(instance.actor)
 
 
-def with_regions(entry: DatabaseEntry, regions: Iterable[str]) -> DatabaseEntry:
+def with_replica_regions(entry: DatabaseEntry, regions: Iterable[str]) -> DatabaseEntry:
     """Add the regions that a database's replication includes. A region whose nodes are down keeps its replica."""
     replicas = Replication.parse(entry.replication).wanted({*regions, *entry.replicas})
-    return msgspec.structs.replace(entry, replicas=replicas).in_hosts(entry.hosts)
+    return msgspec.structs.replace(entry, replicas=replicas).with_hosts(entry.hosts)
 
 
 def has_static_replicas(entry: DatabaseEntry) -> bool:
@@ -336,5 +348,5 @@ def has_static_replicas(entry: DatabaseEntry) -> bool:
     return Replication.parse(entry.replication).mode is ReplicationMode.STATIC
 
 
-def _eager_regions(entry: DatabaseEntry) -> tuple[str, ...]:
+def _unstarted_static_regions(entry: DatabaseEntry) -> tuple[str, ...]:
     return entry.on_demand if has_static_replicas(entry) else ()

@@ -27,27 +27,32 @@ class RoutePublisher:
     def __init__(
         self, awake: AwakeDatabases, cluster: Cluster, versions: MessageVersions, detector: FailureDetector
     ) -> None:
-        self._awake, self._cluster, self._versions, self._detector = awake, cluster, versions, detector
+        self._awake_databases, self._cluster, self._versions, self._detector = (
+            awake,
+            cluster,
+            versions,
+            detector,
+        )
         self._delivered_version = 0
         self._changed: dict[str, None] = {}
-        self._due, self._sending = asyncio.Event(), asyncio.Lock()
+        self._wakeup, self._sending = asyncio.Event(), asyncio.Lock()
 
     def mark_changed(self, name: str) -> None:
         """Publish a database's route soon."""
         if self._delivered_version or self._sending.locked():  # otherwise the next message has every route
             self._changed[name] = None
-        self._due.set()
+        self._wakeup.set()
 
     async def run(self) -> None:
         """Publish changes until cancelled."""
         while True:
-            await self._due.wait()
-            self._due.clear()
+            await self._wakeup.wait()
+            self._wakeup.clear()
             await self.flush()
             await asyncio.sleep(_COALESCE_SECONDS if self._delivered_version else limits.RETRY_SECONDS)
 
     async def flush(self) -> None:
-        """Publish the pending changes now. After a failure, `check_routing` repairs the table."""
+        """Publish the pending changes now. After a failure, `check_routing_actor` repairs the table."""
         with contextlib.suppress(Error, TimeoutError):
             async with asyncio.timeout(limits.CALL_SECONDS):
                 await self.publish(whole=False)
@@ -58,7 +63,7 @@ class RoutePublisher:
             since, changed, entries = (
                 0 if whole else self._delivered_version,
                 self._changed,
-                self._awake.by_name,
+                self._awake_databases.by_name,
             )
             if since and not changed:
                 return
@@ -73,7 +78,7 @@ class RoutePublisher:
             await self._cluster.publish(table)
             self._delivered_version = table.version
 
-    async def check_routing(self) -> None:
+    async def check_routing_actor(self) -> None:
         """Send the table if the routing actor has another one, and replace that actor if it hangs. Never raises."""
         with contextlib.suppress(Error):
             expected = self._delivered_version

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Final
 
 from raylite.actors.ports.cluster import Cluster
-from raylite.actors.service.service import Service, Spawn
+from raylite.actors.service.service import Service, SpawnTask
 from raylite.policies import limits
 from raylite.policies.errors import Error
 from raylite.policies.system import database_of, primary_name
@@ -31,32 +31,32 @@ class StartQueue:
         spawn: Starts a background task.
     """
 
-    def __init__(self, cluster: Cluster, retry: Callable[[str], None], spawn: Spawn) -> None:
+    def __init__(self, cluster: Cluster, retry: Callable[[str], None], spawn: SpawnTask) -> None:
         self._cluster, self._retry, self._spawn = cluster, retry, spawn
         self._max_starts = 1
         self._waiting: dict[str, None] = {}
-        self._starting: dict[str, object] = {}
+        self._starting_actors: dict[str, object] = {}
 
-    def take_turn(self, actor: str, max_starts: int) -> bool:
+    def try_take_turn(self, actor: str, max_starts: int) -> bool:
         """Return whether the actor may start now, if `max_starts` starts may run at a time. Otherwise queue the actor.
 
         After True, call `started` or `remove`.
         """
         self._max_starts, self._waiting[actor] = max_starts, None
-        if actor not in self._due_actors():
+        if actor not in self._actors_allowed_to_start():
             return False
         del self._waiting[actor]
-        self._starting[actor] = object()
+        self._starting_actors[actor] = object()
         return True
 
     def started(self, actor: str) -> None:
         """Wait in the background until a starting actor is up, and then let the next one start."""
-        turn = self._starting[actor]
+        turn = self._starting_actors[actor]
 
         async def wait() -> None:
             with contextlib.suppress(Error):
                 await self._cluster.actor(Service, actor, seconds=limits.PROCESS_START_SECONDS).up()
-            if self._starting.get(actor) is turn:
+            if self._starting_actors.get(actor) is turn:
                 self.remove(actor)
 
         self._spawn(wait())
@@ -64,20 +64,20 @@ class StartQueue:
     def remove(self, actor: str) -> None:
         """Take an actor out of the queue, or end its turn."""
         self._waiting.pop(actor, None)
-        self._starting.pop(actor, None)
-        for one in self._due_actors():
+        self._starting_actors.pop(actor, None)
+        for one in self._actors_allowed_to_start():
             self._retry(database_of(one))
 
-    def _due_actors(self) -> list[str]:
+    def _actors_allowed_to_start(self) -> list[str]:
         """Return the waiting actors whose turn has come."""
-        free = self._max_starts - sum(map(_is_primary, self._starting))
+        free = self._max_starts - sum(map(_is_primary, self._starting_actors))
         primaries = [one for one in self._waiting if _is_primary(one)]
         replicas = [
             one
             for one in self._waiting
-            if not _is_primary(one) and primary_name(database_of(one)) not in self._starting
+            if not _is_primary(one) and primary_name(database_of(one)) not in self._starting_actors
         ]
-        spare = self._max_starts - len(self._starting) - len(primaries)
+        spare = self._max_starts - len(self._starting_actors) - len(primaries)
         return primaries[: max(0, free)] + replicas[: max(0, spare)]
 
 

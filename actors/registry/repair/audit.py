@@ -20,13 +20,15 @@ PAGE_DATABASES: Final = 1000
 _STEPS_PER_INTERVAL: Final = 60
 """Number of audit steps within `limits.AUDIT_INTERVAL_SECONDS`, which is also the pause between two passes."""
 
-SendCheck = Callable[[str, m.CheckLogs], Awaitable[object]]
+SendCheckLogs = Callable[[str, m.CheckLogs], Awaitable[object]]
 """Returns the named follower's response, or raises an `Error`."""
 Repair = Callable[[DatabaseEntry, str], Awaitable[object]]
 """Wakes a database, so that its primary restores a follower's log or replaces the named follower."""
 
 
-async def missing_logs(ask: SendCheck, entries: Sequence[DatabaseEntry]) -> Mapping[str, set[str] | None]:
+async def find_missing_logs(
+    ask: SendCheckLogs, entries: Sequence[DatabaseEntry]
+) -> Mapping[str, set[str] | None]:
     """Return for each member the ids of the databases that it lacks, or None if it does not respond."""
     expected: dict[str, list[tuple[str, str]]] = {}
     for entry in entries:
@@ -35,7 +37,7 @@ async def missing_logs(ask: SendCheck, entries: Sequence[DatabaseEntry]) -> Mapp
 
     async def check(follower: str, holdings: list[tuple[str, str]]) -> set[str] | None:
         found, left = set[str](), iter(holdings)
-        while part := tuple(islice(left, limits.CHECKED_DATABASES)):
+        while part := tuple(islice(left, limits.DATABASES_PER_AUDIT_REQUEST)):
             try:
                 answer = await ask(follower, m.CheckLogs("", part))
             except Error:
@@ -68,43 +70,43 @@ class FollowerAudit:
         clock: Returns the time in seconds.
 
     Attributes:
-        uncompacted: The ids of databases of which a follower still has entries that the others have compacted.
-        is_complete: Set once `holder_sets` covers every database.
+        uncompacted_ids: The ids of databases of which a follower still has entries that the others have compacted.
+        first_scan_done: Set once `holder_sets` covers every database.
     """
 
     def __init__(
         self,
         page: Callable[[str, int], Awaitable[Sequence[DatabaseEntry]]],
         present: Callable[[], Awaitable[set[str]]],
-        ask: SendCheck,
+        ask: SendCheckLogs,
         repair: Repair,
         max_repairs: Callable[[], Awaitable[int]],
         clock: Callable[[], float] = boottime,
     ) -> None:
-        self._page, self._present, self._ask, self._repair = page, present, ask, repair
-        self._max_repairs, self._clock = max_repairs, clock
+        self._fetch_page, self._present, self._ask, self._repair = page, present, ask, repair
+        self._get_max_repairs, self._clock = max_repairs, clock
         self._page_cursor = ""
         self._silent_since: dict[str, float] = {}
-        self._tried_at: dict[str, float] = {}
-        self._this_pass: set[frozenset[str]] = set()
-        self._last_pass: set[frozenset[str]] = set()
-        self.uncompacted: set[str] = set()
-        self.is_complete = asyncio.Event()
+        self._repair_tried_at: dict[str, float] = {}
+        self._holders_this_pass: set[frozenset[str]] = set()
+        self._holders_last_pass: set[frozenset[str]] = set()
+        self.uncompacted_ids: set[str] = set()
+        self.first_scan_done = asyncio.Event()
 
     @property
     def holder_sets(self) -> set[frozenset[str]]:
         """The distinct sets of followers that held some database at its last check. Silent members count."""
-        return self._last_pass | self._this_pass
+        return self._holders_last_pass | self._holders_this_pass
 
     def add_holder_set(self, members: Members | None) -> None:
         """Add the members of a database that the audit may not have seen yet to `holder_sets`."""
         if members is not None:
-            self._this_pass.add(frozenset(followers_of(members)))
+            self._holders_this_pass.add(frozenset(followers_of(members)))
 
     def forget_followers(self, followers: Collection[str]) -> None:
         """Remove from `holder_sets` every set with one of these followers, which belong to no database any more."""
-        self._last_pass = {one for one in self._last_pass if one.isdisjoint(followers)}
-        self._this_pass = {one for one in self._this_pass if one.isdisjoint(followers)}
+        self._holders_last_pass = {one for one in self._holders_last_pass if one.isdisjoint(followers)}
+        self._holders_this_pass = {one for one in self._holders_this_pass if one.isdisjoint(followers)}
 
     async def run(self) -> None:
         """Check every database once without repairs, and then audit until cancelled."""
@@ -118,24 +120,24 @@ class FollowerAudit:
                     pass
 
     async def scan_all(self) -> None:
-        """Check every database once, without pauses or repairs, and then set `is_complete`."""
+        """Check every database once, without pauses or repairs, and then set `first_scan_done`."""
         after, silent = "", set[str]()
 
         async def ask(follower: str, message: m.CheckLogs) -> object:
             # a silent follower causes only one timeout
             return None if follower in silent else await self._ask(follower, message)
 
-        while not self.is_complete.is_set():
+        while not self.first_scan_done.is_set():
             try:
-                entries = await self._page(after, PAGE_DATABASES)
+                entries = await self._fetch_page(after, PAGE_DATABASES)
             except Error:
                 await asyncio.sleep(limits.PERIODIC_CHECK_SECONDS)
                 continue
-            found = await missing_logs(ask, entries)
+            found = await find_missing_logs(ask, entries)
             silent.update(one for one, lost in found.items() if lost is None)
             self._record_holders(entries, found)
             if len(entries) < PAGE_DATABASES:
-                self.is_complete.set()
+                self.first_scan_done.set()
             else:
                 after = entries[-1].name
 
@@ -143,12 +145,12 @@ class FollowerAudit:
         for entry in entries:
             if members := followers_of(entry.members):
                 held = (one for one in members if entry.database_id not in (found[one] or ()))
-                self._this_pass.add(frozenset(held))
+                self._holders_this_pass.add(frozenset(held))
 
     async def step(self) -> bool:
         """Check one page and repair its databases, those with most lost logs first. Return False if time ran out."""
-        entries = await self._page(self._page_cursor, PAGE_DATABASES)
-        found, now = await missing_logs(self._ask, entries), self._clock()
+        entries = await self._fetch_page(self._page_cursor, PAGE_DATABASES)
+        found, now = await find_missing_logs(self._ask, entries), self._clock()
         self._record_holders(entries, found)
         responding = {one for one, lost in found.items() if lost is not None}
         silent = dict.fromkeys(found, now) | self._silent_since
@@ -157,31 +159,33 @@ class FollowerAudit:
             one for one, since in self._silent_since.items() if now - since >= limits.FOLLOWER_GONE_SECONDS
         }
         present = await self._present() if gone else set[str]()
-        slots, until = asyncio.Semaphore(await self._max_repairs()), now + limits.AUDIT_INTERVAL_SECONDS
+        slots, until = asyncio.Semaphore(await self._get_max_repairs()), now + limits.AUDIT_INTERVAL_SECONDS
 
         to_repair: list[tuple[DatabaseEntry, list[str]]] = []
         for entry in entries:
             members = followers_of(entry.members)
             empty = [one for one in members if entry.database_id in (found[one] or ())]
             replaceable = [one for one in members if one in gone and present - gone - set(members)]
-            if entry.asleep and (empty or replaceable or entry.database_id in self.uncompacted):
+            if entry.asleep and (empty or replaceable or entry.database_id in self.uncompacted_ids):
                 to_repair.append((entry, [*replaceable, *empty]))
 
         async def repair(entry: DatabaseEntry, lost: list[str]) -> bool:
             async with slots:
                 if self._clock() >= until:
                     return False
-                self.uncompacted.discard(entry.database_id)
-                self._tried_at[entry.database_id] = self._clock()
+                self.uncompacted_ids.discard(entry.database_id)
+                self._repair_tried_at[entry.database_id] = self._clock()
                 with contextlib.suppress(Error):  # the next pass tries again
                     await self._repair(entry, next((one for one in lost if one in gone), ""))
                 return True
 
-        self._tried_at = {one.database_id: self._tried_at.get(one.database_id, 0.0) for one, _ in to_repair}
-        to_repair.sort(key=lambda one: (-len(one[1]), self._tried_at[one[0].database_id]))
+        self._repair_tried_at = {
+            one.database_id: self._repair_tried_at.get(one.database_id, 0.0) for one, _ in to_repair
+        }
+        to_repair.sort(key=lambda one: (-len(one[1]), self._repair_tried_at[one[0].database_id]))
         if not all(await asyncio.gather(*(repair(*one) for one in to_repair))):
             return False
         self._page_cursor = entries[-1].name if len(entries) == PAGE_DATABASES else ""
         if not self._page_cursor:
-            self._last_pass, self._this_pass = self._this_pass, set()
+            self._holders_last_pass, self._holders_this_pass = self._holders_this_pass, set()
         return True

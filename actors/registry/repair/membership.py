@@ -11,10 +11,10 @@ from raylite.actors.ports.cluster import Cluster
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.catalogue.databases import Databases
 from raylite.actors.registry.followers.bootstrap import LogBootstrapper
-from raylite.actors.registry.lifecycle.hibernation import Hibernation
+from raylite.actors.registry.lifecycle.hibernation import Hibernator
 from raylite.actors.registry.lifecycle.waking import DatabaseWaker
 from raylite.actors.registry.repair.audit import followers_of
-from raylite.actors.service.service import Spawn
+from raylite.actors.service.service import SpawnTask
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Error
@@ -33,12 +33,12 @@ class MembershipRepair:
         cluster: Cluster,
         bootstrapper: LogBootstrapper,
         waking: DatabaseWaker,
-        hibernation: Hibernation,
-        spawn: Spawn,
+        hibernation: Hibernator,
+        spawn: SpawnTask,
     ) -> None:
         self._databases, self._cluster, self._bootstrapper = databases, cluster, bootstrapper
-        self._waking, self._hibernation, self._spawn = waking, hibernation, spawn
-        self._bootstrapping: set[str] = set()
+        self._waker, self._hibernation, self._spawn = waking, hibernation, spawn
+        self._bootstrapping_ids: set[str] = set()
 
     async def is_former_member(self, follower: str, entry: DatabaseEntry) -> bool:
         """Return whether a follower is certainly no longer a member. Raises an `Error` if the primary is silent."""
@@ -46,7 +46,7 @@ class MembershipRepair:
         if entry.asleep or (entry.host and follower in recorded):  # followers ask about every idle guest
             return bool(recorded) and follower not in recorded
         actor = primary_name(entry.name)
-        primary = self._cluster.actor(Primary, actor, host=entry.host, seconds=limits.REGISTRY_SECONDS)
+        primary = self._cluster.actor(Primary, actor, host=entry.host, seconds=limits.LIVENESS_CHECK_SECONDS)
         members = await primary.current_members() if entry.host else (await primary.status()).members
         return bool(members) and follower not in members
 
@@ -55,22 +55,25 @@ class MembershipRepair:
 
         This runs for a few databases at a time, so that a flood of reports causes little work.
         """
-        if entry.database_id not in self._bootstrapping and len(self._bootstrapping) < _BOOTSTRAPS_AT_ONCE:
-            self._bootstrapping.add(entry.database_id)
+        if (
+            entry.database_id not in self._bootstrapping_ids
+            and len(self._bootstrapping_ids) < _BOOTSTRAPS_AT_ONCE
+        ):
+            self._bootstrapping_ids.add(entry.database_id)
             self._spawn(self._bootstrap(entry))
 
     async def _bootstrap(self, entry: DatabaseEntry) -> None:
         with contextlib.suppress(Error):
             await self._bootstrapper.bootstrap(entry)
         await asyncio.sleep(limits.PRIMARY_MISSING_SECONDS)
-        self._bootstrapping.discard(entry.database_id)
+        self._bootstrapping_ids.discard(entry.database_id)
 
     async def repair(self, entry: DatabaseEntry, gone: str) -> None:
         """Wake a database so that its primary restores a lost log, or replaces the follower `gone`.
 
         The database then hibernates again unless it is in use, because one lost disk can affect thousands.
         """
-        await self._waking.wake(entry.name)
+        await self._waker.wake(entry.name)
         until, is_late = boottime() + limits.REPAIR_AWAKE_SECONDS, False
         while not is_late:
             await asyncio.sleep(limits.REJOIN_SECONDS / 4)
@@ -79,7 +82,7 @@ class MembershipRepair:
                 return
             with contextlib.suppress(Error):  # the primary is not up yet, or the replacement is silent too
                 if gone and not is_late:
-                    seconds = limits.REPLACING_SECONDS + limits.CALL_SECONDS
+                    seconds = limits.FOLLOWER_REPLACEMENT_SECONDS + limits.CALL_SECONDS
                     primary = self._cluster.actor(
                         Primary, primary_name(current.name), host=current.host, seconds=seconds
                     )

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Sequence
 
-from raylite.actors.registry.catalogue.awake import region_of
+from raylite.actors.registry.catalogue.awake import region_of_replica
 from raylite.actors.registry.catalogue.databases import Databases
 from raylite.actors.registry.placement.reconciler import Reconciler
 from raylite.actors.registry.repair.membership import MembershipRepair
@@ -17,7 +17,7 @@ from raylite.policies.errors import Error
 from raylite.policies.system import database_of, primary_name, replica_name
 
 
-class FailureReports:
+class FailureReportHandler:
     """Passes reports of dedicated actors to `ActorSupervisor`.
 
     A report never stops a hosted primary or replica, because its host is supervised. Nor does a report start an
@@ -32,47 +32,49 @@ class FailureReports:
         membership: MembershipRepair,
         lookup: Callable[[str], Awaitable[DatabaseEntry]],
     ) -> None:
-        self._databases, self._reconciler, self._supervision = databases, reconciler, supervision
-        self._membership, self._lookup = membership, lookup
+        self._databases, self._reconciler, self._supervisor = databases, reconciler, supervision
+        self._membership_repair, self._lookup = membership, lookup
 
-    async def primary_missing(self, name: str) -> bool:
+    async def on_primary_missing(self, name: str) -> bool:
         """Handle a report of an unreachable primary. Return whether the primary was replaced."""
         if (entry := self._databases.active(name)) and entry.host:
-            self._membership.repeat_bootstrap(entry)
+            self._membership_repair.repeat_bootstrap(entry)
             return False
         entry = await self._lookup(name)
         if not entry.asleep:
-            return await self._primary_missed(entry)
-        async with self._databases.locked_entry(entry) as current:
+            return await self._replace_primary_if_failed(entry)
+        async with self._databases.lock_entry(entry) as current:
             if current.asleep:  # the reporter may be a replica that should have stopped
                 replicas = (replica_name(current.name, region) for region in current.replicas)
                 self._reconciler.mark_possibly_running(current.name, (primary_name(current.name), *replicas))
                 await self._reconciler.reconcile(current.name)
         return False
 
-    async def primaries_silent(self, database_ids: Sequence[str]) -> tuple[str, ...]:
+    async def on_primaries_silent(self, database_ids: Sequence[str]) -> tuple[str, ...]:
         """Handle a follower's report of silent primaries. Return the ids that belong to no database."""
         awake = {one: self._databases.awake.by_id(one) for one in database_ids}
         others = [one for one, entry in awake.items() if entry is None]
         existing = await self._databases.catalogue.existing_ids(others) if others else ()
-        slots = asyncio.Semaphore(limits.REPLACED_AT_ONCE)
+        slots = asyncio.Semaphore(limits.CONCURRENT_PRIMARY_REPLACEMENTS)
 
         async def check(entry: DatabaseEntry) -> None:
             async with slots:
                 with contextlib.suppress(Error):  # it is reported again
-                    await self._primary_missed(entry)
+                    await self._replace_primary_if_failed(entry)
 
         await asyncio.gather(
             *(check(one) for one in awake.values() if one and one.name in self._databases.awake.dedicated)
         )
         return tuple(one for one in others if one not in existing)
 
-    async def replica_lost(self, replica: str) -> bool:
+    async def on_replica_lost(self, replica: str) -> bool:
         """Handle a report of a silent replica. Return whether the replica was replaced."""
         entry = await self._databases.get(database_of(replica))
         is_started = self._reconciler.has_started(replica)
-        return is_started and await self._supervision.replica_lost(entry, region_of(replica))
+        return is_started and await self._supervisor.replace_replica_if_failed(
+            entry, region_of_replica(replica)
+        )
 
-    async def _primary_missed(self, entry: DatabaseEntry) -> bool:
+    async def _replace_primary_if_failed(self, entry: DatabaseEntry) -> bool:
         is_started = not entry.host and self._reconciler.has_started(primary_name(entry.name))
-        return is_started and await self._supervision.primary_missed(entry)
+        return is_started and await self._supervisor.replace_primary_if_failed(entry)

@@ -16,40 +16,40 @@ from typing import Final, NamedTuple, TypeVar
 from raylite.actors.follower.follower import Follower
 from raylite.actors.platform import machine
 from raylite.actors.platform.machine import boottime
-from raylite.actors.platform.progress import PROGRESS_SECONDS, Progress
-from raylite.actors.ports.cluster import Cluster, Whereabouts
+from raylite.actors.platform.progress import STALL_SECONDS, Progress
+from raylite.actors.ports.cluster import ActorProcessState, Cluster
 from raylite.policies import limits
 from raylite.policies.errors import Error
-from raylite.policies.restarts import Cause
-from raylite.policies.system import Site
+from raylite.policies.restarts import RestartCause
+from raylite.policies.system import FollowerSite
 
 T = TypeVar("T")
 
-SPIN_SECONDS: Final = 5.0
+MAX_SPIN_CPU_SECONDS: Final = 5.0
 """CPU time that an event loop may use without responding. Unlike elapsed time, it does not depend on the load."""
-_PAUSE_SECONDS: Final = 0.5
+_CHECK_PAUSE_SECONDS: Final = 0.5
 """Pause before the first check of an actor. Later pauses grow, because checks add to the load."""
 _MAX_PAUSE_SECONDS: Final = 5.0
-_PROBE_SECONDS: Final = 2 * PROGRESS_SECONDS
+_PROBE_SECONDS: Final = 2 * STALL_SECONDS
 """Time that the followers on the actor's node have to respond."""
 _WITNESS_SECONDS: Final = 1.0
 """Time in which a follower on another node must respond, to show that the observer is neither slow nor cut off."""
-_WITNESSES: Final = 5
+_MAX_WITNESSES: Final = 5
 _MAX_BACKOFF: Final = 8
-_BACKOFF_SECONDS: Final = 1800.0
+_BACKOFF_RESET_SECONDS: Final = 1800.0
 """Time without a replacement after which an actor's earlier replacements are forgotten."""
 
 
 class ActorFailure(NamedTuple):
     """Why an actor must be replaced. The cause is `CRASH` if the actor has no process."""
 
-    cause: Cause
-    process: Whereabouts
+    cause: RestartCause
+    process: ActorProcessState
 
     @property
     def is_node_lost(self) -> bool:
         """Whether the replacement must start on another node."""
-        return self.cause is Cause.NODE_LOST
+        return self.cause is RestartCause.NODE_LOST
 
 
 class FailureDetector:
@@ -65,10 +65,10 @@ class FailureDetector:
     def __init__(
         self,
         cluster: Cluster,
-        sites: Callable[[], Sequence[Site]],
+        sites: Callable[[], Sequence[FollowerSite]],
         limit_seconds: float = limits.START_SECONDS,
     ) -> None:
-        self._cluster, self._sites, self._limit_seconds = cluster, sites, limit_seconds
+        self._cluster, self._get_sites, self._hang_limit_seconds = cluster, sites, limit_seconds
         self._replacements: dict[str, tuple[int, float]] = {}
         """The backoff of each actor, and the time of its last replacement."""
 
@@ -81,48 +81,51 @@ class FailureDetector:
             Unreachable: Ray's head does not respond, so no replacement could start.
         """
         responded = asyncio.Event()
-        recovery = asyncio.create_task(_until_true(works, responded))
+        recovery = asyncio.create_task(_poll_until_true(works, responded))
         failure = asyncio.create_task(self._wait_for_failure(actor, responded))
         try:
             await asyncio.wait([recovery, failure], return_when=asyncio.FIRST_COMPLETED)
             return recovery.result() if recovery.done() else failure.result()
         finally:
-            await _cancel((recovery, failure))
+            await _cancel_tasks((recovery, failure))
 
-    def backoff(self, actor: str) -> int:
+    def backoff_factor(self, actor: str) -> int:
         """Return the factor by which recent replacements lengthen an actor's time limits."""
         factor, replaced_at = self._replacements.get(actor, (1, 0.0))
-        return factor if boottime() - replaced_at < _BACKOFF_SECONDS else 1
+        return factor if boottime() - replaced_at < _BACKOFF_RESET_SECONDS else 1
 
     def record_replacement(self, actor: str) -> None:
         """Record that an actor was replaced, and double its time limits, because it may only have been slow."""
-        self._replacements = {name: one for name, one in self._replacements.items() if self.backoff(name) > 1}
-        self._replacements[actor] = min(2 * self.backoff(actor), _MAX_BACKOFF), boottime()
+        self._replacements = {
+            name: one for name, one in self._replacements.items() if self.backoff_factor(name) > 1
+        }
+        self._replacements[actor] = min(2 * self.backoff_factor(actor), _MAX_BACKOFF), boottime()
 
     async def _wait_for_failure(self, actor: str, responded: asyncio.Event) -> ActorFailure:
         watched, since, silent_at_cpu = None, boottime(), math.inf
         while True:
-            await asyncio.sleep(min(_PAUSE_SECONDS + (boottime() - since) / 4, _MAX_PAUSE_SECONDS))
-            process, backoff = await self._cluster.whereabouts(actor), self.backoff(actor)
-            if process == Whereabouts():
-                return ActorFailure(Cause.CRASH, process)
+            await asyncio.sleep(min(_CHECK_PAUSE_SECONDS + (boottime() - since) / 4, _MAX_PAUSE_SECONDS))
+            process, backoff = await self._cluster.whereabouts(actor), self.backoff_factor(actor)
+            if process == ActorProcessState():
+                return ActorFailure(RestartCause.CRASH, process)
             if process != watched:  # it has started, or has been restarted
                 watched, since, silent_at_cpu = process, boottime(), math.inf
             progress, is_node_lost = await self._probe(process)
-            seconds = limits.PROCESS_START_SECONDS if process.starting else self._limit_seconds
+            seconds = limits.PROCESS_START_SECONDS if process.starting else self._hang_limit_seconds
             is_hung = boottime() - since >= seconds * backoff
             if progress is not None:
                 silent_at_cpu = min(math.inf if responded.is_set() else silent_at_cpu, progress.cpu_seconds)
                 responded.clear()
                 is_hung |= (
-                    progress.is_stalled or progress.cpu_seconds - silent_at_cpu >= SPIN_SECONDS * backoff
+                    progress.is_stalled
+                    or progress.cpu_seconds - silent_at_cpu >= MAX_SPIN_CPU_SECONDS * backoff
                 )
             if (is_hung or is_node_lost) and await self._cluster.whereabouts(actor) == process:
-                return ActorFailure(Cause.NODE_LOST if is_node_lost else Cause.HUNG, process)
+                return ActorFailure(RestartCause.NODE_LOST if is_node_lost else RestartCause.HUNG, process)
 
-    async def _probe(self, process: Whereabouts) -> tuple[Progress | None, bool]:
+    async def _probe(self, process: ActorProcessState) -> tuple[Progress | None, bool]:
         """Return the process's progress, or None, and whether its node is silent while another responds."""
-        sites = self._sites()
+        sites = self._get_sites()
         local = [site.follower for site in sites if site.node == process.node]
         if not local:
             return None, False
@@ -142,18 +145,18 @@ class FailureDetector:
             return True
 
         progress, has_witness = await asyncio.gather(
-            _first_response(map(observe, local)), _first_response(map(witness, others[:_WITNESSES]))
+            _first_response(map(observe, local)), _first_response(map(witness, others[:_MAX_WITNESSES]))
         )
         return progress, progress is None and has_witness is not None
 
 
-async def _until_true(check: Callable[[], Awaitable[object]], responded: asyncio.Event) -> None:
+async def _poll_until_true(check: Callable[[], Awaitable[object]], responded: asyncio.Event) -> None:
     while True:
         with contextlib.suppress(Error):
             if await check():
                 return
             responded.set()
-        await asyncio.sleep(_PAUSE_SECONDS)
+        await asyncio.sleep(_CHECK_PAUSE_SECONDS)
 
 
 async def _first_response(calls: Iterable[Coroutine[object, object, T]]) -> T | None:
@@ -167,10 +170,10 @@ async def _first_response(calls: Iterable[Coroutine[object, object, T]]) -> T | 
                     return task.result()
         return None
     finally:
-        await _cancel(tasks)
+        await _cancel_tasks(tasks)
 
 
-async def _cancel(tasks: Sequence[asyncio.Task[object]]) -> None:
+async def _cancel_tasks(tasks: Sequence[asyncio.Task[object]]) -> None:
     for task in tasks:
         task.cancel()
     await asyncio.gather(*tasks, return_exceptions=True)

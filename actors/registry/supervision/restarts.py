@@ -6,9 +6,9 @@ from collections.abc import Callable
 from typing import Final
 
 from raylite.actors.platform import log
-from raylite.actors.platform.machine import wall
-from raylite.policies.hosting import is_copy
-from raylite.policies.restarts import Cause, Restart
+from raylite.actors.platform.machine import wall_seconds
+from raylite.policies.hosting import is_primary_or_replica
+from raylite.policies.restarts import Restart, RestartCause
 from raylite.policies.system import database_of
 
 _DETAIL_CHARACTERS: Final = 2000
@@ -18,10 +18,10 @@ listeners: Final[set[Callable[[Restart], None]]] = set()
 """Called with each restart, and must not block. A process of a Ray cluster adds the cluster's history here."""
 
 
-def report(actor: str, cause: Cause, detail: str = "") -> None:
+def report(actor: str, cause: RestartCause, detail: str = "") -> None:
     """Report that an actor's process has ended, and that another takes its place. Never blocks."""
     text = f"{actor}: {cause}" + (f": {detail[:_DETAIL_CHARACTERS]}" if detail else "")
-    database = database_of(actor) if is_copy(actor) else ""
+    database = database_of(actor) if is_primary_or_replica(actor) else ""
     log.write_event(log.Event("restart", text, actor.partition(":")[0], database=database))
     for listener in listeners:
-        listener(Restart(actor, cause, wall()))
+        listener(Restart(actor, cause, wall_seconds()))

@@ -20,24 +20,24 @@ from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.config import DEFAULT_CONFIG, Config
 from raylite.policies.errors import Error
 from raylite.policies.quorum import Member, Members, has_quorum_without
-from raylite.policies.restarts import Cause
-from raylite.policies.status import BLOCKED
+from raylite.policies.restarts import RestartCause
+from raylite.policies.status import BLOCKED_STATE
 from raylite.policies.system import REGISTRY, PrimaryConfig, primary_name, replica_name
 
-ConfigOf = Callable[[DatabaseEntry], PrimaryConfig]
+GetPrimaryConfig = Callable[[DatabaseEntry], PrimaryConfig]
 Inspect = Callable[[str, Member], Awaitable[object]]
 """Returns the state of a member's log, given the database's id."""
-AskMember = Callable[[Member], Awaitable[object]]
+InspectMember = Callable[[Member], Awaitable[object]]
 """Returns the state of a member's log, or raises an `Error`."""
 LockEntry = Callable[[DatabaseEntry], AbstractAsyncContextManager[DatabaseEntry]]
-"""Locks a database and yields its current entry. See `Databases.locked_entry`."""
+"""Locks a database and yields its current entry. See `Databases.lock_entry`."""
 Bootstrap = Callable[[DatabaseEntry], Awaitable[None]]
 """Creates a database's log on its members. Safe to repeat."""
 StartActor = Callable[[str, bool], Awaitable[None]]
 
 PROBE_SECONDS = 2.0
 """Time that a follower has to answer a probe. It does not depend on the length of a lease."""
-_OPEN, _OVER = "open", "over"
+_STATE_OPEN, _STATE_OVER = "open", "over"
 
 
 class ActorSupervisor:
@@ -53,56 +53,60 @@ class ActorSupervisor:
     def __init__(
         self,
         cluster: Cluster,
-        config_of: ConfigOf,
+        config_of: GetPrimaryConfig,
         inspect: Inspect,
         detector: FailureDetector,
         locked_entry: LockEntry,
         found: Bootstrap,
         config: Config = DEFAULT_CONFIG,
     ) -> None:
-        self._cluster, self._config_of, self._lease_seconds = cluster, config_of, config.lease_seconds
-        self._inspect, self._detector, self._locked_entry, self._bootstrap = (
+        self._cluster, self._get_primary_config, self._lease_seconds = (
+            cluster,
+            config_of,
+            config.lease_seconds,
+        )
+        self._inspect, self._detector, self._locked_entry, self._bootstrap_log = (
             inspect,
             detector,
             locked_entry,
             found,
         )
-        self._watched: set[str] = set()
+        self._actors_under_check: set[str] = set()
 
-    async def primary_missed(self, entry: DatabaseEntry) -> bool:
+    async def replace_primary_if_failed(self, entry: DatabaseEntry) -> bool:
         """Replace a database's primary if it has failed and has no lease. Return whether it was replaced.
 
         Raises:
             DatabaseNotFound: The database has been deleted.
         """
-        config = None if entry.members is None else self._config_of(entry)
-        return config is not None and await self._supervise(
+        config = None if entry.members is None else self._get_primary_config(entry)
+        return config is not None and await self._replace_if_failed(
             entry,
             primary_name(entry.name),
-            lambda: self._primary_failure(entry, config.members),
+            lambda: self._detect_primary_failure(entry, config.members),
             lambda avoid, strictly: self._cluster.start_primary(config, avoid, strictly=strictly),
         )
 
-    async def replica_lost(self, entry: DatabaseEntry, region: str) -> bool:
+    async def replace_replica_if_failed(self, entry: DatabaseEntry, region: str) -> bool:
         """Replace a replica if it has failed, and return whether it was replaced. Raises `DatabaseNotFound`."""
         actor = replica_name(entry.name, region)
-        return await self._supervise(
+        return await self._replace_if_failed(
             entry,
             actor,
             lambda: self._detector.watch(actor, self._cluster.actor(Service, actor).status),
             lambda avoid, strictly: self._cluster.start_replica(entry, region, avoid, strictly=strictly),
         )
 
-    async def _supervise(
+    async def _replace_if_failed(
         self,
         entry: DatabaseEntry,
         actor: str,
         diagnose: Callable[[], Awaitable[ActorFailure | None]],
         start: StartActor,
     ) -> bool:
-        if actor in self._watched:
+        if actor in self._actors_under_check:
             return False
-        self._watched.add(actor)
+        self._actors_under_check.add(actor)
         try:
             if (failure := await diagnose()) is None:
                 return False
@@ -113,19 +117,19 @@ class ActorSupervisor:
                 if (await self._cluster.whereabouts(actor)).pid != failure.process.pid:
                     return False
                 await self._cluster.kill(actor)
-                detail = "the actor had no process" if failure.cause is Cause.CRASH else ""
+                detail = "the actor had no process" if failure.cause is RestartCause.CRASH else ""
                 restarts.report(actor, failure.cause, detail)
                 self._detector.record_replacement(actor)
                 await start(failure.process.node, failure.is_node_lost)
             return True
         finally:
-            self._watched.remove(actor)
+            self._actors_under_check.remove(actor)
 
-    async def _primary_failure(self, entry: DatabaseEntry, members: Members) -> ActorFailure | None:
+    async def _detect_primary_failure(self, entry: DatabaseEntry, members: Members) -> ActorFailure | None:
         actor, state = primary_name(entry.name), ""
 
         async def has_no_lease() -> bool:
-            return await lease_is_over(
+            return await has_lease_expired(
                 members, lambda one: self._inspect(entry.database_id, one), PROBE_SECONDS
             )
 
@@ -134,31 +138,34 @@ class ActorSupervisor:
             # on another node would open the database without that write.
             nonlocal state
             state = (await self._cluster.actor(Service, actor).status()).state
-            return state in (_OPEN, _OVER, BLOCKED)
+            return state in (_STATE_OPEN, _STATE_OVER, BLOCKED_STATE)
 
         with contextlib.suppress(Error):  # a follower without the log cannot vote
-            await self._bootstrap(entry)
+            await self._bootstrap_log(entry)
         if not await has_no_lease():
             return None
         failure = await self._detector.watch(actor, has_opened)
-        if state == _OVER or (state == _OPEN and len(await self._cluster.nodes()) > 1):
+        if state == _STATE_OVER or (state == _STATE_OPEN and len(await self._cluster.nodes()) > 1):
             # If a primary that responds gets no lease, it has stopped serving or its node cannot reach the followers.
-            failure = ActorFailure(Cause.HUNG, await self._cluster.whereabouts(actor))
-            await asyncio.sleep(self._lease_seconds * self._detector.backoff(actor))
+            failure = ActorFailure(RestartCause.HUNG, await self._cluster.whereabouts(actor))
+            await asyncio.sleep(self._lease_seconds * self._detector.backoff_factor(actor))
         return failure if failure and await has_no_lease() else None
 
 
-async def registry_failure(
-    detector: FailureDetector, responds: Callable[[], Awaitable[object]], members: Members, inspect: AskMember
+async def detect_registry_failure(
+    detector: FailureDetector,
+    responds: Callable[[], Awaitable[object]],
+    members: Members,
+    inspect: InspectMember,
 ) -> ActorFailure | None:
     """Return the registry's failure if its process hangs or is cut off and certainly has no lease, or else None."""
     failure = await detector.watch(REGISTRY, responds)
-    if failure is None or failure.cause is Cause.CRASH:  # its next caller starts it
+    if failure is None or failure.cause is RestartCause.CRASH:  # its next caller starts it
         return None
-    return failure if await lease_is_over(members, inspect, PROBE_SECONDS) else None
+    return failure if await has_lease_expired(members, inspect, PROBE_SECONDS) else None
 
 
-async def lease_is_over(members: Members, inspect: AskMember, seconds: float) -> bool:
+async def has_lease_expired(members: Members, inspect: InspectMember, seconds: float) -> bool:
     """Return whether it is certain that no quorum grants a lease. An unresponsive follower may grant one."""
     free: list[Member] = []
 
@@ -172,7 +179,7 @@ async def lease_is_over(members: Members, inspect: AskMember, seconds: float) ->
 
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(seconds), asyncio.TaskGroup() as group:
-            tasks = [group.create_task(ask(member)) for member in members.everyone]
+            tasks = [group.create_task(ask(member)) for member in members.all_members]
     return not has_quorum_without(members, free)
 
 

@@ -15,13 +15,13 @@ from raylite.router.client.moments import CLOCK_SKEW_SECONDS
 if TYPE_CHECKING:
     from raylite.router.cli.session import CliSession
 
-TIME_FORMAT: Final = (
+TIME_FORMAT_HELP: Final = (
     "Give a time in ISO 8601 format (2026-01-31T12:00:00Z), as seconds or milliseconds since 1970, "
     "or as in '10 minutes ago'. "
     "A time without a zone is read as UTC. "
     f"A time more than {CLOCK_SKEW_SECONDS:g} s ahead of this machine's clock is refused."
 )
-UNKNOWN_REGIONS: Final = (
+UNKNOWN_REGION_HELP: Final = (
     "An unknown region is an error if raylite simulates its regions on one machine. "
     "Otherwise it causes only a warning, because a node in that region may join later."
 )
@@ -46,7 +46,7 @@ region_option = click.option(
     "--region",
     default=None,
     metavar="REGION",
-    help=f"Connect as a client in this region, which determines the nearest replica. {UNKNOWN_REGIONS}  "
+    help=f"Connect as a client in this region, which determines the nearest replica. {UNKNOWN_REGION_HELP}  "
     "[default: this node's region]",
 )
 timeout_option = click.option(
@@ -84,8 +84,8 @@ recovered_retention_option = click.option(
 @contextmanager
 def joined(data_dir: Path | None) -> Generator[CliSession]:
     """Connect to the running system of a data directory, and yield a `CliSession` for the `with` block."""
-    from raylite.router.cli.commands.suggestions import suggesting_names
+    from raylite.router.cli.commands.suggestions import suggest_name_on_error
     from raylite.router.cli.session import CliSession
 
-    with CliSession.joined(data_dir) as session, suggesting_names():
+    with CliSession.joined(data_dir) as session, suggest_name_on_error():
         yield session

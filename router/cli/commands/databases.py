@@ -11,7 +11,7 @@ from raylite.policies import limits
 from raylite.policies.config import PLACEMENTS
 from raylite.policies.placement.replication import Replication
 from raylite.router.cli.commands.common import (
-    UNKNOWN_REGIONS,
+    UNKNOWN_REGION_HELP,
     data_option,
     database_argument,
     joined,
@@ -20,9 +20,9 @@ from raylite.router.cli.commands.common import (
 )
 from raylite.router.cli.commands.help import Command, argument
 from raylite.router.cli.printing import output
-from raylite.router.cli.printing.wording import ACTOR_COLUMNS, runs_in
+from raylite.router.cli.printing.wording import ACTOR_COLUMN_HELP, runs_in
 
-TABLE_ROWS: Final = 100
+DEFAULT_LIST_LIMIT: Final = 100
 """The number of databases that `raylite list` shows by default, without --json."""
 
 
@@ -52,7 +52,7 @@ TABLE_ROWS: Final = 100
     show_default=True,
     metavar="VALUE",
     help="Where to run read replicas. Give a comma-separated list of regions, `auto` for every region that has a "
-    f"node, or `disabled` for no replicas. {UNKNOWN_REGIONS}",
+    f"node, or `disabled` for no replicas. {UNKNOWN_REGION_HELP}",
 )
 @click.option(
     "--placement",
@@ -73,7 +73,7 @@ def create(
     with joined(data_dir) as session:
         entry = session.create(name, location, replication, mode)
         reports.databases([entry], as_json=as_json)
-    for region in Replication.parse(replication).unmet(entry.replicas):
+    for region in Replication.parse(replication).regions_without_nodes(entry.replicas):
         output.note(f"Warning: {name} has no replica in {region!r}, because that region has no node.")
 
 
@@ -101,7 +101,7 @@ def create(
     "--limit",
     type=click.IntRange(1),
     metavar="N",
-    help=f"Show at most this many databases.  [default: {TABLE_ROWS}, or all with --json]",
+    help=f"Show at most this many databases.  [default: {DEFAULT_LIST_LIMIT}, or all with --json]",
 )
 @click.option("--after", default="", metavar="NAME", help="Start after this name, to get the next page.")
 @click.option("--awake", is_flag=True, help="Leave out hibernating databases.")
@@ -118,7 +118,7 @@ def list_(
     from raylite.router.cli.status import reports
 
     is_filtered = bool(pattern or after or awake)
-    shown = limit or (None if as_json else TABLE_ROWS)
+    shown = limit or (None if as_json else DEFAULT_LIST_LIMIT)
     with joined(data_dir) as session:
         page = session.page(
             pattern, shown and shown + 1, after, awake=awake
@@ -134,7 +134,7 @@ def list_(
         )
 
 
-@click.command(cls=Command, definitions={"Columns": ACTOR_COLUMNS}, examples=["raylite info shop"])
+@click.command(cls=Command, definitions={"Columns": ACTOR_COLUMN_HELP}, examples=["raylite info shop"])
 @database_argument
 @data_option
 @json_option

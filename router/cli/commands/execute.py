@@ -7,7 +7,7 @@ from pathlib import Path
 import click
 
 from raylite.router.cli.commands.common import (
-    TIME_FORMAT,
+    TIME_FORMAT_HELP,
     create_option,
     data_option,
     database_argument,
@@ -17,9 +17,9 @@ from raylite.router.cli.commands.common import (
     timeout_option,
 )
 from raylite.router.cli.commands.help import Command, argument
-from raylite.router.cli.files import INPUT
+from raylite.router.cli.files import INPUT_FILE
 from raylite.router.cli.printing import output
-from raylite.router.cli.printing.rendering import MODES
+from raylite.router.cli.printing.rendering import OUTPUT_MODES
 
 
 @click.command(
@@ -31,7 +31,7 @@ from raylite.router.cli.printing.rendering import MODES
             "always-primary": "Every query goes to the primary.",
             "a bookmark": "The query sees a state that is at least as new as the bookmark.",
         },
-        "Values of --mode": MODES,
+        "Values of --mode": OUTPUT_MODES,
     },
     examples=[
         'raylite execute shop --command "SELECT * FROM orders"',
@@ -50,7 +50,7 @@ from raylite.router.cli.printing.rendering import MODES
 @click.option(
     "--file",
     "path",
-    type=INPUT,
+    type=INPUT_FILE,
     help="A file of SQL to run, or - for standard input. The file is read as by `raylite import`.",
 )
 @click.option(
@@ -66,11 +66,11 @@ from raylite.router.cli.printing.rendering import MODES
     "moment",
     default=None,
     metavar="BOOKMARK|TIME",
-    help=f"Run one read-only statement on an earlier state of the database. {TIME_FORMAT}",
+    help=f"Run one read-only statement on an earlier state of the database. {TIME_FORMAT_HELP}",
 )
 @click.option(
     "--mode",
-    type=click.Choice(list(MODES)),
+    type=click.Choice(list(OUTPUT_MODES)),
     metavar="MODE",
     help="How to print the rows. Only a table with a header is followed by the summary on standard output. "
     "Otherwise the summary goes to standard error.  [default: table]",
@@ -116,15 +116,15 @@ def execute(
         raise click.UsageError("--session and --at cannot be used together.")
     if as_json and (mode or no_header):
         raise click.UsageError("--json cannot be used together with --mode or --no-header.")
-    output.understood_time(moment)
+    output.print_parsed_time(moment)
 
-    from raylite.router.cli.execute.execution import Execution
+    from raylite.router.cli.execute.execution import ExecuteCommand
     from raylite.router.cli.execute.result_printer import ResultPrinter
     from raylite.router.features.files.transfer.input_files import read_sql
 
     printer = ResultPrinter(None if as_json else mode or "table", headers=not no_header)
     with joined(data_dir) as session:
-        execution = Execution(session, printer, name, region, create_it, timeout)
+        execution = ExecuteCommand(session, printer, name, region, create_it, timeout)
         if path is not None and constraint is None and moment is None:
             execution.run_file(path)
             return

@@ -52,13 +52,15 @@ class Command(click.Command):
         """Write the description, then the arguments."""
         super().format_help_text(ctx, formatter)
         arguments = [parameter for parameter in self.params if isinstance(parameter, Argument)]
-        _write_list(formatter, "Arguments", {one.human_readable_name: one.description for one in arguments})
+        _write_definition_list(
+            formatter, "Arguments", {one.human_readable_name: one.description for one in arguments}
+        )
 
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the definition lists, then the examples."""
         definitions = self.definitions() if callable(self.definitions) else self.definitions
         for heading, terms in definitions.items():
-            _write_list(formatter, heading, terms)
+            _write_definition_list(formatter, heading, terms)
         with formatter.section("Examples"):
             for line in self.examples:
                 formatter.write(f"{' ' * formatter.current_indent}{line}\n")
@@ -99,10 +101,10 @@ class Group(Command, click.Group):
         width = max(map(len, self.commands))
         for heading, names in self.sections.items():
             rows = {name.ljust(width): self.commands[name].get_short_help_str(sys.maxsize) for name in names}
-            _write_list(formatter, heading, rows)
+            _write_definition_list(formatter, heading, rows)
 
 
-def _write_list(formatter: click.HelpFormatter, heading: str, terms: Mapping[str, str]) -> None:
+def _write_definition_list(formatter: click.HelpFormatter, heading: str, terms: Mapping[str, str]) -> None:
     if terms:
         with formatter.section(heading):
             formatter.write_dl(list(terms.items()))

@@ -11,7 +11,7 @@ import click
 from raylite.policies import limits
 from raylite.policies.tokens import Scope, Token
 from raylite.router.cli.commands.common import (
-    UNKNOWN_REGIONS,
+    UNKNOWN_REGION_HELP,
     data_option,
     joined,
     json_option,
@@ -19,12 +19,12 @@ from raylite.router.cli.commands.common import (
 from raylite.router.cli.commands.help import Command, Group, argument
 from raylite.router.cli.printing import output
 from raylite.router.cli.printing.progress import steps
-from raylite.router.client.moments import as_text
+from raylite.router.client.moments import format_time_us
 
 if TYPE_CHECKING:
     from raylite.actors.cluster.gateways import Listen
 
-_pem = click.Path(exists=True, dir_okay=False, resolve_path=True)
+_PEM_FILE = click.Path(exists=True, dir_okay=False, resolve_path=True)
 
 
 @click.command(
@@ -50,16 +50,18 @@ _pem = click.Path(exists=True, dir_okay=False, resolve_path=True)
     "--region",
     default="",
     metavar="REGION",
-    help=f"The gateway's region, which determines the nearest replica for its reads. {UNKNOWN_REGIONS}  "
+    help=f"The gateway's region, which determines the nearest replica for its reads. {UNKNOWN_REGION_HELP}  "
     "[default: the region of the gateway's node]",
 )
 @click.option(
     "--tls-cert",
     "certificate",
-    type=_pem,
+    type=_PEM_FILE,
     help="Serve HTTPS with this PEM certificate. The file must have the same path on every node that runs a gateway.",
 )
-@click.option("--tls-key", "private_key", type=_pem, help="The PEM private key that belongs to --tls-cert.")
+@click.option(
+    "--tls-key", "private_key", type=_PEM_FILE, help="The PEM private key that belongs to --tls-cert."
+)
 @click.option(
     "--rate",
     type=click.FloatRange(0),
@@ -115,10 +117,10 @@ def serve(
             ended = background.run(gateway.stop(port, every_node=every_node))
             output.names("ended", ended, as_json=as_json)
             return
-        output.names("serving", serve_at(listen, every_node=every_node), as_json=as_json)
+        output.names("serving", start_gateways(listen, every_node=every_node), as_json=as_json)
 
 
-def serve_at(listen: Listen, *, every_node: bool = False) -> list[str]:
+def start_gateways(listen: Listen, *, every_node: bool = False) -> list[str]:
     """Start the HTTP gateways and return their URLs. This process must have joined the system."""
     from raylite.router.execution.background import background
     from raylite.router.gateway import gateway
@@ -225,6 +227,6 @@ def _token_details(one: Token, names: Mapping[str, str]) -> dict[str, object]:
         "name": one.name,
         "scope": str(one.scope),
         "database": names.get(one.database_id, one.database_id) if one.database_id else "all",
-        "created": as_text(one.created_us),
-        "expires": as_text(one.expires_us) if one.expires_us else "never",
+        "created": format_time_us(one.created_us),
+        "expires": format_time_us(one.expires_us) if one.expires_us else "never",
     }

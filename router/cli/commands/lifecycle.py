@@ -19,8 +19,8 @@ from raylite.router.cli.commands.common import (
     wan_option,
 )
 from raylite.router.cli.commands.help import Command
-from raylite.router.cli.commands.http import serve_at
-from raylite.router.cli.files import INPUT
+from raylite.router.cli.commands.http import start_gateways
+from raylite.router.cli.files import INPUT_FILE
 from raylite.router.cli.lifecycle.settings import parse_overrides
 from raylite.router.cli.printing import output
 from raylite.router.cli.printing.wording import counted
@@ -121,7 +121,7 @@ def up(
     )
     if port is not None:
         with joined(data_dir):
-            found["http"] = serve_at(Listen("127.0.0.1", port, ""))[0]
+            found["http"] = start_gateways(Listen("127.0.0.1", port, ""))[0]
     if not as_json and not found["started"]:
         found["started"] = "no (raylite is already running and keeps its settings)"
     output.show(found, as_json=as_json)
@@ -160,7 +160,7 @@ def down(data_dir: Path | None, as_json: bool) -> None:
 @click.option(
     "--file",
     "path",
-    type=INPUT,
+    type=INPUT_FILE,
     help="A file of SQL to load instead of the sample data, or - for standard input. "
     "The path may be a pipe or a symbolic link.",
 )

@@ -15,12 +15,12 @@ from raylite.router.cli.commands.common import (
     pattern_argument,
 )
 from raylite.router.cli.commands.help import Command, argument
-from raylite.router.cli.printing.wording import ACTOR_COLUMNS, MEASURES
+from raylite.router.cli.printing.wording import ACTOR_COLUMN_HELP, INSIGHT_MEASURES
 
 
 @click.command(
     cls=Command,
-    definitions={"Columns": ACTOR_COLUMNS},
+    definitions={"Columns": ACTOR_COLUMN_HELP},
     examples=["raylite status", "raylite status shop", "raylite status --json | jq .tolerated_nodes"],
 )
 @argument("name", "Show only this database's primary and replicas, as `raylite info` does.", default="")
@@ -49,15 +49,15 @@ def status(name: str, data_dir: Path | None, as_json: bool) -> None:
         else:
             found = session.system()
             reports.system(found, as_json=as_json)
-            is_well = found.is_well
+            is_well = found.is_healthy
     if not is_well:
         raise SystemExit(1)
 
 
 def _load_columns() -> dict[str, dict[str, str]]:
-    from raylite.router.cli.status.top import LOAD_COLUMNS
+    from raylite.router.cli.status.top import LOAD_COLUMN_HELP
 
-    return {"Columns": LOAD_COLUMNS}
+    return {"Columns": LOAD_COLUMN_HELP}
 
 
 @click.command(
@@ -87,7 +87,7 @@ def top(pattern: str, every: float, data_dir: Path | None) -> None:
     from raylite.router.cli.status.top import watch
 
     with joined(data_dir) as session:
-        watch(partial(session.activity, pattern), every, pattern)
+        watch(partial(session.sample_activity, pattern), every, pattern)
 
 
 @click.command(cls=Command, examples=["raylite ui", "raylite ui --port 0"])
@@ -184,11 +184,11 @@ def cancel(query: str, data_dir: Path | None, as_json: bool) -> None:
 @database_argument
 @click.option(
     "--sort-by",
-    type=click.Choice(MEASURES),
+    type=click.Choice(INSIGHT_MEASURES),
     default="ms",
     show_default=True,
     metavar="MEASURE",
-    help=f"The measure to rank queries by: {', '.join(MEASURES)}.",
+    help=f"The measure to rank queries by: {', '.join(INSIGHT_MEASURES)}.",
 )
 @click.option(
     "--count",

@@ -9,12 +9,12 @@ import click
 
 from raylite.router.cli.commands.common import data_option, database_argument, joined
 from raylite.router.cli.commands.help import Command, argument
-from raylite.router.cli.printing.rendering import MODES
+from raylite.router.cli.printing.rendering import OUTPUT_MODES
 
 
 @click.command(
     cls=Command,
-    definitions={"Values of --mode": MODES},
+    definitions={"Values of --mode": OUTPUT_MODES},
     examples=[
         "raylite shell shop",
         "raylite shell shop .tables",
@@ -26,7 +26,7 @@ from raylite.router.cli.printing.rendering import MODES
 @argument("commands", "SQL or dot commands to run instead of standard input.", nargs=-1)
 @click.option(
     "--mode",
-    type=click.Choice(list(MODES)),
+    type=click.Choice(list(OUTPUT_MODES)),
     default="table",
     show_default=True,
     metavar="MODE",

@@ -55,7 +55,7 @@ def simulate(seed: int, seeds: int, processes: int, as_json: bool) -> None:
 
     Instead of this command, run `just simulate` in a source checkout of raylite.
     """
-    sys.path.insert(0, str(_checkout()))
+    sys.path.insert(0, str(_find_source_checkout()))
     simulator = import_module("tests.simulation.core.command")
     with steps("Simulating") as step:
         reports = simulator.run_all(range(seed, seed + seeds), processes)
@@ -74,7 +74,7 @@ def simulate(seed: int, seeds: int, processes: int, as_json: bool) -> None:
     sys.exit(1 if summary.failed else 0)
 
 
-def _checkout() -> Path:
+def _find_source_checkout() -> Path:
     for root in (_SOURCE_ROOT, Path.cwd()):
         if (root / "src/raylite").is_dir() and (root / "tests/simulation/core/command.py").is_file():
             return root

@@ -12,12 +12,12 @@ from raylite.policies.errors import DatabaseNotFound, Error
 from raylite.router.client import api
 from raylite.router.execution.background import background
 
-_CANDIDATES: Final = 500
+_MAX_COMPARED_NAMES: Final = 500
 """The number of names that are compared with a misspelled one. The limit keeps errors quick with many databases."""
 
 
 @contextmanager
-def suggesting_names() -> Generator[None]:
+def suggest_name_on_error() -> Generator[None]:
     """Add the most similar existing name to the advice of a `DatabaseNotFound`."""
     try:
         yield
@@ -29,7 +29,7 @@ def suggesting_names() -> Generator[None]:
 
 def _similar_name(name: str) -> str:
     with suppress(Error, TimeoutError):
-        page = background.run(api.database_page("", "", _CANDIDATES), limits.STATUS_SECONDS)
+        page = background.run(api.database_page("", "", _MAX_COMPARED_NAMES), limits.STATUS_SECONDS)
         names = {entry.name.lower(): entry.name for entry in page.entries if entry.name != name}
         for match in get_close_matches(name.lower(), names, n=1, cutoff=0.7):
             return names[match]

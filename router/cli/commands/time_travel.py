@@ -9,7 +9,7 @@ import click
 import msgspec
 
 from raylite.router.cli.commands.common import (
-    TIME_FORMAT,
+    TIME_FORMAT_HELP,
     data_option,
     database_argument,
     joined,
@@ -19,11 +19,14 @@ from raylite.router.cli.commands.common import (
     wan_option,
 )
 from raylite.router.cli.commands.help import Command, Group, argument
-from raylite.router.cli.exit_status import FAILED
+from raylite.router.cli.exit_status import EXIT_FAILED
 from raylite.router.cli.printing import output
 
 timestamp_option = click.option(
-    "--timestamp", default=None, metavar="TIME", help=f"Use the database's state at this time. {TIME_FORMAT}"
+    "--timestamp",
+    default=None,
+    metavar="TIME",
+    help=f"Use the database's state at this time. {TIME_FORMAT_HELP}",
 )
 bookmark_option = click.option(
     "--bookmark",
@@ -66,7 +69,7 @@ def time_travel_info(name: str, timestamp: str | None, data_dir: Path | None, as
     A bookmark identifies one state of a database. The command shows the bookmark of the current state, or of the
     state at --timestamp. It also shows the oldest state that can still be restored.
     """
-    output.understood_time(timestamp)
+    output.print_parsed_time(timestamp)
     with joined(data_dir) as session:
         output.show(session.time_travel_info(name, timestamp), as_json=as_json)
 
@@ -93,7 +96,7 @@ def time_travel_restore(
     sessions keep working. The command prints the bookmark of the state just before the restore. To undo the restore,
     run the command again with that bookmark.
     """
-    moment = _moment(timestamp, bookmark)
+    moment = _timestamp_or_bookmark(timestamp, bookmark)
     if moment is None:
         raise click.UsageError("Give --timestamp or --bookmark to choose the state to restore.")
     with joined(data_dir) as session:
@@ -126,7 +129,7 @@ def fork(
     from raylite.router.cli.status import reports
     from raylite.router.client.database import running_actors
 
-    moment = _moment(timestamp, bookmark)
+    moment = _timestamp_or_bookmark(timestamp, bookmark)
     with joined(data_dir) as session:
         found = session.fork(name, new, moment)
         # The primary has answered a query, but the replicas of a new database may still be starting.
@@ -149,7 +152,7 @@ def verify(name: str, data_dir: Path | None, as_json: bool) -> None:
     with joined(data_dir) as session:
         found = session.verify(name)
         output.show(msgspec.structs.asdict(found), as_json=as_json)
-    sys.exit(FAILED if found.problems else 0)
+    sys.exit(EXIT_FAILED if found.problems else 0)
 
 
 @click.command(
@@ -182,7 +185,7 @@ def backup(place: str, data_dir: Path | None, as_json: bool) -> None:
         found = back_up(place, data_dir)
         output.table([msgspec.structs.asdict(one) for one in found], as_json=as_json)
     if any(one.problem for one in found):
-        raise SystemExit(FAILED)
+        raise SystemExit(EXIT_FAILED)
 
 
 @click.command(cls=Command, examples=["raylite restore s3://backups/raylite --data ./restored"])
@@ -216,9 +219,9 @@ def restore(
     reports.recovered(restored(place, data_dir, regions, cold, wan=wan, retention=retention), as_json=as_json)
 
 
-def _moment(timestamp: str | None, bookmark: str | None) -> str | None:
+def _timestamp_or_bookmark(timestamp: str | None, bookmark: str | None) -> str | None:
     if timestamp and bookmark:
         raise click.UsageError("--timestamp and --bookmark cannot be used together.")
     moment = bookmark if timestamp is None else timestamp
-    output.understood_time(moment)
+    output.print_parsed_time(moment)
     return moment

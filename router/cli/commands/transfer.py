@@ -10,7 +10,7 @@ from typing import Final
 import click
 import msgspec
 
-from raylite.policies.features.transfer import Kind
+from raylite.policies.features.transfer import TransferFormat
 from raylite.router.cli.commands.common import (
     create_option,
     data_option,
@@ -21,7 +21,7 @@ from raylite.router.cli.commands.common import (
     timeout_option,
 )
 from raylite.router.cli.commands.help import Command
-from raylite.router.cli.files import INPUT, OUTPUT
+from raylite.router.cli.files import INPUT_FILE, OUTPUT
 from raylite.router.cli.printing import output
 from raylite.router.features.files.tables.formats import EXPORT_FORMATS, Format
 
@@ -51,7 +51,9 @@ _EXPORT_FORMATS: Final = [one.value for one in EXPORT_FORMATS]
 @click.option(
     "--format",
     "kind",
-    type=click.Choice([Kind.SQL.value, Kind.SQLITE.value, *_EXPORT_FORMATS], case_sensitive=False),
+    type=click.Choice(
+        [TransferFormat.SQL.value, TransferFormat.SQLITE.value, *_EXPORT_FORMATS], case_sensitive=False
+    ),
     default=None,
     metavar="FORMAT",
     help="The output format: `sql` for SQL statements, `sqlite` for a SQLite database file, "
@@ -127,7 +129,9 @@ def export(
         output.show(msgspec.structs.asdict(found), as_json=as_json)
 
 
-def _column_types(_: click.Context, __: click.Parameter, assignments: tuple[str, ...]) -> dict[str, str]:
+def _parse_column_types(
+    _: click.Context, __: click.Parameter, assignments: tuple[str, ...]
+) -> dict[str, str]:
     """Parse the values of `--type`. A column's name may contain `=`."""
     parts = [one.rpartition("=") for one in assignments]
     if not all(column for column, _, _ in parts):
@@ -151,7 +155,7 @@ def _column_types(_: click.Context, __: click.Parameter, assignments: tuple[str,
     "--file",
     "path",
     required=True,
-    type=INPUT,
+    type=INPUT_FILE,
     help="The file to import, or - for standard input. The path may be a pipe or a symbolic link. "
     "When reading from a pipe, raylite first saves the input in $TMPDIR, so that directory needs free space.",
 )
@@ -171,7 +175,7 @@ def _column_types(_: click.Context, __: click.Parameter, assignments: tuple[str,
     "--type",
     "types",
     multiple=True,
-    callback=_column_types,
+    callback=_parse_column_types,
     metavar="COLUMN=TYPE",
     help="Read a column as INTEGER, REAL, TEXT, BLOB, BOOLEAN or VECTOR. Repeat the option for more columns.  "
     "[default: the column's type in the table, or the type that fits all its values]",

@@ -26,13 +26,13 @@ from raylite.router.execution.results import results_of
 from raylite.router.features.files.transfer.input_files import read_sql
 from raylite.router.features.files.transfer.pipes import is_stream
 
-_QUERIES: Final = frozenset({"SELECT", "VALUES", "EXPLAIN"})
-_COMMITS: Final = frozenset({"COMMIT", "END"})
-_TRANSACTION_CONTROL: Final = _COMMITS | {"BEGIN", "ROLLBACK", "SAVEPOINT", "RELEASE"}
-_FAILS_WITHOUT_TABLES: Final = ("no such table", "syntax error", "incomplete input", "unrecognized token")
+_QUERY_KEYWORDS: Final = frozenset({"SELECT", "VALUES", "EXPLAIN"})
+_COMMIT_KEYWORDS: Final = frozenset({"COMMIT", "END"})
+_TRANSACTION_CONTROL: Final = _COMMIT_KEYWORDS | {"BEGIN", "ROLLBACK", "SAVEPOINT", "RELEASE"}
+_EMPTY_DATABASE_ERRORS: Final = ("no such table", "syntax error", "incomplete input", "unrecognized token")
 
 
-class Execution(msgspec.Struct, frozen=True):
+class ExecuteCommand(msgspec.Struct, frozen=True):
     """Runs the SQL of one `raylite execute` command. The process must already be connected to the system."""
 
     session: CliSession
@@ -46,7 +46,7 @@ class Execution(msgspec.Struct, frozen=True):
         """Run statements on the primary. Each commits separately, unless BEGIN and COMMIT enclose them all."""
         statements = list(split(sql))
         words = [first_word(one) for one in statements]
-        is_transaction = len(words) >= 2 and words[0] == "BEGIN" and words[-1] in _COMMITS
+        is_transaction = len(words) >= 2 and words[0] == "BEGIN" and words[-1] in _COMMIT_KEYWORDS
         if is_transaction:
             statements, words = statements[1:-1], words[1:-1]
         if control := next((word for word in words if word in _TRANSACTION_CONTROL), ""):
@@ -70,7 +70,7 @@ class Execution(msgspec.Struct, frozen=True):
 
     def run_file(self, path: Path) -> None:
         """Run a file in one transaction. A short file of queries is streamed instead, because it writes nothing."""
-        sql = _short_text(path)
+        sql = _read_small_sql_file(path)
         statements = list(split(sql))
         if _are_queries(statements):
             self.run_sql(sql)
@@ -119,10 +119,10 @@ class Execution(msgspec.Struct, frozen=True):
 
 
 def _are_queries(statements: Sequence[str]) -> bool:
-    return bool(statements) and all(main_keyword(one) in _QUERIES for one in statements)
+    return bool(statements) and all(main_keyword(one) in _QUERY_KEYWORDS for one in statements)
 
 
-def _short_text(path: Path) -> str:
+def _read_small_sql_file(path: Path) -> str:
     """Return the SQL of a small regular file, or "" for any other file.
 
     Errors are ignored here, because the import of the file reports them.
@@ -145,6 +145,6 @@ def _failure_in_empty_database(statements: Sequence[str]) -> str:
             connection.execute(first)
         except apsw.SQLError as error:
             # Other errors, such as an unknown function, can be due to what raylite adds to SQLite.
-            if any(text in str(error) for text in _FAILS_WITHOUT_TABLES):
+            if any(text in str(error) for text in _EMPTY_DATABASE_ERRORS):
                 return str(error)
     return ""

@@ -25,7 +25,7 @@ class ResultPrinter:
     """
 
     def __init__(self, mode: str | None, *, headers: bool) -> None:
-        self.mode, self._headers = mode, headers
+        self.mode, self._shows_headers = mode, headers
         self.statements = self.changes = 0
         self._last: Meta | None = None
         self._documents: list[dict[str, object]] = []
@@ -38,11 +38,11 @@ class ResultPrinter:
         if isinstance(result, RowStream):
             assert self.mode is not None, "the JSON document needs whole results"
             with result:
-                render(result.columns, result.rows(), console.file, self.mode, headers=self._headers)
+                render(result.columns, result.rows(), console.file, self.mode, headers=self._shows_headers)
         elif self.mode is None:
-            self._documents.append(_document(result))
+            self._documents.append(_result_as_json(result))
         else:
-            render(result.columns, result.rows, console.file, self.mode, headers=self._headers)
+            render(result.columns, result.rows, console.file, self.mode, headers=self._shows_headers)
 
     def finish(self, bookmark: str = "") -> None:
         """Print the JSON document or the summary. A session's bookmark is part of either."""
@@ -50,7 +50,7 @@ class ResultPrinter:
             output.print_json([one | ({"bookmark": bookmark} if bookmark else {}) for one in self._documents])
             return
         # In the other modes, standard output is data for a program.
-        target = console if self.mode == "table" and self._headers else problems
+        target = console if self.mode == "table" and self._shows_headers else problems
         if (meta := self._last) is not None:
             done = f"{counted(self.statements, 'statement')}, {counted(self.changes, 'row')} changed"
             target.print(f"{done}, served by {meta.served_by} ({meta.served_by_region})")
@@ -58,19 +58,24 @@ class ResultPrinter:
             target.print(f"bookmark: {bookmark}", soft_wrap=True)
 
 
-def _exact(value: Value) -> Value | msgspec.Raw:
+def _preserve_infinity(value: Value) -> Value | msgspec.Raw:
     """Return a value for JSON encoding. An infinite number becomes raw JSON, because msgspec would write null."""
     return msgspec.Raw(json_value(value)) if isinstance(value, float) and math.isinf(value) else value
 
 
-def _document(result: Result) -> dict[str, object]:
+def _result_as_json(result: Result) -> dict[str, object]:
     document: dict[str, object] = {
-        "results": [{name: _exact(value) for name, value in row.items()} for row in result.results],
+        "results": [
+            {name: _preserve_infinity(value) for name, value in row.items()} for row in result.results
+        ],
         "success": True,
         "meta": msgspec.to_builtins(result.meta),
     }
     if len(set(result.columns)) < len(result.columns):
-        document |= {"columns": result.columns, "rows": [[*map(_exact, row)] for row in result.rows]}
+        document |= {
+            "columns": result.columns,
+            "rows": [[*map(_preserve_infinity, row)] for row in result.rows],
+        }
         output.note(
             'Warning: some columns share a name, so "results" holds only the last of them. '
             'Use "columns" and "rows" to get every column.'

@@ -19,7 +19,7 @@ from raylite.actors.cold.store import Store
 from raylite.actors.features.extensions import READER_EXTENSIONS
 from raylite.actors.platform.paths import data_directory
 from raylite.actors.ports.listing import list_databases
-from raylite.actors.ports.rpc import Call, remote
+from raylite.actors.ports.rpc import ActorCall, remote
 from raylite.actors.primary.primary import Primary
 from raylite.actors.startup import cold_location, data_format
 from raylite.actors.startup.data_directory import DataDirectory
@@ -30,7 +30,7 @@ from raylite.policies.system import REGISTRY, REGISTRY_DATABASE, checked_retenti
 from raylite.router.cli.lifecycle import cluster
 from raylite.router.cli.printing.progress import transfer_progress
 from raylite.router.client import api
-from raylite.router.client.moments import as_text
+from raylite.router.client.moments import format_time_us
 from raylite.router.execution.background import background
 from raylite.router.features.files.transfer.common import Step
 
@@ -99,7 +99,7 @@ def _open_backup_store(place: str, cold: str) -> Store:
     return open_store(address)
 
 
-async def upload(call: Call, entries: Sequence[DatabaseEntry], registry_id: str) -> dict[str, str]:
+async def upload(call: ActorCall, entries: Sequence[DatabaseEntry], registry_id: str) -> dict[str, str]:
     """Upload the committed writes of the awake databases and the catalogue. Return the problems, by database id."""
     seconds = 2 * limits.COLD_FLUSH_SECONDS
     awake = [one for one in entries if not one.asleep]
@@ -126,7 +126,7 @@ async def upload(call: Call, entries: Sequence[DatabaseEntry], registry_id: str)
 
 def _backup_result(name: str, one: VerifiedBackup, upload_problems: str) -> BackupResult:
     problem = "; ".join([*one.problems, *([upload_problems] if upload_problems else [])])
-    time = as_text(one.time_us) if one.time_us else ""
+    time = format_time_us(one.time_us) if one.time_us else ""
     return BackupResult(name, one.bookmark, time, round(one.bytes / 1e6, 1), problem)
 
 
@@ -144,7 +144,7 @@ def restore(
             "Use --data to give an empty directory.",
         )
     directory = DataDirectory(path)
-    own, held = cold_location.choose_address(directory, cold), directory.contents()
+    own, held = cold_location.choose_address(directory, cold), directory.read_contents()
     if held.record is None and not held.journals:  # otherwise `recover` resumes, or reports why it cannot
         source = _open_backup_store(place, own)
         marker.read(source)

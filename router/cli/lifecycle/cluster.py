@@ -22,7 +22,7 @@ from typing import TypeVar
 import msgspec
 
 from raylite.actors.cluster import cold_check, final_upload, nodes, processes, ray_node, ray_private, system
-from raylite.actors.cluster.final_upload import Outcome, Report
+from raylite.actors.cluster.final_upload import UploadOutcome, UploadReport
 from raylite.actors.cluster.system import NODE_ENVIRONMENT, OBJECT_STORE_BYTES, ClusterFile
 from raylite.actors.platform.machine import socket_temp_directory
 from raylite.actors.platform.paths import data_directory
@@ -33,11 +33,11 @@ from raylite.policies.config import check_running_config, checked_config
 from raylite.policies.errors import Error, NotAllowed, Unreachable
 from raylite.policies.rebuilt import RebuiltDatabase, Recovery
 from raylite.policies.regions import DEFAULT, Regions, parse
-from raylite.policies.system import Settings, checked_hibernation, checked_retention
+from raylite.policies.system import Settings, checked_hibernate_seconds, checked_retention
 from raylite.router.cli.printing import output
 from raylite.router.cli.printing.escaping import escape
 from raylite.router.cli.printing.progress import steps
-from raylite.router.client.moments import as_text
+from raylite.router.client.moments import format_time_us
 
 T = TypeVar("T")
 Start = Callable[[DataDirectory, tuple[str, ...], Regions], T]
@@ -62,7 +62,7 @@ class RecoveredDatabase(msgspec.Struct, frozen=True):
     def of(cls, one: RebuiltDatabase) -> RecoveredDatabase:
         """Convert the registry's record of a rebuilt database."""
         how = one.rebuilt
-        time = as_text(how.time_us) if how.time_us else ""
+        time = format_time_us(how.time_us) if how.time_us else ""
         return cls(one.name, one.database_id, how.bookmark, time, how.problem)
 
     def __str__(self) -> str:
@@ -121,7 +121,7 @@ def up(
     overrides: Mapping[str, float | str] | None = None,
 ) -> dict[str, object]:
     """Start a cluster for a data directory unless one is running. With RAY_ADDRESS, only add raylite's actors to it."""
-    seconds = checked_hibernation(limits.HIBERNATE_SECONDS if hibernate is None else hibernate)
+    seconds = checked_hibernate_seconds(limits.HIBERNATE_SECONDS if hibernate is None else hibernate)
     kept = checked_retention(retention)
     options = _StartOptions(regions, cold, hibernate, kept, wan, overrides)
     path = data_directory(data_dir)
@@ -263,33 +263,33 @@ def down(data_dir: Path | None) -> dict[str, object]:
             directory.lock()
             cleanup.callback(directory.unlock)
         step("uploading to cold storage")
-        report = _upload(recorded)
+        report = _upload_before_stop(recorded)
         ended: list[int] = []
         if recorded is not None and (recorded.pids or not recorded.is_joinable):
             step("stopping the Ray head node and its processes")
             ended = _stop_and_forget(path, recorded)
-    if report.outcome is Outcome.OTHER_VERSION and ended:  # the usual first step of an upgrade
+    if report.outcome is UploadOutcome.OTHER_VERSION and ended:  # the usual first step of an upgrade
         print(f"Warning: {report}", file=sys.stderr)
     elif report.reason:
         raise Error(f"{'raylite was stopped' if ended else 'Nothing was stopped'}. {report}")
     return {"data": str(path), "ended": ended, "upload": report.outcome.value}
 
 
-def _upload(recorded: ClusterFile | None) -> Report:
+def _upload_before_stop(recorded: ClusterFile | None) -> UploadReport:
     """Upload the latest writes to cold storage before a shutdown, and return the outcome.
 
     The cluster is the head node that `up` started, or else RAY_ADDRESS, or else the cluster that `up` joined.
     """
     if recorded is not None and not recorded.starting and recorded.live_processes():
         if not recorded.is_joinable:
-            return Report(Outcome.FAILED, f"Ray does not respond at {recorded.address}")
+            return UploadReport(UploadOutcome.FAILED, f"Ray does not respond at {recorded.address}")
         return final_upload.run(recorded, closing=True)
     address = os.environ.get("RAY_ADDRESS")
     if address and address != "local":  # "local" would start a new cluster
         return final_upload.run(ClusterFile(address, "", ()), closing=False)
     if recorded is not None and not recorded.pids and recorded.is_joinable:
         return final_upload.run(recorded, closing=False)
-    return Report(Outcome.NOT_RUNNING)
+    return UploadReport(UploadOutcome.NOT_RUNNING)
 
 
 def running(path: Path) -> system.ClusterFile | None:
@@ -307,15 +307,15 @@ def _start_cluster(path: Path, regions: str, what: str, start: Start[T]) -> tupl
     """
     existing = os.environ.get("RAY_ADDRESS")
     names, region_locations = parse(regions.split(",") if regions else DEFAULT)
-    with _warnings_printed(), steps(what) as step, ExitStack() as undo:
+    with _print_warnings_after(), steps(what) as step, ExitStack() as undo:
 
         def enter() -> ClusterFile:
-            _stop_left_over(path)
+            _stop_leftover_processes(path)
             if existing is not None:
                 step(f"connecting to the Ray cluster at {existing}")
                 return ClusterFile(existing, "", ())
             step("starting a Ray head node")
-            DataDirectory(path).await_journals()  # a cluster that holds them keeps its cluster.json
+            DataDirectory(path).wait_for_journal_locks()  # a cluster that holds them keeps its cluster.json
             found = start_head(path)
             undo.callback(_stop_and_forget, path, found)
             system.write_cluster_file(path, msgspec.structs.replace(found, starting=True))
@@ -334,7 +334,7 @@ def _start_cluster(path: Path, regions: str, what: str, start: Start[T]) -> tupl
 
 
 @contextmanager
-def _warnings_printed() -> Iterator[None]:
+def _print_warnings_after() -> Iterator[None]:
     """Print the warnings of the block at its end, without Python's source locations."""
     with warnings.catch_warnings(record=True) as caught:
         try:
@@ -344,7 +344,7 @@ def _warnings_printed() -> Iterator[None]:
                 output.note(escape(f"Warning: {one.message}"))
 
 
-def _stop_left_over(path: Path) -> None:
+def _stop_leftover_processes(path: Path) -> None:
     """Stop what remains of an interrupted start or of a head node that died. Refuse if the head node runs."""
     recorded = system.read_cluster_file(path)
     if recorded is None:
@@ -410,12 +410,15 @@ def start_head(data_dir: Path) -> ClusterFile:
         f"--temp-dir={temp_dir}", f"--object-store-memory={OBJECT_STORE_BYTES}", "--disable-usage-stats",
     ]  # fmt: skip
     environment = NODE_ENVIRONMENT | os.environ | {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN": token}
-    environment |= ray_node.environment(host)
+    environment |= ray_node.node_environment(host)
     with open(data_dir / "ray.log", "wb") as log:
         process = subprocess.Popen(
             command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment, start_new_session=True
         )
-    address, dashboard = ray_node.joinable(f"{host}:{ports[0]}"), f"http://{ray_node.LOOPBACK}:{ports[1]}"
+    address, dashboard = (
+        ray_node.joinable_address(f"{host}:{ports[0]}"),
+        f"http://{ray_node.LOOPBACK}:{ports[1]}",
+    )
     cluster = ClusterFile(
         address, token, (process.pid,), temp_dir, dashboard=dashboard, python_prefix=sys.prefix
     )
@@ -435,26 +438,26 @@ def stop_head(cluster: ClusterFile) -> list[int]:
     family = sorted({one for pid in chosen for one in (pid, *descendants(pid))})
     # A running `ray start` stops its children in order. Orphans need a signal each.
     for pid in set(chosen).intersection(cluster.pids) or chosen:
-        _signal(pid, signal.SIGTERM)
-    if not wait_until_gone(family, STOP_SECONDS):
+        _send_signal(pid, signal.SIGTERM)
+    if not wait_for_exit(family, STOP_SECONDS):
         for pid in family:
-            _signal(pid, signal.SIGKILL)
-        if not wait_until_gone(family, STOP_SECONDS):
+            _send_signal(pid, signal.SIGKILL)
+        if not wait_for_exit(family, STOP_SECONDS):
             left = ", ".join(str(pid) for pid in family if processes.find(pid))
             raise Error(
                 f"Processes {left} did not exit after SIGKILL. Data is kept. Run `raylite down` again."
             )
-    remove_left_over(cluster.temp_dir, STOP_SECONDS)
+    remove_unused_temp_dir(cluster.temp_dir, STOP_SECONDS)
     return family
 
 
-def remove_left_over(temp_dir: str, seconds: float = 0.0) -> None:
+def remove_unused_temp_dir(temp_dir: str, seconds: float = 0.0) -> None:
     """Remove a directory that `start_head` created, unless processes still use it after `seconds`."""
     path = Path(temp_dir)
     if not path.name.startswith(TEMP_PREFIX):
         return
     users = [one.pid for one in processes.running() if processes.uses(one.pid, temp_dir)]
-    if not users or wait_until_gone(users, seconds):
+    if not users or wait_for_exit(users, seconds):
         shutil.rmtree(path, ignore_errors=True)
 
 
@@ -464,13 +467,13 @@ def free_ports(count: int, host: str = ray_node.LOOPBACK) -> list[int]:
     Ray binds some of them only seconds later. A port that the kernel had chosen could be assigned again meanwhile.
     """
     candidates = random.SystemRandom().sample(_PORTS, _PORT_PROBES)
-    ports = list(islice((port for port in candidates if _is_free(host, port)), count))
+    ports = list(islice((port for port in candidates if _is_port_free(host, port)), count))
     if len(ports) < count:
         raise Error(f"There are too few free ports from {_PORTS[0]} to {_PORTS[-1]} on {host}.")
     return ports
 
 
-def _is_free(host: str, port: int) -> bool:
+def _is_port_free(host: str, port: int) -> bool:
     try:
         for address in {host, ray_node.LOOPBACK}:
             with socket.socket() as probe:
@@ -499,14 +502,14 @@ def _wait_until_up(process: subprocess.Popen[bytes], temp_dir: str, log: Path) -
             lines = log.read_text(errors="replace").strip().splitlines()[-3:]
             reason = f"Ray exited with status {process.returncode} during startup: {' '.join(lines)}"
             raise Unreachable("the new Ray head node", reason, advice)
-        if ray_private.has_started(temp_dir):  # the head's port opens long before a driver can join
+        if ray_private.has_node_started(temp_dir):  # the head's port opens long before a driver can join
             return
         time.sleep(POLL_SECONDS)
     reason = f"Ray did not start within {limits.PROCESS_START_SECONDS:g} s"
     raise Unreachable("the new Ray head node", reason, advice)
 
 
-def wait_until_gone(pids: list[int], seconds: float) -> bool:
+def wait_for_exit(pids: list[int], seconds: float) -> bool:
     """Wait up to `seconds` for these processes to exit, and return whether all of them did."""
     deadline = time.monotonic() + seconds
     while time.monotonic() < deadline:
@@ -516,7 +519,7 @@ def wait_until_gone(pids: list[int], seconds: float) -> bool:
     return False
 
 
-def _signal(pid: int, number: signal.Signals) -> None:
+def _send_signal(pid: int, number: signal.Signals) -> None:
     try:
         os.kill(pid, number)
     except ProcessLookupError:

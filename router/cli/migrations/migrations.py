@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 
 import click
 
-from raylite.actors.platform.transfer_files import translated
+from raylite.actors.platform.transfer_files import translate_file_errors
 from raylite.policies import limits
 from raylite.policies.errors import (
     Cancelled,
@@ -34,20 +34,20 @@ from raylite.policies.errors import (
 )
 from raylite.policies.query import OwnSql
 from raylite.policies.sql.splitting import file_statements
-from raylite.policies.sql.tokens import first_word, is_empty
+from raylite.policies.sql.tokens import first_word, is_empty_sql
 from raylite.router.client.database import AsyncDatabase
 from raylite.router.features.files.transfer.common import ProgressCallback
 from raylite.router.features.files.transfer.input_files import read_utf8
 
 TABLE: Final = "d1_migrations"
-CHECKSUMS: Final = "d1_migrations_checksums"
+CHECKSUMS_TABLE: Final = "d1_migrations_checksums"
 SUFFIX: Final = ".sql"
-_NESTED: Final = "migration.sql"
+_NESTED_FILE_NAME: Final = "migration.sql"
 """The file name of a migration that has a folder of its own, as in Prisma and Drizzle."""
-_DOWN: Final = ".down.sql"
+_DOWN_SUFFIX: Final = ".down.sql"
 """The ending of a file that reverts a migration, as golang-migrate and sqlx write them."""
-_DIGITS: Final = 4
-_NUMBER: Final = re.compile(r"\d+")
+_NUMBER_DIGITS: Final = 4
+_NUMBER_PATTERN: Final = re.compile(r"\d+")
 _NAME_MAX: Final = 255
 """The maximum length of a file name. Numbers in migration names are padded to this length for sorting."""
 _CREATE_TABLE: Final = (
@@ -56,18 +56,19 @@ _CREATE_TABLE: Final = (
     "applied_at TIMESTAMP DEFAULT CURRENT_TIMESTAMP NOT NULL);"
 )
 _CREATE_CHECKSUMS: Final = (
-    f'CREATE TABLE IF NOT EXISTS "{CHECKSUMS}"'
+    f'CREATE TABLE IF NOT EXISTS "{CHECKSUMS_TABLE}"'
     "(name TEXT PRIMARY KEY, migration_id INTEGER NOT NULL, sha256 TEXT NOT NULL) WITHOUT ROWID;"
 )
 _READ_CHECKSUMS: Final = OwnSql(
-    f'SELECT c.name, c.sha256 FROM "{CHECKSUMS}" c JOIN "{TABLE}" m ON m.rowid = c.migration_id AND m.name = c.name'
+    f'SELECT c.name, c.sha256 FROM "{CHECKSUMS_TABLE}" c JOIN "{TABLE}" m '
+    "ON m.rowid = c.migration_id AND m.name = c.name"
 )
 """The query for the checksums of applied migrations.
 
 The join leaves out a migration whose row was deleted, even if wrangler has applied the migration again.
 """
-_RECORD_STATEMENTS: Final = 4
-"""The number of statements that `_write` puts before a migration."""
+_BOOKKEEPING_STATEMENT_COUNT: Final = 4
+"""The number of statements that `_write_staged_file` puts before a migration."""
 _BATCH_BYTES: Final = 64 << 10
 """The size of the largest migration that is kept in memory and sent as a batch."""
 _BATCH_SECONDS: Final = 5.0
@@ -102,9 +103,9 @@ def create(folder: Path, message: str, now: datetime) -> Path:
             f"the migration message {message!r} cannot be used in a file name",
             "Give a message that is not empty and contains no slash.",
         )
-    with translated(folder):
+    with translate_file_errors(folder):
         folder.mkdir(parents=True, exist_ok=True)
-        number = f"{_next_number(folder):0{_DIGITS}}"
+        number = f"{_next_number(folder):0{_NUMBER_DIGITS}}"
         path = folder / f"{number}_{name}{SUFFIX}"
         time = now.isoformat(timespec="milliseconds").replace("+00:00", "Z")
         with path.open("x") as file:
@@ -123,7 +124,7 @@ def files(folder: Path) -> list[Migration]:
             "Choose another folder with --folder, or run `raylite migrations create`.",
         )
     found = [Migration(path.relative_to(folder).as_posix(), path) for path in _sql_files(folder)]
-    return sorted(found, key=lambda one: _order(one.name))
+    return sorted(found, key=lambda one: _sort_key(one.name))
 
 
 async def pending(database: AsyncDatabase, folder: Path) -> list[Migration]:
@@ -132,21 +133,21 @@ async def pending(database: AsyncDatabase, folder: Path) -> list[Migration]:
     Raises `ParameterError` if the database does not show which migrations it has.
     """
     found = await asyncio.to_thread(with_checksums, files(folder))
-    missing, warnings = await pending_among(database, found)
-    warnings += [change_warning(name, "this database") for name in await changed_among(database, found)]
+    missing, warnings = await select_pending(database, found)
+    warnings += [change_warning(name, "this database") for name in await select_changed(database, found)]
     for warning in warnings:
         click.echo(warning, err=True)
     return missing
 
 
-async def pending_among(
+async def select_pending(
     database: AsyncDatabase, found: Sequence[Migration]
 ) -> tuple[list[Migration], list[str]]:
     """Return the migrations in `found` that the database lacks, and a warning for each skipped file."""
     applied = await _applied(database)
     names = {one.name for one in found}
     known = applied | names
-    newest = max(filter(_is_plain, applied & names), key=_order, default=None)
+    newest = max(filter(_is_top_level_sql_file, applied & names), key=_sort_key, default=None)
     missing, warnings = [], []
     for migration in found:
         if migration.name in applied:
@@ -155,12 +156,12 @@ async def pending_among(
             warnings.append(f"Warning: skipped {migration.name!r}: {reason}.")
         else:
             missing.append(migration)
-    if _NESTED in applied - names and any("/" in one.name for one in missing):
+    if _NESTED_FILE_NAME in applied - names and any("/" in one.name for one in missing):
         raise ParameterError(
-            f"the table {TABLE} lists an applied migration as {_NESTED!r} without a folder name, "
+            f"the table {TABLE} lists an applied migration as {_NESTED_FILE_NAME!r} without a folder name, "
             "so raylite cannot tell which migration was applied and might apply it twice",
             "Run this SQL first, with the migration's folder name in place of FOLDER: "
-            f"UPDATE {TABLE} SET name = 'FOLDER/{_NESTED}' WHERE name = '{_NESTED}'",
+            f"UPDATE {TABLE} SET name = 'FOLDER/{_NESTED_FILE_NAME}' WHERE name = '{_NESTED_FILE_NAME}'",
         )
     return missing, warnings
 
@@ -170,7 +171,7 @@ def with_checksums(found: Sequence[Migration]) -> list[Migration]:
     return [one._replace(checksum=_read_checksum(one.path)) for one in found]
 
 
-async def changed_among(database: AsyncDatabase, found: Sequence[Migration]) -> list[str]:
+async def select_changed(database: AsyncDatabase, found: Sequence[Migration]) -> list[str]:
     """Return the names of the migrations in `found` whose files differ from what the database has applied.
 
     A migration that wrangler or an earlier release applied has no checksum, and counts as unchanged.
@@ -178,7 +179,7 @@ async def changed_among(database: AsyncDatabase, found: Sequence[Migration]) -> 
     try:
         stored = {str(name): checksum for name, checksum in await database.prepare(_READ_CHECKSUMS).raw()}
     except StatementError as error:
-        if not any(f"no such table: {one}" in error.message for one in (TABLE, CHECKSUMS)):
+        if not any(f"no such table: {one}" in error.message for one in (TABLE, CHECKSUMS_TABLE)):
             raise
         return []
     return [one.name for one in found if one.checksum and stored.get(one.name, one.checksum) != one.checksum]
@@ -201,7 +202,7 @@ async def apply(
     Raises `ParameterError` if the file has no statements.
     """
     with tempfile.TemporaryDirectory(prefix="raylite-migration-") as folder:
-        staged = await asyncio.to_thread(_write, migration, Path(folder, migration.path.name))
+        staged = await asyncio.to_thread(_write_staged_file, migration, Path(folder, migration.path.name))
         return await apply_staged(database, staged, progress)
 
 
@@ -215,21 +216,25 @@ def stage(found: Sequence[Migration], folder: Path) -> list[Migration]:
     for index, migration in enumerate(found):
         copy = folder / f"{index}{SUFFIX}"
         try:
-            staged.append(_write(migration, copy)._replace(batch=_as_batch(copy, migration.name)))
+            staged.append(
+                _write_staged_file(migration, copy)._replace(batch=_batch_statements(copy, migration.name))
+            )
         except Invalid as error:
             raise ParameterError(f"the migration {migration.path} is invalid: {error.summary}") from error
     return staged
 
 
-def _as_batch(path: Path, name: str) -> tuple[str, ...]:
+def _batch_statements(path: Path, name: str) -> tuple[str, ...]:
     """Check a staged file's text. Return its statements if a batch runs them exactly as an import would, or else ().
 
     An import has its own rules for foreign keys, PRAGMAs and transactions. They do not affect CREATE and ALTER.
     """
     is_small = path.stat().st_size <= _BATCH_BYTES
-    with translated(path), path.open("rb") as file:
-        found = tuple(one.sql for one in file_statements(file, name) if is_small and not is_empty(one.sql))
-    own = found[_RECORD_STATEMENTS:]
+    with translate_file_errors(path), path.open("rb") as file:
+        found = tuple(
+            one.sql for one in file_statements(file, name) if is_small and not is_empty_sql(one.sql)
+        )
+    own = found[_BOOKKEEPING_STATEMENT_COUNT:]
     return found if all(first_word(one) in ("CREATE", "ALTER") for one in own) else ()
 
 
@@ -260,10 +265,12 @@ async def apply_staged(
             is_in_doubt = error.may_have_applied
         else:
             return True
-    return await _import(database, migration, progress) or is_in_doubt
+    return await _apply_as_import(database, migration, progress) or is_in_doubt
 
 
-async def _import(database: AsyncDatabase, migration: Migration, progress: ProgressCallback | None) -> bool:
+async def _apply_as_import(
+    database: AsyncDatabase, migration: Migration, progress: ProgressCallback | None
+) -> bool:
     try:
         await database.import_file(migration.path, name=migration.name, progress=progress)
     except (OutcomeUnknown, StatementError) as error:
@@ -303,18 +310,18 @@ def _sql_files(folder: Path, ancestors: tuple[str, ...] = ()) -> Iterator[Path]:
             yield path
 
 
-def _order(name: str) -> tuple[str, str]:
+def _sort_key(name: str) -> tuple[str, str]:
     """Return a sort key that compares numbers by value: `9_b` comes before `10_a`, and `V1_9` before `V1_10`."""
-    return _NUMBER.sub(lambda number: number[0].zfill(_NAME_MAX), name), name
+    return _NUMBER_PATTERN.sub(lambda number: number[0].zfill(_NAME_MAX), name), name
 
 
 def _stem(name: str) -> str:
     """Return `1_a` for each of `1_a.sql`, `1_a.SQL` and `1_a/migration.sql`."""
     folder, _, file = name.rpartition("/")
-    return folder if folder and file.lower() == _NESTED else name[: -len(SUFFIX)]
+    return folder if folder and file.lower() == _NESTED_FILE_NAME else name[: -len(SUFFIX)]
 
 
-def _is_plain(name: str) -> bool:
+def _is_top_level_sql_file(name: str) -> bool:
     return "/" not in name and name.endswith(SUFFIX)
 
 
@@ -329,19 +336,19 @@ def _reason_to_skip(name: str, known: frozenset[str], newest: str | None) -> str
         known: The names in the folder and in the database.
         newest: The folder's last plain migration that the database has.
     """
-    if name.lower().endswith(_DOWN):
-        base = name[: -len(_DOWN)]
+    if name.lower().endswith(_DOWN_SUFFIX):
+        base = name[: -len(_DOWN_SUFFIX)]
         for forward in (base + SUFFIX, f"{base}.up{SUFFIX}"):
             if forward in known:
                 return f"the file reverts the migration {forward!r}"
-    if _is_plain(name):
+    if _is_top_level_sql_file(name):
         return None
     stem = _stem(name)
     if "/" in stem:
-        return f"a migration must be named NAME{SUFFIX} or NAME/{_NESTED}"
+        return f"a migration must be named NAME{SUFFIX} or NAME/{_NESTED_FILE_NAME}"
     if stem + SUFFIX in known:
         return f"the file counts as a duplicate of the migration {stem + SUFFIX!r}"
-    if newest is not None and _order(name) < _order(newest):
+    if newest is not None and _sort_key(name) < _sort_key(newest):
         return (
             f"the later migration {newest!r} is already applied. "
             f"To apply the skipped file anyway, rename it to {stem + SUFFIX!r}"
@@ -349,7 +356,7 @@ def _reason_to_skip(name: str, known: frozenset[str], newest: str | None) -> str
     return None
 
 
-def _write(migration: Migration, target: Path) -> Migration:
+def _write_staged_file(migration: Migration, target: Path) -> Migration:
     """Copy a migration to `target`, and prefix its first line with the SQL that records it as applied.
 
     The prefix adds no line, so errors keep their line numbers.
@@ -363,11 +370,11 @@ def _write(migration: Migration, target: Path) -> Migration:
     name, checksum = migration.name.replace("'", "''"), _checksum(text)
     record = (
         f"{_CREATE_TABLE} INSERT INTO \"{TABLE}\" (name) VALUES ('{name}'); {_CREATE_CHECKSUMS} "
-        f"INSERT OR REPLACE INTO \"{CHECKSUMS}\" VALUES ('{name}', last_insert_rowid(), '{checksum}'); "
+        f"INSERT OR REPLACE INTO \"{CHECKSUMS_TABLE}\" VALUES ('{name}', last_insert_rowid(), '{checksum}'); "
     )
-    with translated(target):
+    with translate_file_errors(target):
         target.write_bytes(record.encode() + text)
-    is_blank = is_empty(text.decode(errors="replace"))
+    is_blank = is_empty_sql(text.decode(errors="replace"))
     return Migration(migration.name, target, checksum=checksum, is_blank=is_blank)
 
 
@@ -386,5 +393,5 @@ def _read_checksum(path: Path) -> str:
 def _next_number(folder: Path) -> int:
     """Return the highest number that starts a migration's name, plus one."""
     names = [one.name for one in files(folder) if "/" not in _stem(one.name)]
-    numbers = (int(found[0]) for found in map(_NUMBER.match, names) if found)
+    numbers = (int(found[0]) for found in map(_NUMBER_PATTERN.match, names) if found)
     return max(numbers, default=0) + 1

@@ -13,13 +13,13 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 
 from raylite.router.admin.matching import blocking, count_matches
 from raylite.router.cli.migrations import migrations
-from raylite.router.cli.migrations.rollout import Outcome, roll_out
+from raylite.router.cli.migrations.rollout import MigrationOutcome, roll_out
 from raylite.router.cli.printing import output
 from raylite.router.cli.printing.progress import console, problems
 from raylite.router.cli.printing.wording import counted
 from raylite.router.execution.background import background
 
-_NAMED_DATABASES: Final = 5
+_MAX_DATABASES_IN_WARNING: Final = 5
 
 
 def run(pattern: str, folder: Path, parallel: int, *, apply: bool, as_json: bool) -> None:
@@ -29,19 +29,21 @@ def run(pattern: str, folder: Path, parallel: int, *, apply: bool, as_json: bool
         staged = migrations.stage(found, Path(temporary)) if apply else migrations.with_checksums(found)
         total = background.run(count_matches(pattern))
         with closing(blocking(roll_out(pattern, staged, parallel, apply=apply))) as results:
-            outcomes = sorted(_collect(results, total, apply=apply), key=attrgetter("database"))
+            outcomes = sorted(_collect_outcomes(results, total, apply=apply), key=attrgetter("database"))
     _warn_of_changes(outcomes)
     if as_json:
-        output.show(_document(outcomes, apply=apply), as_json=True)
+        output.show(_json_report(outcomes, apply=apply), as_json=True)
     else:
         _print_summary(outcomes, apply=apply)
     if any(one.error for one in outcomes):
         raise SystemExit(1)
 
 
-def _collect(results: Iterable[Outcome], total: int, *, apply: bool) -> list[Outcome]:
+def _collect_outcomes(
+    results: Iterable[MigrationOutcome], total: int, *, apply: bool
+) -> list[MigrationOutcome]:
     """Wait for all outcomes. Standard error shows a bar on a terminal, and otherwise a line for each database."""
-    outcomes: list[Outcome] = []
+    outcomes: list[MigrationOutcome] = []
     warned: set[str] = set()
     failed, is_terminal = 0, problems.is_terminal
     title = "Migrating" if apply else "Checking"
@@ -70,19 +72,19 @@ def _collect(results: Iterable[Outcome], total: int, *, apply: bool) -> list[Out
     return outcomes
 
 
-def _warn_of_changes(outcomes: Sequence[Outcome]) -> None:
+def _warn_of_changes(outcomes: Sequence[MigrationOutcome]) -> None:
     """Print one warning for each changed file, however many databases it concerns."""
     databases_of: dict[str, list[str]] = {}
     for outcome in outcomes:
         for name in outcome.changed:
             databases_of.setdefault(name, []).append(outcome.database)
     for name, databases in databases_of.items():
-        named, more = databases[:_NAMED_DATABASES], databases[_NAMED_DATABASES:]
+        named, more = databases[:_MAX_DATABASES_IN_WARNING], databases[_MAX_DATABASES_IN_WARNING:]
         text = ", ".join(named) + (f" and {len(more):,} more" if more else "")
         output.note(migrations.change_warning(name, text))
 
 
-def _describe(outcome: Outcome) -> str:
+def _describe(outcome: MigrationOutcome) -> str:
     if outcome.deleted:
         return "skipped, because the database was deleted"
     if outcome.error is not None:
@@ -93,7 +95,7 @@ def _describe(outcome: Outcome) -> str:
     return f"applied {', '.join(outcome.applied)}" if outcome.applied else "up to date"
 
 
-def _print_summary(outcomes: Sequence[Outcome], *, apply: bool) -> None:
+def _print_summary(outcomes: Sequence[MigrationOutcome], *, apply: bool) -> None:
     failed = [one for one in outcomes if one.error]
     finished = [one for one in outcomes if not one.error and not one.deleted]
     changed = [one for one in finished if one.applied or one.pending]
@@ -111,7 +113,7 @@ def _print_summary(outcomes: Sequence[Outcome], *, apply: bool) -> None:
     )
 
 
-def _document(outcomes: Sequence[Outcome], *, apply: bool) -> dict[str, object]:
+def _json_report(outcomes: Sequence[MigrationOutcome], *, apply: bool) -> dict[str, object]:
     return {
         "applied" if apply else "pending": {
             one.database: one.applied if apply else one.pending

@@ -12,14 +12,14 @@ from functools import partial
 
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import DatabaseNotFound, Error
-from raylite.router.admin.matching import map_databases, matches, with_retries
+from raylite.router.admin.matching import map_databases, matching_databases, with_retries
 from raylite.router.cli.migrations import migrations
 from raylite.router.cli.migrations.migrations import Migration
 from raylite.router.client import api
 
 
 @dataclass(slots=True)
-class Outcome:
+class MigrationOutcome:
     """The result of a migration rollout for one database.
 
     Attributes:
@@ -43,17 +43,17 @@ class Outcome:
 
 def roll_out(
     pattern: str, staged: Sequence[Migration], parallel: int, *, apply: bool
-) -> AsyncGenerator[Outcome]:
+) -> AsyncGenerator[MigrationOutcome]:
     """Yield the outcome for each matching database. Without `apply`, only find the pending migrations."""
-    return map_databases(matches(pattern), partial(_migrate, staged=staged, apply=apply), parallel)
+    return map_databases(matching_databases(pattern), partial(_migrate, staged=staged, apply=apply), parallel)
 
 
-async def _migrate(entry: DatabaseEntry, staged: Sequence[Migration], *, apply: bool) -> Outcome:
-    outcome = Outcome(entry.name)
+async def _migrate(entry: DatabaseEntry, staged: Sequence[Migration], *, apply: bool) -> MigrationOutcome:
+    outcome = MigrationOutcome(entry.name)
     try:
         database = await api.open_entry(entry)
-        missing, outcome.warnings = await with_retries(partial(migrations.pending_among, database, staged))
-        outcome.changed = await with_retries(partial(migrations.changed_among, database, staged))
+        missing, outcome.warnings = await with_retries(partial(migrations.select_pending, database, staged))
+        outcome.changed = await with_retries(partial(migrations.select_changed, database, staged))
         outcome.pending = [one.name for one in missing]
         for migration in missing if apply else ():
             if await with_retries(partial(migrations.apply_staged, database, migration)):

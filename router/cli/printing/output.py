@@ -13,7 +13,7 @@ from raylite.policies.errors import Error
 from raylite.router.cli.printing.escaping import escape, escape_json, escape_message
 from raylite.router.cli.printing.progress import console, problems
 from raylite.router.cli.printing.rendering import render
-from raylite.router.client.moments import bookmark_in, describe
+from raylite.router.client.moments import describe, parse_bookmark_or_none
 
 _LABELS: Final = {
     "asleep": "hibernating",
@@ -42,9 +42,9 @@ def note(text: str) -> None:
     problems.print(text, soft_wrap=True)
 
 
-def understood_time(moment: str | None) -> None:
+def print_parsed_time(moment: str | None) -> None:
     """Print how a time argument was interpreted, in UTC, so that the user notices a missing time zone."""
-    if moment is not None and bookmark_in(moment) is None:
+    if moment is not None and parse_bookmark_or_none(moment) is None:
         note(f"Using the time {describe(moment)} (UTC).")
 
 
@@ -54,7 +54,7 @@ def show(facts: dict[str, object], *, as_json: bool) -> None:
         print_json(facts)
         return
     for name, value in facts.items():
-        console.print(f"{label(name)}: {escape(in_words(value))}", soft_wrap=True)
+        console.print(f"{label(name)}: {escape(format_readable(value))}", soft_wrap=True)
 
 
 def label(key: str) -> str:
@@ -62,7 +62,7 @@ def label(key: str) -> str:
     return _LABELS.get(key, key.replace("_", " "))
 
 
-def in_words(value: object) -> str:
+def format_readable(value: object) -> str:
     """Format a value for people to read."""
     match value:
         case None:
@@ -91,7 +91,9 @@ def table(rows: Sequence[Mapping[str, object]], *, as_json: bool, empty: str = "
         print_json(rows)
     elif rows:
         render(
-            [label(key) for key in rows[0]], ([*map(in_words, row.values())] for row in rows), console.file
+            [label(key) for key in rows[0]],
+            ([*map(format_readable, row.values())] for row in rows),
+            console.file,
         )
     else:
         console.print(empty)

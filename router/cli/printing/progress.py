@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 _PIPE_WIDTH: Final = 1 << 20
 
 
-class _DataConsole(Console):
+class _PlainTextConsole(Console):
     """A console that prints strings as plain text, and neither wraps nor shortens them in a pipe.
 
     A `Text` bypasses the escaping, so escape its content when you create it.
@@ -48,8 +48,8 @@ class _DataConsole(Console):
         return size if self.is_terminal else size._replace(width=_PIPE_WIDTH)
 
 
-console: Final = _DataConsole(stderr=False)
-problems: Final = _DataConsole(stderr=True)
+console: Final = _PlainTextConsole(stderr=False)
+problems: Final = _PlainTextConsole(stderr=True)
 
 
 @contextmanager

@@ -26,11 +26,11 @@ Row = Sequence[Value]
 SAMPLE_ROWS: Final = 1000
 SAMPLE_CHARACTERS: Final = 1 << 22
 """The limit on the characters that are read to measure a table's column widths. `SAMPLE_ROWS` limits the rows."""
-_PADDED_WIDTH: Final = 80
+_MAX_PADDED_WIDTH: Final = 80
 """The maximum column width in a pipe. Longer values overflow, so that one huge value does not pad every row."""
-_FOLDED_WIDTH: Final = 12
+_MIN_WRAPPED_WIDTH: Final = 12
 """The minimum width of a wrapped column. If the terminal is too narrow for it, each field gets its own line."""
-_GAP: Final = " | "
+_COLUMN_SEPARATOR: Final = " | "
 _NULL: Final = "NULL"
 
 
@@ -45,13 +45,13 @@ class _Layout:
 
     def cells(self, row: Row) -> list[str]:
         if self.null is None:
-            return [display(value) for value in row]
-        return [self.null if value is None else display(value) for value in row]
+            return [display_value(value) for value in row]
+        return [self.null if value is None else display_value(value) for value in row]
 
     def plain(self, value: Value) -> str:
         if isinstance(value, str):
             return value if self.width is None else escape(value)
-        return (self.null or "") if value is None else display(value)
+        return (self.null or "") if value is None else display_value(value)
 
 
 def render(
@@ -74,7 +74,7 @@ def render(
         columns: The column names, which may repeat. A statement without columns prints nothing.
         rows: The rows by position. The iterable is consumed once.
         file: Where to print.
-        mode: A key of `MODES`.
+        mode: A key of `OUTPUT_MODES`.
         headers: Whether `table`, `list`, `csv` and `tsv` start with the column names.
         null: The text for NULL, instead of the mode's own. The JSON modes ignore it.
         separator: The text between the values in the mode `list`.
@@ -103,7 +103,7 @@ def render(
     return count
 
 
-def display(value: Value) -> str:
+def display_value(value: Value) -> str:
     """Return a value for reading, on one line. The text "NULL" is quoted to distinguish it from NULL."""
     if isinstance(value, str):
         return f"'{_NULL}'" if value == _NULL else escape(value)
@@ -114,26 +114,26 @@ def display(value: Value) -> str:
 
 def _table(layout: _Layout, rows: Iterator[Row]) -> Iterator[str]:
     names = [escape(name) for name in layout.columns]
-    sample = _sample(rows)
+    sample = _sample_rows(rows)
     texts = [layout.cells(row) for row in sample]
     measured = [names, *texts] if layout.headers or not texts else texts
-    widths = [max(1, *map(_width, column)) for column in zip(*measured, strict=True)]
+    widths = [max(1, *map(_display_width, column)) for column in zip(*measured, strict=True)]
     if layout.width is None:
-        widths = [min(width, _PADDED_WIDTH) for width in widths]
-    elif fitted := _fit(widths, layout.width):
+        widths = [min(width, _MAX_PADDED_WIDTH) for width in widths]
+    elif fitted := _fit_column_widths(widths, layout.width):
         widths = fitted
     elif sample:
-        yield from _line(layout, chain(sample, rows))
+        yield from _render_line_mode(layout, chain(sample, rows))
         return
     is_numeric = [_holds_numbers(row[index] for row in sample) for index in range(len(names))]
     if layout.headers:
-        yield from _table_row(names, widths, is_numeric, layout.width)
+        yield from _render_table_row(names, widths, is_numeric, layout.width)
         yield "-+-".join("-" * width for width in widths)
     for cells in chain(texts, map(layout.cells, rows)):
-        yield from _table_row(cells, widths, is_numeric, layout.width)
+        yield from _render_table_row(cells, widths, is_numeric, layout.width)
 
 
-def _sample(rows: Iterator[Row]) -> list[Row]:
+def _sample_rows(rows: Iterator[Row]) -> list[Row]:
     sample: list[Row] = []
     characters = 0
     for row in rows:
@@ -149,44 +149,44 @@ def _holds_numbers(values: Iterable[Value]) -> bool:
     return bool(present) and all(isinstance(value, int | float) for value in present)
 
 
-def _fit(widths: list[int], terminal: int) -> list[int] | None:
+def _fit_column_widths(widths: list[int], terminal: int) -> list[int] | None:
     """Narrow the widest columns until the table fits. Return None if they would become too narrow."""
-    available = terminal - len(_GAP) * (len(widths) - 1)
-    for limit in range(max(available, _FOLDED_WIDTH), _FOLDED_WIDTH - 1, -1):
+    available = terminal - len(_COLUMN_SEPARATOR) * (len(widths) - 1)
+    for limit in range(max(available, _MIN_WRAPPED_WIDTH), _MIN_WRAPPED_WIDTH - 1, -1):
         narrowed = [min(width, limit) for width in widths]
         if sum(narrowed) <= available:
             return narrowed
     return None
 
 
-def _table_row(
+def _render_table_row(
     cells: Sequence[str], widths: Sequence[int], is_numeric: Sequence[bool], terminal: int | None
 ) -> Iterator[str]:
     """Yield a table row as one line, or as several if it is too wide for the terminal."""
-    line = _aligned(cells, widths, is_numeric)
-    if terminal is None or _width(line) <= terminal:
+    line = _align_cells(cells, widths, is_numeric)
+    if terminal is None or _display_width(line) <= terminal:
         yield line
         return
-    for parts in zip_longest(*map(_fold, cells, widths), fillvalue=""):
-        yield _aligned(parts, widths, is_numeric)
+    for parts in zip_longest(*map(_wrap_cell, cells, widths), fillvalue=""):
+        yield _align_cells(parts, widths, is_numeric)
 
 
-def _aligned(cells: Sequence[str], widths: Sequence[int], is_numeric: Sequence[bool]) -> str:
+def _align_cells(cells: Sequence[str], widths: Sequence[int], is_numeric: Sequence[bool]) -> str:
     padded = []
     for text, width, to_right in zip(cells, widths, is_numeric, strict=True):
-        padding = " " * (width - _width(text))
+        padding = " " * (width - _display_width(text))
         padded.append(padding + text if to_right else text + padding)
     if not is_numeric[-1]:
         padded[-1] = cells[-1]
-    return _GAP.join(padded)
+    return _COLUMN_SEPARATOR.join(padded)
 
 
-def _fold(text: str, width: int) -> Iterator[str]:
+def _wrap_cell(text: str, width: int) -> Iterator[str]:
     """Split a text into lines, after a space where possible. No character is dropped."""
     start = 0
     while start < len(text):
         part = text[start : start + width]
-        while len(part) > 1 and _width(part) > width:
+        while len(part) > 1 and _display_width(part) > width:
             part = part[:-1]
         if start + len(part) < len(text) and " " in part:
             part = part[: part.rindex(" ") + 1]
@@ -194,14 +194,14 @@ def _fold(text: str, width: int) -> Iterator[str]:
         start += len(part)
 
 
-def _width(text: str) -> int:
+def _display_width(text: str) -> int:
     return len(text) if text.isascii() else cell_len(text)
 
 
-def _line(layout: _Layout, rows: Iterator[Row]) -> Iterator[str]:
+def _render_line_mode(layout: _Layout, rows: Iterator[Row]) -> Iterator[str]:
     names = [escape(name) for name in layout.columns]
-    widest = min(max(map(_width, names)), _PADDED_WIDTH)
-    labels = [" " * (widest - _width(name)) + name for name in names]
+    widest = min(max(map(_display_width, names)), _MAX_PADDED_WIDTH)
+    labels = [" " * (widest - _display_width(name)) + name for name in names]
     for index, row in enumerate(rows):
         if index:
             yield ""
@@ -209,7 +209,7 @@ def _line(layout: _Layout, rows: Iterator[Row]) -> Iterator[str]:
             yield f"{label} = {text}"
 
 
-def _list(layout: _Layout, rows: Iterator[Row]) -> Iterator[str]:
+def _render_list_mode(layout: _Layout, rows: Iterator[Row]) -> Iterator[str]:
     for row in chain([layout.columns] if layout.headers else [], rows):
         yield layout.separator.join(map(layout.plain, row))
 
@@ -217,9 +217,9 @@ def _list(layout: _Layout, rows: Iterator[Row]) -> Iterator[str]:
 _MARKDOWN_SYNTAX: Final = re.compile(r"[\\`*\[\]<&|~]|(?<![^\W_])_|_(?![^\W_])")
 
 
-def _markdown(layout: _Layout, rows: Iterator[Row]) -> Iterator[str]:
+def _render_markdown(layout: _Layout, rows: Iterator[Row]) -> Iterator[str]:
     def line(cells: Iterable[str]) -> str:
-        return "| " + _GAP.join(_MARKDOWN_SYNTAX.sub(r"\\\g<0>", text) for text in cells) + " |"
+        return "| " + _COLUMN_SEPARATOR.join(_MARKDOWN_SYNTAX.sub(r"\\\g<0>", text) for text in cells) + " |"
 
     yield line(map(escape, layout.columns))
     yield line("---" for _ in layout.columns)
@@ -227,7 +227,7 @@ def _markdown(layout: _Layout, rows: Iterator[Row]) -> Iterator[str]:
         yield line(layout.cells(row))
 
 
-def _delimited(delimiter: str, layout: _Layout, rows: Iterator[Row]) -> Iterator[str]:
+def _render_delimited(delimiter: str, layout: _Layout, rows: Iterator[Row]) -> Iterator[str]:
     """Yield the lines of a CSV or TSV result.
 
     As in PostgreSQL, NULL is an empty field and the empty text is quoted. Python 3.11's `csv` cannot do that.
@@ -242,14 +242,14 @@ def _delimited(delimiter: str, layout: _Layout, rows: Iterator[Row]) -> Iterator
         yield delimiter.join(map(field, row))
 
 
-def _json_lines(layout: _Layout, rows: Iterator[Row]) -> Iterator[str]:
-    keys = [f"{json_value(name)}: " for name in _unique(layout.columns)]
+def _render_json_lines(layout: _Layout, rows: Iterator[Row]) -> Iterator[str]:
+    keys = [f"{json_value(name)}: " for name in _number_repeated_names(layout.columns)]
     for row in rows:
         yield "{" + ", ".join(key + json_value(value) for key, value in zip(keys, row, strict=True)) + "}"
 
 
-def _json(layout: _Layout, rows: Iterator[Row]) -> Iterator[str]:
-    objects = _json_lines(layout, rows)
+def _render_json(layout: _Layout, rows: Iterator[Row]) -> Iterator[str]:
+    objects = _render_json_lines(layout, rows)
     previous = f"[{next(objects, '')}"
     for one in objects:
         yield f"{previous},"
@@ -257,13 +257,13 @@ def _json(layout: _Layout, rows: Iterator[Row]) -> Iterator[str]:
     yield f"{previous}]"
 
 
-_encode: Final = json.JSONEncoder(ensure_ascii=False).encode
+_encode_json: Final = json.JSONEncoder(ensure_ascii=False).encode
 
 
 def json_value(value: Value) -> str:
     """Return a value as exact JSON that is safe for a terminal. A blob is in base64."""
     if isinstance(value, str):
-        return escape_json(_encode(value))
+        return escape_json(_encode_json(value))
     if isinstance(value, bytes):
         return f'"{base64.b64encode(value).decode()}"'
     if isinstance(value, float) and math.isinf(value):
@@ -271,7 +271,7 @@ def json_value(value: Value) -> str:
     return "null" if value is None else str(value)
 
 
-def _unique(names: Sequence[str]) -> list[str]:
+def _number_repeated_names(names: Sequence[str]) -> list[str]:
     """Return the column names with repeats numbered (`id`, `id_2`), because JSON readers keep one value per key."""
     keys: dict[str, None] = {}
     given = set(names)
@@ -286,15 +286,15 @@ def _unique(names: Sequence[str]) -> list[str]:
 
 _RENDERERS: Final[dict[str, Callable[[_Layout, Iterator[Row]], Iterator[str]]]] = {
     "table": _table,
-    "line": _line,
-    "list": _list,
-    "markdown": _markdown,
-    "csv": partial(_delimited, ","),
-    "tsv": partial(_delimited, "\t"),
-    "json": _json,
-    "jsonl": _json_lines,
+    "line": _render_line_mode,
+    "list": _render_list_mode,
+    "markdown": _render_markdown,
+    "csv": partial(_render_delimited, ","),
+    "tsv": partial(_render_delimited, "\t"),
+    "json": _render_json,
+    "jsonl": _render_json_lines,
 }
-MODES: Final = {
+OUTPUT_MODES: Final = {
     "table": "Aligned columns. Long values are folded in a terminal, and stay on one line in a pipe.",
     "line": "One line for each value, and an empty line between rows.",
     "list": "Values between | characters, without quotes. NULL is an empty field.",

@@ -6,18 +6,18 @@ from collections.abc import Collection, Sequence
 from typing import Final
 
 from raylite.policies.head import HeadStatus
-from raylite.policies.restarts import Cause, Restart
+from raylite.policies.restarts import Restart, RestartCause
 
-ACTOR_COLUMNS: Final = {
+ACTOR_COLUMN_HELP: Final = {
     "log position": "The epoch and sequence number of the newest log entry that the actor knows to be committed.",
     "lag (ms)": "How far a replica is behind its primary. 0 if it has caught up.",
     "WAL (MB)": "The size of SQLite's write-ahead log on a primary or replica.",
     "followers up/needed": "The number of followers that respond to a primary, and the number that a commit needs.",
 }
 """The columns of the table of actors that `--help` explains."""
-MEASURES: Final = ("ms", "runs", "slowest_ms", "rows_read", "rows_written", "returned")
+INSIGHT_MEASURES: Final = ("ms", "runs", "slowest_ms", "rows_read", "rows_written", "returned")
 """The measures by which insights can be ranked."""
-_NAMED_ACTORS: Final = 10
+_MAX_LISTED_ACTORS: Final = 10
 
 
 def counted(number: int, noun: str, plural: str = "") -> str:
@@ -25,7 +25,7 @@ def counted(number: int, noun: str, plural: str = "") -> str:
     return f"{number:,} {noun if number == 1 else plural or noun + 's'}"
 
 
-def printable(text: str) -> str:
+def printable_line(text: str) -> str:
     """Return a client's text on one line, with control characters escaped so that a terminal does not obey them."""
     line = " ".join(text.split())
     return "".join(one if one.isprintable() else one.encode("unicode_escape").decode() for one in line)
@@ -36,25 +36,25 @@ def runs_in(host: str, *, asleep: bool) -> str:
     return "hibernating" if asleep else host or "dedicated"
 
 
-def not_responding(actor: str, starting: Collection[str] = ()) -> str:
+def describe_missing_actor(actor: str, starting: Collection[str] = ()) -> str:
     """Return the line for an actor that did not report its status. `starting` has the actors without a process yet."""
     return f"{actor} is starting" if actor in starting else f"{actor} does not respond"
 
 
-def fault_tolerance(nodes: int) -> str:
+def describe_fault_tolerance(nodes: int) -> str:
     """Return a sentence that says how many nodes can be lost without losing committed data."""
     if not nodes:
         return "No fault tolerance: losing one node can lose committed data."
     return f"Committed data survives the loss of any {counted(nodes, 'node')}."
 
 
-def head_loss(head: HeadStatus | None, tolerated_nodes: int) -> list[str]:
+def describe_head_loss(head: HeadStatus | None, tolerated_nodes: int) -> list[str]:
     """Describe what the loss of Ray's head node does. The first line is the summary."""
     if head is None:
         return []
     if not head.outlive_seconds:
         return ["Ray's head node runs all of raylite, and is a single point of failure."]
-    outlive = f"Awake databases keep serving for {_duration(head.outlive_seconds)} without"
+    outlive = f"Awake databases keep serving for {_format_duration(head.outlive_seconds)} without"
     if head.gcs_fault_tolerance:
         lines = [
             f"GCS fault tolerance is on ({head.gcs_storage}). {outlive} Ray's head node, "
@@ -70,32 +70,34 @@ def head_loss(head: HeadStatus | None, tolerated_nodes: int) -> list[str]:
         lines[0] += " A database can lose its quorum with the head's followers, and then stops at once."
     # Other copies take over from a follower or replica.
     if stopping := [one for one in head.actors if not one.startswith(("follower:", "replica:"))]:
-        more = f" and {len(stopping) - _NAMED_ACTORS:,} more" if len(stopping) > _NAMED_ACTORS else ""
-        lines.append(f"These actors stop with the head: {', '.join(stopping[:_NAMED_ACTORS])}{more}.")
+        more = (
+            f" and {len(stopping) - _MAX_LISTED_ACTORS:,} more" if len(stopping) > _MAX_LISTED_ACTORS else ""
+        )
+        lines.append(f"These actors stop with the head: {', '.join(stopping[:_MAX_LISTED_ACTORS])}{more}.")
     return lines
 
 
 def tolerance_summary(tolerated_nodes: int, head: HeadStatus | None) -> str:
     """Summarize how many nodes can be lost and, if raylite also runs on other nodes, what losing the head does."""
-    summary = head_loss(head, tolerated_nodes)[:1] if head and head.outlive_seconds else []
-    return " ".join([fault_tolerance(tolerated_nodes), *summary])
+    summary = describe_head_loss(head, tolerated_nodes)[:1] if head and head.outlive_seconds else []
+    return " ".join([describe_fault_tolerance(tolerated_nodes), *summary])
 
 
 def restart_lines(restarts: Sequence[Restart], now: float) -> list[str]:
     """Describe the newest restarts, one line for each actor and cause."""
     lines = [
-        f"{one.actor} restarted {_duration(max(0, round(now - one.time)), exact=False)} ago: {one.cause}"
+        f"{one.actor} restarted {_format_duration(max(0, round(now - one.time)), exact=False)} ago: {one.cause}"
         + (f" ({one.count:,} times)" if one.count > 1 else "")
-        for one in restarts[:_NAMED_ACTORS]
+        for one in restarts[:_MAX_LISTED_ACTORS]
     ]
-    if len(restarts) > _NAMED_ACTORS:
-        lines.append(f"`raylite status --json` lists {len(restarts) - _NAMED_ACTORS:,} more restarts.")
-    if any(one.cause is Cause.MEMORY for one in restarts):
+    if len(restarts) > _MAX_LISTED_ACTORS:
+        lines.append(f"`raylite status --json` lists {len(restarts) - _MAX_LISTED_ACTORS:,} more restarts.")
+    if any(one.cause is RestartCause.MEMORY for one in restarts):
         lines.append("Ray killed actors because a node ran out of memory. See docs/operations/memory.md.")
     return lines
 
 
-def _duration(seconds: int, *, exact: bool = True) -> str:
+def _format_duration(seconds: int, *, exact: bool = True) -> str:
     for unit, size in (("h", 3600), ("min", 60)):
         if seconds >= 2 * size and not (exact and seconds % size):
             return f"{seconds // size:,} {unit}"

@@ -12,31 +12,32 @@ from prompt_toolkit.completion import CompleteEvent, Completer, Completion, Path
 from prompt_toolkit.document import Document
 
 from raylite.policies.errors import Error
-from raylite.policies.features.vectors import NOT_INTERNAL
+from raylite.policies.features.vectors import NOT_VECTOR_OBJECT_SQL
 from raylite.policies.query import OwnSql
 from raylite.policies.sql.tokens import Token, TokenKind, quoted, tokens
 from raylite.router.cli.printing.escaping import escape
-from raylite.router.cli.shell.dot_commands import COMMANDS, Operand, find_command
+from raylite.router.cli.shell.dot_commands import COMMANDS, ArgumentKind, find_command
 from raylite.router.client.sync import Database
 
 LOOKUP_SECONDS: Final = 5.0
-LOOKUP_NAMES: Final = 10_000
-LOOKUP_TABLES: Final = 16
+MAX_LOOKUP_NAMES: Final = 10_000
+MAX_LOOKUP_TABLES: Final = 16
 """The maximum number of a statement's tables whose columns are offered as completions."""
 
-_BEFORE_TABLE: Final = frozenset({"FROM", "JOIN", "INTO", "UPDATE", "TABLE", "VIEW", "REFERENCES"})
-_FIRST_KEYWORDS: Final = (
+_KEYWORDS_BEFORE_TABLE: Final = frozenset({"FROM", "JOIN", "INTO", "UPDATE", "TABLE", "VIEW", "REFERENCES"})
+_STATEMENT_KEYWORDS: Final = (
     "ALTER", "ANALYZE", "BEGIN", "COMMIT", "CREATE", "DELETE", "DROP", "END", "EXPLAIN", "INSERT", "PRAGMA", "REINDEX",
     "RELEASE", "REPLACE", "ROLLBACK", "SAVEPOINT", "SELECT", "UPDATE", "VACUUM", "VALUES", "WITH",
 )  # fmt: skip
-_NAMES: Final = (TokenKind.WORD, TokenKind.QUOTED_NAME)
-_TABLES: Final = (
-    f"SELECT name FROM sqlite_schema WHERE type IN ('table', 'view') AND {NOT_INTERNAL} ORDER BY name"
+_NAME_TOKEN_KINDS: Final = (TokenKind.WORD, TokenKind.QUOTED_NAME)
+_TABLES_SQL: Final = (
+    "SELECT name FROM sqlite_schema WHERE type IN ('table', 'view') "
+    f"AND {NOT_VECTOR_OBJECT_SQL} ORDER BY name"
 )
-_COLUMNS: Final = "SELECT name FROM pragma_table_xinfo(?) WHERE hidden != 1"
-_ALL_COLUMNS: Final = f"""
+_COLUMNS_SQL: Final = "SELECT name FROM pragma_table_xinfo(?) WHERE hidden != 1"
+_ALL_COLUMNS_SQL: Final = f"""
     SELECT DISTINCT c.name FROM sqlite_schema AS t, pragma_table_xinfo(t.name) AS c
-    WHERE t.type = 'table' AND t.name NOT LIKE 'sqlite~_%' ESCAPE '~' AND t.{NOT_INTERNAL} AND c.hidden != 1
+    WHERE t.type = 'table' AND t.name NOT LIKE 'sqlite~_%' ESCAPE '~' AND t.{NOT_VECTOR_OBJECT_SQL} AND c.hidden != 1
     ORDER BY 1
 """
 
@@ -54,10 +55,10 @@ class ShellCompleter(Completer):
         """Yield the completions of the word before the cursor."""
         line = document.current_line_before_cursor.lstrip()
         if document.text.lstrip().startswith(".") and line.startswith("."):
-            return self._dot_command(line, complete_event)
+            return self._complete_dot_command(line, complete_event)
         return self._sql(document.text, document.cursor_position)
 
-    def _dot_command(self, line: str, event: CompleteEvent) -> Iterator[Completion]:
+    def _complete_dot_command(self, line: str, event: CompleteEvent) -> Iterator[Completion]:
         name, *arguments = re.split(r"\s+", line)
         if not arguments:
             for command in COMMANDS.values():
@@ -70,42 +71,44 @@ class ShellCompleter(Completer):
             return
         word, position = arguments[-1], sum(not one.startswith("--") for one in arguments[:-1])
         operand = operands[position] if position < len(operands) else ()
-        if operand is Operand.FILE:
+        if operand is ArgumentKind.FILE:
             yield from PathCompleter(expanduser=True).get_completions(Document(word), event)
-        elif operand is Operand.TABLE:
-            yield from _names(self._lookup(_TABLES), word, "table")
+        elif operand is ArgumentKind.TABLE:
+            yield from _complete_names(self._query_names(_TABLES_SQL), word, "table")
         else:
             yield from (Completion(one, -len(word)) for one in operand if one.startswith(word))
 
     def _sql(self, sql: str, cursor: int) -> Iterator[Completion]:
         last = next((one for one in tokens(sql, comments=True) if one.start < cursor <= one.end), None)
-        if last is not None and last.kind not in (*_NAMES, TokenKind.SYMBOL):
+        if last is not None and last.kind not in (*_NAME_TOKEN_KINDS, TokenKind.SYMBOL):
             return
-        start = last.start if last is not None and last.kind in _NAMES else cursor
+        start = last.start if last is not None and last.kind in _NAME_TOKEN_KINDS else cursor
         word, statement = sql[start:cursor], _statement_at(sql, start)
         before = [one.text for one in statement if one.start < start]
         if not before:
-            yield from _keywords(_FIRST_KEYWORDS, word)
+            yield from _complete_keywords(_STATEMENT_KEYWORDS, word)
             return
-        tables = self._lookup(_TABLES)
+        tables = self._query_names(_TABLES_SQL)
         used = _used_tables([one for one in statement if one.start != start], tables)
-        if before[-1].upper() in _BEFORE_TABLE or "".join(before[-2:]).lower() == "main.":
-            yield from _names(tables, word, "table")
+        if before[-1].upper() in _KEYWORDS_BEFORE_TABLE or "".join(before[-2:]).lower() == "main.":
+            yield from _complete_names(tables, word, "table")
         elif before[-1] == ".":
-            if table := used.get(_unquoted("".join(before[-2:-1])).lower()):
-                yield from _names(self._lookup(_COLUMNS, table), word, "column")
+            if table := used.get(_unquote_name("".join(before[-2:-1])).lower()):
+                yield from _complete_names(self._query_names(_COLUMNS_SQL, table), word, "column")
         else:
-            named = list(dict.fromkeys(used.values()))[:LOOKUP_TABLES]
-            columns = [name for table in named for name in self._lookup(_COLUMNS, table)]
-            yield from _names(dict.fromkeys(columns) if named else self._lookup(_ALL_COLUMNS), word, "column")
+            named = list(dict.fromkeys(used.values()))[:MAX_LOOKUP_TABLES]
+            columns = [name for table in named for name in self._query_names(_COLUMNS_SQL, table)]
+            yield from _complete_names(
+                dict.fromkeys(columns) if named else self._query_names(_ALL_COLUMNS_SQL), word, "column"
+            )
             if word:
-                yield from _names(tables, word, "table")
-                yield from _keywords(sorted(apsw.keywords), word)
+                yield from _complete_names(tables, word, "table")
+                yield from _complete_keywords(sorted(apsw.keywords), word)
 
-    def _lookup(self, sql: str, *parameters: str) -> list[str]:
+    def _query_names(self, sql: str, *parameters: str) -> list[str]:
         """Return the names that a query finds. A failure must not disturb typing, so it gives no names."""
         try:
-            statement = self._database().prepare(OwnSql(f"{sql} LIMIT {LOOKUP_NAMES}")).bind(*parameters)
+            statement = self._database().prepare(OwnSql(f"{sql} LIMIT {MAX_LOOKUP_NAMES}")).bind(*parameters)
             return [str(name) for (name,) in statement.raw(timeout=LOOKUP_SECONDS)]
         except Error:
             return []
@@ -127,7 +130,7 @@ def _statement_at(sql: str, offset: int) -> list[Token]:
 def _used_tables(statement: Sequence[Token], tables: Iterable[str]) -> dict[str, str]:
     """Return the tables that a statement names, by their lower-case names and aliases."""
     known = {table.lower(): table for table in tables}
-    words = [_unquoted(one.text).lower() if one.kind in _NAMES else "" for one in statement]
+    words = [_unquote_name(one.text).lower() if one.kind in _NAME_TOKEN_KINDS else "" for one in statement]
     used: dict[str, str] = {}
     for word, following in pairwise([*(word for word in words if word != "as"), ""]):
         if word and word in known:
@@ -137,14 +140,14 @@ def _used_tables(statement: Sequence[Token], tables: Iterable[str]) -> dict[str,
     return used
 
 
-def _names(names: Iterable[str], word: str, kind: str) -> Iterator[Completion]:
-    prefix = _unquoted(word).lower()
+def _complete_names(names: Iterable[str], word: str, kind: str) -> Iterator[Completion]:
+    prefix = _unquote_name(word).lower()
     for name in names:
         if name.lower().startswith(prefix):
             yield Completion(_quoted_if_needed(name), -len(word), display=escape(name), display_meta=kind)
 
 
-def _keywords(keywords: Iterable[str], word: str) -> Iterator[Completion]:
+def _complete_keywords(keywords: Iterable[str], word: str) -> Iterator[Completion]:
     for keyword in keywords:
         if keyword.startswith(word.upper()):
             yield Completion(
@@ -152,7 +155,7 @@ def _keywords(keywords: Iterable[str], word: str) -> Iterator[Completion]:
             )
 
 
-def _unquoted(name: str) -> str:
+def _unquote_name(name: str) -> str:
     """Return a name without its quotes. The closing quote may be missing."""
     closing = {'"': '"', "`": "`", "[": "]"}.get(name[:1])
     return name if closing is None else name[1:].removesuffix(closing).replace(closing * 2, closing)

@@ -17,8 +17,8 @@ from raylite.router.dbapi import errors as dbapi_errors
 from raylite.router.dbapi.connection import Connection, Cursor
 from raylite.router.execution.session_order import SessionAsker
 
-_NEVER_WRITE: Final = frozenset({"SELECT", "VALUES", "EXPLAIN", "BEGIN", "SAVEPOINT", "ROLLBACK"})
-_COMMITS: Final = frozenset({"COMMIT", "END", "RELEASE"})
+_NON_WRITING_KEYWORDS: Final = frozenset({"SELECT", "VALUES", "EXPLAIN", "BEGIN", "SAVEPOINT", "ROLLBACK"})
+_COMMIT_KEYWORDS: Final = frozenset({"COMMIT", "END", "RELEASE"})
 
 
 class TransactionState(enum.Enum):
@@ -29,7 +29,7 @@ class TransactionState(enum.Enum):
     LOST = enum.auto()
 
 
-class Interruption(enum.Enum):
+class InterruptOutcome(enum.Enum):
     """What became of the command that Ctrl-C interrupted. Each value is the message for the user."""
 
     CANCELLED = "Cancelled."
@@ -58,17 +58,19 @@ class ShellConnection:
         self.lost: TransactionLost | None = None
         self._began: float | None = None
         self._idle_since = 0.0
-        self._interruption = Interruption.CANCELLED
+        self._interrupt_outcome = InterruptOutcome.CANCELLED
 
     @property
     def state(self) -> TransactionState:
         """The state of the transaction. An expired transaction is lost even if the primary has not said so yet."""
         if self._began is None:
             return TransactionState.NONE
-        return TransactionState.LOST if self.lost or self.seconds_left <= 0 else TransactionState.OPEN
+        return (
+            TransactionState.LOST if self.lost or self.seconds_until_rollback <= 0 else TransactionState.OPEN
+        )
 
     @property
-    def seconds_left(self) -> float:
+    def seconds_until_rollback(self) -> float:
         """The time until the primary rolls the open transaction back, if no further statement runs."""
         config = self._asker.config
         idle_until = self._idle_since + config.transaction_idle_seconds
@@ -91,18 +93,26 @@ class ShellConnection:
             if keyword in ("COMMIT", "END"):
                 self.roll_back()
             raise lost.with_traceback(None)
-        commits = keyword in _COMMITS if self._began is not None else keyword not in _NEVER_WRITE
+        commits = (
+            keyword in _COMMIT_KEYWORDS if self._began is not None else keyword not in _NON_WRITING_KEYWORDS
+        )
         try:
             with self._connection.cursor() as cursor:
-                with self.if_interrupted(Interruption.UNKNOWN) if commits else nullcontext():
+                with self.record_on_interrupt(InterruptOutcome.UNKNOWN) if commits else nullcontext():
                     cursor.execute(sql, parameters)
-                with nullcontext() if keyword in _NEVER_WRITE else self.if_interrupted(Interruption.FINISHED):
+                with (
+                    nullcontext()
+                    if keyword in _NON_WRITING_KEYWORDS
+                    else self.record_on_interrupt(InterruptOutcome.FINISHED)
+                ):
                     yield cursor
         except dbapi_errors.Error as error:
             cause = error.__cause__ if isinstance(error.__cause__, Error) else StatementError(error.message)
             if isinstance(cause, TransactionLost):
                 self.lost = cause
-            elif isinstance(cause, ConstraintError) and keyword in _COMMITS:  # SQLite would keep it open
+            elif (
+                isinstance(cause, ConstraintError) and keyword in _COMMIT_KEYWORDS
+            ):  # SQLite would keep it open
                 self.lost = TransactionLost(self.database.name, "the commit violated a deferred constraint")
             raise cause from None
         finally:
@@ -114,13 +124,13 @@ class ShellConnection:
             return cursor.fetchall()
 
     @contextmanager
-    def if_interrupted(self, outcome: Interruption) -> Generator[None]:
+    def record_on_interrupt(self, outcome: InterruptOutcome) -> Generator[None]:
         """If Ctrl-C interrupts the block, record `outcome` for `await_cancellation` to report."""
         self._asker.abandoned = None
         try:
             yield
         except KeyboardInterrupt:
-            self._interruption = outcome
+            self._interrupt_outcome = outcome
             raise
 
     def check_transaction(self) -> None:
@@ -129,27 +139,27 @@ class ShellConnection:
             with suppress(Error):
                 self.rows("SELECT 1")
 
-    def await_cancellation(self) -> Interruption:
+    def await_cancellation(self) -> InterruptOutcome:
         """After Ctrl-C, wait until the server has stopped the statement. A second Ctrl-C ends the wait."""
-        outcome, self._interruption = self._interruption, Interruption.CANCELLED
+        outcome, self._interrupt_outcome = self._interrupt_outcome, InterruptOutcome.CANCELLED
         try:
             with suppress(Error):
                 self.rows("SELECT 1")  # a session's next query waits for the outcome of the previous one
         except KeyboardInterrupt:
             return outcome
-        return self._outcome_of_write() if outcome is Interruption.UNKNOWN else outcome
+        return self._outcome_of_write() if outcome is InterruptOutcome.UNKNOWN else outcome
 
-    def _outcome_of_write(self) -> Interruption:
+    def _outcome_of_write(self) -> InterruptOutcome:
         reply = self._asker.abandoned
         if reply is None or not reply.done() or reply.cancelled():
-            return Interruption.UNKNOWN
+            return InterruptOutcome.UNKNOWN
         failure = reply.exception()
         if failure is None:
             if isinstance(answer := reply.result().answer, Answer):
-                return Interruption.COMMITTED
+                return InterruptOutcome.COMMITTED
             failure = from_failure(answer)
         is_known = isinstance(failure, Error) and not failure.may_have_applied
-        return Interruption.ROLLED_BACK if is_known else Interruption.UNKNOWN
+        return InterruptOutcome.ROLLED_BACK if is_known else InterruptOutcome.UNKNOWN
 
     def roll_back(self) -> None:
         """Roll back the transaction, if there is one."""

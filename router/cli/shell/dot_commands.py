@@ -20,14 +20,14 @@ from rich.cells import cell_len
 
 from raylite.policies import limits
 from raylite.policies.errors import NotAllowed, ParameterError
-from raylite.policies.features.vectors import NOT_INTERNAL
+from raylite.policies.features.vectors import NOT_VECTOR_OBJECT_SQL
 from raylite.policies.sql.tokens import statement_end
 from raylite.router.cli.printing.escaping import escape
 from raylite.router.cli.printing.progress import transfer_progress
-from raylite.router.cli.printing.rendering import MODES
+from raylite.router.cli.printing.rendering import OUTPUT_MODES
 from raylite.router.cli.printing.wording import counted
 from raylite.router.cli.shell import printer
-from raylite.router.cli.shell.connection import Interruption, ShellConnection, TransactionState
+from raylite.router.cli.shell.connection import InterruptOutcome, ShellConnection, TransactionState
 from raylite.router.cli.shell.script import read_lines
 from raylite.router.client import api
 from raylite.router.client.sync import Database
@@ -35,22 +35,22 @@ from raylite.router.features.files.transfer.input_files import read_utf8
 
 F = TypeVar("F", bound=Callable[..., None])
 
-_WIDTH: Final = 80
-_ON: Final = ("on", "yes", "true", "1")
-_OFF: Final = ("off", "no", "false", "0")
-_SWITCH: Final = ("on", "off")
-_SQLITE_MODES: Final = {"box": "table", "qbox": "table", "column": "table", "columns": "table", "tabs": "tsv"}
-_IS_USERS: Final = f"name NOT LIKE 'sqlite~_%' ESCAPE '~' AND {NOT_INTERNAL}"
+_LINE_WIDTH: Final = 80
+_ON_WORDS: Final = ("on", "yes", "true", "1")
+_OFF_WORDS: Final = ("off", "no", "false", "0")
+_SWITCH_COMPLETIONS: Final = ("on", "off")
+_MODE_ALIASES: Final = {"box": "table", "qbox": "table", "column": "table", "columns": "table", "tabs": "tsv"}
+_USER_OBJECT_CONDITION: Final = f"name NOT LIKE 'sqlite~_%' ESCAPE '~' AND {NOT_VECTOR_OBJECT_SQL}"
 
 
-class Shell(Protocol):
-    """The state of the shell that commands read and change. `Interpreter` describes the attributes."""
+class ShellState(Protocol):
+    """The state of the shell that commands read and change. `ShellInterpreter` describes the attributes."""
 
     connection: ShellConnection
     output: printer.Printer
     status: int
     has_quit: bool
-    bail: bool
+    stops_on_error: bool
     shows_counts: bool
     shows_time: bool
 
@@ -59,7 +59,7 @@ class Shell(Protocol):
         ...
 
 
-class Operand(enum.Enum):
+class ArgumentKind(enum.Enum):
     """A kind of argument that Tab completes."""
 
     FILE = enum.auto()
@@ -77,7 +77,7 @@ class DotCommand:
     name: str
     usage: str
     function: Callable[..., None]
-    operands: Sequence[Operand | Sequence[str]]
+    operands: Sequence[ArgumentKind | Sequence[str]]
 
     @property
     def description(self) -> str:
@@ -106,7 +106,7 @@ def find_command(name: str) -> DotCommand:
     raise ParameterError(f"unknown command {name}", advice)
 
 
-def run(shell: Shell, line: str) -> None:
+def run(shell: ShellState, line: str) -> None:
     """Run a line that starts with a dot. Arguments are quoted as in a POSIX shell, and a final `;` is ignored."""
     try:
         name, *arguments = shlex.split(line.removesuffix(";"))
@@ -118,11 +118,11 @@ def run(shell: Shell, line: str) -> None:
             raise TypeError
         inspect.signature(command.function).bind(shell, *arguments)
     except TypeError:
-        raise _wrong_arguments(command.name) from None
+        raise _usage_error(command.name) from None
     command.function(shell, *arguments)
 
 
-def _command(usage: str, *operands: Operand | Sequence[str]) -> Callable[[F], F]:
+def _register_command(usage: str, *operands: ArgumentKind | Sequence[str]) -> Callable[[F], F]:
     def register(function: F) -> F:
         name = usage.split(maxsplit=1)[0]
         COMMANDS[name] = DotCommand(name, usage, function, operands)
@@ -131,66 +131,72 @@ def _command(usage: str, *operands: Operand | Sequence[str]) -> Callable[[F], F]
     return register
 
 
-def _wrong_arguments(name: str) -> ParameterError:
+def _usage_error(name: str) -> ParameterError:
     return ParameterError(f"invalid arguments for {name}", f"Usage: {COMMANDS[name].usage}")
 
 
 # The schema
 
 
-@_command(".tables [PATTERN]", Operand.TABLE)
-def _tables(shell: Shell, pattern: str = "%") -> None:
+@_register_command(".tables [PATTERN]", ArgumentKind.TABLE)
+def _tables(shell: ShellState, pattern: str = "%") -> None:
     """List the tables and views.
 
     PATTERN is a LIKE pattern, such as order%.
     """
-    sql = f"SELECT name FROM sqlite_schema WHERE type IN ('table', 'view') AND {_IS_USERS} AND name LIKE ?"
-    _list_names(shell, [str(name) for (name,) in shell.connection.rows(f"{sql} ORDER BY name", pattern)])
+    sql = f"SELECT name FROM sqlite_schema WHERE type IN ('table', 'view') AND {_USER_OBJECT_CONDITION} AND name LIKE ?"
+    _print_names(shell, [str(name) for (name,) in shell.connection.rows(f"{sql} ORDER BY name", pattern)])
 
 
-@_command(".schema [PATTERN]", Operand.TABLE)
-def _schema(shell: Shell, pattern: str = "%") -> None:
+@_register_command(".schema [PATTERN]", ArgumentKind.TABLE)
+def _schema(shell: ShellState, pattern: str = "%") -> None:
     """Show the CREATE statements.
 
     PATTERN is a LIKE pattern. A table is shown with its indexes and triggers.
     """
-    sql = f"SELECT sql FROM sqlite_schema WHERE {_IS_USERS} AND (tbl_name LIKE ?1 OR name LIKE ?1) ORDER BY rowid"
+    sql = (
+        f"SELECT sql FROM sqlite_schema WHERE {_USER_OBJECT_CONDITION} AND "
+        "(tbl_name LIKE ?1 OR name LIKE ?1) ORDER BY rowid"
+    )
     for text in [str(row[0]) for row in shell.connection.rows(sql, pattern)]:
         # The stored text of a view can end in a comment, which would hide the semicolon.
         ended = (f"{text}{end}" for end in (";", "\n;", "*/;"))
         shell.output.text(f"{next((one for one in ended if statement_end(one)), text)}\n")
 
 
-@_command(".indexes [PATTERN]", Operand.TABLE)
-def _indexes(shell: Shell, pattern: str = "%") -> None:
+@_register_command(".indexes [PATTERN]", ArgumentKind.TABLE)
+def _indexes(shell: ShellState, pattern: str = "%") -> None:
     """List the indexes.
 
     PATTERN is a LIKE pattern for the names of their tables.
     """
-    sql = f"SELECT name FROM sqlite_schema WHERE type = 'index' AND {NOT_INTERNAL} AND tbl_name LIKE ? ORDER BY name"
-    _list_names(shell, [str(name) for (name,) in shell.connection.rows(sql, pattern)])
+    sql = (
+        "SELECT name FROM sqlite_schema WHERE type = 'index' AND "
+        f"{NOT_VECTOR_OBJECT_SQL} AND tbl_name LIKE ? ORDER BY name"
+    )
+    _print_names(shell, [str(name) for (name,) in shell.connection.rows(sql, pattern)])
 
 
-@_command(".databases")
-def _databases(shell: Shell) -> None:
+@_register_command(".databases")
+def _databases(shell: ShellState) -> None:
     """List the databases."""
-    _list_names(shell, api.list_databases())
+    _print_names(shell, api.list_databases())
 
 
-@_command(".open NAME")
-def _open(shell: Shell, name: str) -> None:
+@_register_command(".open NAME")
+def _open(shell: ShellState, name: str) -> None:
     """Switch to another database."""
-    _outside_transaction(shell, ".open")
+    _database_outside_transaction(shell, ".open")
     previous = shell.connection
     shell.connection = ShellConnection(api.connect(name))
     shell.connection.timeout = previous.timeout
 
 
-def _list_names(shell: Shell, names: Sequence[str]) -> None:
+def _print_names(shell: ShellState, names: Sequence[str]) -> None:
     """Print names in columns for a terminal, and one on each line otherwise."""
     shown = [escape(name) for name in names]
     width = max(map(cell_len, shown), default=0) + 2
-    columns = max(1, _WIDTH // width) if shell.output.is_terminal else 1
+    columns = max(1, _LINE_WIDTH // width) if shell.output.is_terminal else 1
     height = max(1, -(-len(shown) // columns))
     rows = zip_longest(*(shown[top : top + height] for top in range(0, len(shown), height)), fillvalue="")
     lines = ("".join(name + " " * (width - cell_len(name)) for name in row).rstrip() for row in rows)
@@ -200,18 +206,18 @@ def _list_names(shell: Shell, names: Sequence[str]) -> None:
 # Files
 
 
-@_command(".read FILE", Operand.FILE)
-def _read(shell: Shell, file: str) -> None:
+@_register_command(".read FILE", ArgumentKind.FILE)
+def _read(shell: ShellState, file: str) -> None:
     """Run the SQL and dot commands in a file.
 
     The statements run as if you had typed them. To apply a dump, use .import, which is atomic and much faster.
     """
-    script = read_utf8(_path(file), limits.SCRIPT_BYTES)
+    script = read_utf8(_parse_file_path(file), limits.SCRIPT_BYTES)
     shell.run_script(read_lines(io.BytesIO(script)), file)
 
 
-@_command(".import FILE [TABLE]", Operand.FILE, Operand.TABLE)
-def _import(shell: Shell, *arguments: str) -> None:
+@_register_command(".import FILE [TABLE]", ArgumentKind.FILE, ArgumentKind.TABLE)
+def _import(shell: ShellState, *arguments: str) -> None:
     """Import a dump, or load a data file into TABLE.
 
     Without TABLE, the file is an SQL dump or a SQLite file. With TABLE, it is CSV, TSV, JSON, JSON Lines or Parquet,
@@ -223,10 +229,13 @@ def _import(shell: Shell, *arguments: str) -> None:
     operands = [one for one in arguments if one not in ("--csv", "--no-header")]
     has_options = len(operands) < len(arguments)
     if len(operands) not in ((2,) if has_options else (1, 2)) or any(one.startswith("-") for one in operands):
-        raise _wrong_arguments(".import")
-    database, path = _outside_transaction(shell, ".import"), _path(operands[0])
+        raise _usage_error(".import")
+    database, path = _database_outside_transaction(shell, ".import"), _parse_file_path(operands[0])
     notes: Sequence[str] = ()
-    with shell.connection.if_interrupted(Interruption.UNKNOWN), transfer_progress("Importing") as progress:
+    with (
+        shell.connection.record_on_interrupt(InterruptOutcome.UNKNOWN),
+        transfer_progress("Importing") as progress,
+    ):
         if len(operands) == 1:
             imported = database.import_file(path, progress=progress)
             done = f"{counted(imported.changes, 'row')} changed"
@@ -241,10 +250,10 @@ def _import(shell: Shell, *arguments: str) -> None:
         printer.note(f"({done})")
 
 
-@_command(".dump [TABLE]...", Operand.TABLE)
-def _dump(shell: Shell, *tables: str) -> None:
+@_register_command(".dump [TABLE]...", ArgumentKind.TABLE)
+def _dump(shell: ShellState, *tables: str) -> None:
     """Print the database or some tables as SQL."""
-    database = _outside_transaction(shell, ".dump")
+    database = _database_outside_transaction(shell, ".dump")
     with tempfile.TemporaryDirectory(prefix="raylite-") as folder:
         path = Path(folder, "dump.sql")
         with transfer_progress(f"Exporting {database.name}") as progress:
@@ -254,33 +263,33 @@ def _dump(shell: Shell, *tables: str) -> None:
                 shell.output.text("".join(lines))
 
 
-@_command(".backup FILE", Operand.FILE)
-def _backup(shell: Shell, file: str) -> None:
+@_register_command(".backup FILE", ArgumentKind.FILE)
+def _backup(shell: ShellState, file: str) -> None:
     """Save the database as a SQLite file."""
-    database = _outside_transaction(shell, ".backup")
+    database = _database_outside_transaction(shell, ".backup")
     with transfer_progress(f"Exporting {database.name}") as progress:
-        database.export(_path(file), kind="sqlite", progress=progress)
+        database.export(_parse_file_path(file), kind="sqlite", progress=progress)
 
 
-@_command(".output [FILE]", Operand.FILE)
-def _output(shell: Shell, file: str = "stdout") -> None:
+@_register_command(".output [FILE]", ArgumentKind.FILE)
+def _output(shell: ShellState, file: str = "stdout") -> None:
     """Write results to a file, or stop doing so.
 
     An existing file is overwritten. Without FILE, results go to standard output again.
     """
-    shell.output.redirect(None if file == "stdout" else _path(file))
+    shell.output.redirect(None if file == "stdout" else _parse_file_path(file))
 
 
-@_command(".once FILE", Operand.FILE)
-def _once(shell: Shell, file: str) -> None:
+@_register_command(".once FILE", ArgumentKind.FILE)
+def _once(shell: ShellState, file: str) -> None:
     """Write the next result to a file.
 
     An existing file is overwritten.
     """
-    shell.output.redirect(_path(file), once=True)
+    shell.output.redirect(_parse_file_path(file), once=True)
 
 
-def _path(file: str) -> Path:
+def _parse_file_path(file: str) -> Path:
     if file.startswith(("|", "-")):  # sqlite3 would run a program or take an option
         raise ParameterError(
             f"pipes and options such as {file} are not supported", f"For a file, write ./{file}."
@@ -288,7 +297,7 @@ def _path(file: str) -> Path:
     return Path(os.path.expanduser(file))
 
 
-def _outside_transaction(shell: Shell, name: str) -> Database:
+def _database_outside_transaction(shell: ShellState, name: str) -> Database:
     """Return the shell's database, or raise `NotAllowed` if the shell is in a transaction.
 
     The dot command `name` would otherwise miss the transaction's writes, or wait for the transaction.
@@ -301,82 +310,82 @@ def _outside_transaction(shell: Shell, name: str) -> Database:
 # Settings
 
 
-@_command(".mode [MODE]", tuple(MODES))
-def _mode(shell: Shell, mode: str = "") -> None:
+@_register_command(".mode [MODE]", tuple(OUTPUT_MODES))
+def _mode(shell: ShellState, mode: str = "") -> None:
     """Set or show the format of results."""
-    wanted = _SQLITE_MODES.get(mode, mode)
+    wanted = _MODE_ALIASES.get(mode, mode)
     if not mode:
         shell.output.text(f"{shell.output.mode}\n")
-    elif wanted in MODES:
+    elif wanted in OUTPUT_MODES:
         shell.output.mode = wanted
     else:
-        raise ParameterError(f"unknown mode {mode}", f"Use one of: {', '.join(MODES)}.")
+        raise ParameterError(f"unknown mode {mode}", f"Use one of: {', '.join(OUTPUT_MODES)}.")
 
 
-@_command(".headers on|off", _SWITCH)
-def _headers(shell: Shell, switch: str) -> None:
+@_register_command(".headers on|off", _SWITCH_COMPLETIONS)
+def _headers(shell: ShellState, switch: str) -> None:
     """Print the column names above results."""
     shell.output.headers = _is_on(switch, ".headers")
 
 
-@_command(".nullvalue TEXT")
-def _nullvalue(shell: Shell, text: str) -> None:
+@_register_command(".nullvalue TEXT")
+def _nullvalue(shell: ShellState, text: str) -> None:
     """Print TEXT in place of NULL."""
     shell.output.null = text
 
 
-@_command(".separator TEXT")
-def _separator(shell: Shell, text: str) -> None:
+@_register_command(".separator TEXT")
+def _separator(shell: ShellState, text: str) -> None:
     """Set the separator of values in the mode list."""
     shell.output.separator = text.replace("\\t", "\t")
 
 
-@_command(".changes on|off", _SWITCH)
-def _changes(shell: Shell, switch: str) -> None:
+@_register_command(".changes on|off", _SWITCH_COMPLETIONS)
+def _changes(shell: ShellState, switch: str) -> None:
     """Show how many rows were returned or changed."""
     shell.shows_counts = _is_on(switch, ".changes")
 
 
-@_command(".timer on|off", _SWITCH)
-def _timer(shell: Shell, switch: str) -> None:
+@_register_command(".timer on|off", _SWITCH_COMPLETIONS)
+def _timer(shell: ShellState, switch: str) -> None:
     """Show how long each statement took."""
     shell.shows_time = _is_on(switch, ".timer")
 
 
-@_command(".timeout MILLISECONDS")
-def _timeout(shell: Shell, milliseconds: str) -> None:
+@_register_command(".timeout MILLISECONDS")
+def _timeout(shell: ShellState, milliseconds: str) -> None:
     """Set the time limit for each statement.
 
     The limit covers both waiting and running. It is at least one second, and at most the setting max_query_seconds.
     """
     if not milliseconds.isdecimal():
-        raise _wrong_arguments(".timeout")
+        raise _usage_error(".timeout")
     shell.connection.timeout = float(milliseconds) / 1000
 
 
-@_command(".bail on|off", _SWITCH)
-def _bail(shell: Shell, switch: str) -> None:
+@_register_command(".bail on|off", _SWITCH_COMPLETIONS)
+def _bail(shell: ShellState, switch: str) -> None:
     """Stop a script at its first error (default: on)."""
-    shell.bail = _is_on(switch, ".bail")
+    shell.stops_on_error = _is_on(switch, ".bail")
 
 
 def _is_on(switch: str, name: str) -> bool:
-    if switch.lower() not in (*_ON, *_OFF):
-        raise _wrong_arguments(name)
-    return switch.lower() in _ON
+    if switch.lower() not in (*_ON_WORDS, *_OFF_WORDS):
+        raise _usage_error(name)
+    return switch.lower() in _ON_WORDS
 
 
 # The shell itself
 
 
-@_command(".print [TEXT]...")
-def _print(shell: Shell, *words: str) -> None:
+@_register_command(".print [TEXT]...")
+def _print(shell: ShellState, *words: str) -> None:
     """Print a line of text."""
     shell.output.text(f"{' '.join(words)}\n")
 
 
-@_command(".help [COMMAND]")
-def _help(shell: Shell, name: str = "") -> None:
+@_register_command(".help [COMMAND]")
+def _help(shell: ShellState, name: str = "") -> None:
     """List the commands, or describe one."""
     if not name:
         width = max(len(one.usage) for one in COMMANDS.values())
@@ -385,22 +394,24 @@ def _help(shell: Shell, name: str = "") -> None:
     else:
         command = find_command(f".{name.removeprefix('.')}")
         paragraphs = command.description.split("\n\n")
-        lines = [command.usage, *(f"\n{textwrap.fill(one, _WIDTH - 1)}" for one in paragraphs)]
+        lines = [command.usage, *(f"\n{textwrap.fill(one, _LINE_WIDTH - 1)}" for one in paragraphs)]
         if command.function is _mode:
             lines.append("")
-            for mode, description in MODES.items():
-                lines.append(textwrap.fill(f"{mode:10}{description}", _WIDTH - 1, subsequent_indent=" " * 10))
+            for mode, description in OUTPUT_MODES.items():
+                lines.append(
+                    textwrap.fill(f"{mode:10}{description}", _LINE_WIDTH - 1, subsequent_indent=" " * 10)
+                )
     shell.output.text("".join(f"{line}\n" for line in lines))
 
 
-@_command(".quit [STATUS]")
-def _quit(shell: Shell, status: str = "") -> None:
+@_register_command(".quit [STATUS]")
+def _quit(shell: ShellState, status: str = "") -> None:
     """Exit, and roll back an open transaction.
 
     STATUS is the exit status, from 0 to 255. The command .exit does the same.
     """
     if status:
         if status not in map(str, range(256)):
-            raise _wrong_arguments(".quit")
+            raise _usage_error(".quit")
         shell.status = int(status)
     shell.has_quit = True

@@ -15,9 +15,9 @@ from typing import Final
 from prompt_toolkit.history import History
 
 KEPT_ENTRIES: Final = 1000
-ENTRY_CHARACTERS: Final = 20_000
+MAX_ENTRY_CHARACTERS: Final = 20_000
 """The length of the longest entry that is saved in the history."""
-_PRIVATE: Final = 0o600
+_OWNER_ONLY_MODE: Final = 0o600
 
 
 def history_path() -> Path | None:
@@ -37,20 +37,20 @@ class PrivateHistory(History):
     def __init__(self, path: Path | None, warn: Callable[[str], None]) -> None:
         super().__init__()
         self._path, self._warn = path, warn
-        self._saved: list[str] = []
+        self._loaded_entries: list[str] = []
         if path is not None:
             try:
-                self._saved = _load(path)
+                self._loaded_entries = _load_history(path)
             except OSError as error:
                 self._stop_saving(error)
 
     def load_history_strings(self) -> Iterable[str]:
         """Return the entries of earlier shells, newest first."""
-        return reversed(self._saved)
+        return reversed(self._loaded_entries)
 
     def store_string(self, string: str) -> None:
         """Append an entry to the file."""
-        if self._path is None or string.startswith(" ") or len(string) > ENTRY_CHARACTERS:
+        if self._path is None or string.startswith(" ") or len(string) > MAX_ENTRY_CHARACTERS:
             return
         try:
             with open(self._path, "ab", opener=_open_private) as file:
@@ -66,17 +66,17 @@ class PrivateHistory(History):
 
 
 def _open_private(path: str | Path, flags: int) -> int:
-    descriptor = os.open(path, flags, _PRIVATE)
+    descriptor = os.open(path, flags, _OWNER_ONLY_MODE)
     try:
         if stat.S_ISREG(os.fstat(descriptor).st_mode):  # the path may be /dev/null
-            os.fchmod(descriptor, _PRIVATE)
+            os.fchmod(descriptor, _OWNER_ONLY_MODE)
     except OSError:
         os.close(descriptor)
         raise
     return descriptor
 
 
-def _load(path: Path) -> list[str]:
+def _load_history(path: Path) -> list[str]:
     """Return the last `KEPT_ENTRIES` entries, oldest first. Trim the file to them once it has twice as many."""
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     with open(path, "a+b", opener=_open_private) as file:

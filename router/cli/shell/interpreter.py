@@ -10,29 +10,29 @@ from typing import Final
 from rich.cells import cell_len
 
 from raylite.policies.errors import Error, Invalid, ParameterError, StatementError, TransactionLost
-from raylite.policies.sql.tokens import is_empty
-from raylite.router.cli.exit_status import FAILED, REFUSED
+from raylite.policies.sql.tokens import is_empty_sql
+from raylite.router.cli.exit_status import EXIT_FAILED, EXIT_INVALID_REQUEST
 from raylite.router.cli.printing.escaping import escape
 from raylite.router.cli.printing.rendering import Row
 from raylite.router.cli.printing.wording import counted
 from raylite.router.cli.shell import dot_commands, printer
 from raylite.router.cli.shell.connection import ShellConnection, TransactionState
 from raylite.router.cli.shell.printer import Printer
-from raylite.router.cli.shell.script import Entry, entries, lines_of
+from raylite.router.cli.shell.script import ScriptEntry, entries, split_at_line_feeds
 
-INTERRUPTED: Final = 130
+EXIT_INTERRUPTED: Final = 130
 """The exit status of a script after Ctrl-C, as shells report a process that SIGINT has ended."""
-NESTED_SCRIPTS: Final = 25
+MAX_SCRIPT_DEPTH: Final = 25
 _FETCH_ROWS: Final = 100
 _CONTEXT_CHARACTERS: Final = 35
 """The length of the SQL that is shown on each side of a syntax error."""
 
 
-class _Stopped(Exception):
+class _ScriptStopped(Exception):
     """Raised to stop all running scripts after an error was reported. The argument names the innermost script."""
 
 
-class Interpreter:
+class ShellInterpreter:
     """Runs the statements and dot commands of one shell, and holds its settings.
 
     Attributes:
@@ -46,51 +46,51 @@ class Interpreter:
     def __init__(self, connection: ShellConnection, output: Printer, *, is_interactive: bool) -> None:
         self.connection, self.output, self._is_interactive = connection, output, is_interactive
         self.status, self.has_quit = 0, False
-        self.bail, self.shows_counts, self.shows_time = True, is_interactive, False
-        self._depth = 0
+        self.stops_on_error, self.shows_counts, self.shows_time = True, is_interactive, False
+        self._script_depth = 0
 
     def run(self, lines: Iterable[str], source: str = "") -> None:
         """Run the user's input, and report errors and Ctrl-C. `source` names the input in messages."""
         try:
             self.run_script(lines, source)
-        except _Stopped as stopped:
+        except _ScriptStopped as stopped:
             self.has_quit = not self._is_interactive
             if str(stopped):
                 printer.note("No later statement was run.")
         except KeyboardInterrupt:
             self.has_quit = not self._is_interactive
-            self._fail(INTERRUPTED)
+            self._set_failure_status(EXIT_INTERRUPTED)
             printer.end_line()
             was_lost = self.connection.lost is not None
             printer.warn(self.connection.await_cancellation().value)
-            self._report_loss(was_known=was_lost)
+            self._report_lost_transaction(was_known=was_lost)
 
     def run_text(self, text: str) -> None:
         """Run input that the user has typed or pasted. Errors have a line number if it has several statements."""
-        lines = lines_of(text.strip())
+        lines = split_at_line_feeds(text.strip())
         self.run(lines, "the input" if len(lines) > 1 and ";" in "".join(lines[:-1]) else "")
 
     def run_script(self, lines: Iterable[str], source: str) -> None:
         """Run the statements and dot commands of a script. Scripts can be nested with `.read`."""
-        if self._depth > NESTED_SCRIPTS:
+        if self._script_depth > MAX_SCRIPT_DEPTH:
             raise ParameterError(
-                f"more than {NESTED_SCRIPTS} files are nested", "Check whether a file reads itself."
+                f"more than {MAX_SCRIPT_DEPTH} files are nested", "Check whether a file reads itself."
             )
-        self._depth += 1
+        self._script_depth += 1
         try:
             for entry in entries(lines):
-                if not self._run_entry(entry, source) and self.bail:
-                    raise _Stopped(source)
+                if not self._run_entry(entry, source) and self.stops_on_error:
+                    raise _ScriptStopped(source)
                 if self.has_quit:
                     return
         except (Error, OSError) as error:  # the rest of the script cannot be read
             if isinstance(error, BrokenPipeError):
                 raise
             self._report(error, f"Error in {source}" if source else "Error")
-            if self.bail:
-                raise _Stopped(source) from None
+            if self.stops_on_error:
+                raise _ScriptStopped(source) from None
         finally:
-            self._depth -= 1
+            self._script_depth -= 1
 
     def close(self) -> None:
         """Roll back an open transaction, which is an error in a script, and close the output file."""
@@ -101,22 +101,22 @@ class Interpreter:
             printer.warn(
                 "The transaction had no COMMIT, so it was rolled back. None of its writes were applied."
             )
-            self._fail(REFUSED)
+            self._set_failure_status(EXIT_INVALID_REQUEST)
 
-    def _run_entry(self, entry: Entry, source: str) -> bool:
+    def _run_entry(self, entry: ScriptEntry, source: str) -> bool:
         """Run a statement or dot command, and return whether it succeeded."""
         was_lost = self.connection.lost is not None
         try:
             if entry.is_dot_command:
                 dot_commands.run(self, entry.text)
-            elif not is_empty(entry.text):  # an unclosed comment
+            elif not is_empty_sql(entry.text):  # an unclosed comment
                 self._run_statement(entry.text)
         except BrokenPipeError:
             raise
         except (Error, OSError) as error:
             self._report(error, f"Error at line {entry.line} of {source}" if source else "Error", entry)
             self.connection.check_transaction()
-            self._report_loss(was_known=was_lost or isinstance(error, TransactionLost))
+            self._report_lost_transaction(was_known=was_lost or isinstance(error, TransactionLost))
             return False
         finally:
             self.output.end_command()
@@ -139,34 +139,34 @@ class Interpreter:
         if facts:
             printer.note(f"({', '.join(facts)})")
 
-    def _report(self, error: Error | OSError, heading: str, entry: Entry | None = None) -> None:
-        self._fail(REFUSED if isinstance(error, Invalid) else FAILED)
+    def _report(self, error: Error | OSError, heading: str, entry: ScriptEntry | None = None) -> None:
+        self._set_failure_status(EXIT_INVALID_REQUEST if isinstance(error, Invalid) else EXIT_FAILED)
         if isinstance(error, OSError):
             subject = f"{error.filename}: " if error.filename else ""
             printer.error(f"{heading}: {subject}{error.strerror or error}")
         elif isinstance(error, TransactionLost):
-            printer.error(f"{heading}: {self._describe_loss(error)}")
+            printer.error(f"{heading}: {self._describe_lost_transaction(error)}")
         elif isinstance(error, StatementError) and entry is not None and not entry.is_dot_command:
-            printer.error(f"{heading}: {error.message}", _pointer(entry.text, error.offset))
+            printer.error(f"{heading}: {error.message}", _format_error_position(entry.text, error.offset))
         else:
             printer.error(f"{heading}: {error}")
 
-    def _report_loss(self, *, was_known: bool) -> None:
+    def _report_lost_transaction(self, *, was_known: bool) -> None:
         if self.connection.lost is not None and not was_known:
-            printer.warn(self._describe_loss(self.connection.lost))
+            printer.warn(self._describe_lost_transaction(self.connection.lost))
 
-    def _describe_loss(self, loss: TransactionLost) -> str:
+    def _describe_lost_transaction(self, loss: TransactionLost) -> str:
         advice = loss.advice
         if self._is_interactive and self.connection.state is not TransactionState.NONE:
             advice = "Enter ROLLBACK; and then run the whole transaction again."
         return f"The transaction was rolled back ({loss.reason}). {loss.outcome} {advice}"
 
-    def _fail(self, status: int) -> None:
+    def _set_failure_status(self, status: int) -> None:
         if not self._is_interactive:
             self.status = self.status or status
 
 
-def _pointer(sql: str, offset: int) -> str:
+def _format_error_position(sql: str, offset: int) -> str:
     """Return two more lines for an error message, which point to a byte offset in the SQL. -1 gives no lines."""
     if offset < 0:
         return ""

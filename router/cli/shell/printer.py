@@ -20,7 +20,7 @@ class Printer:
     """Prints results with the settings of the dot commands.
 
     Attributes:
-        mode: A key of `rendering.MODES`.
+        mode: A key of `rendering.OUTPUT_MODES`.
         headers: Whether results start with the column names.
         null: The text that replaces NULL, or None for the mode's own form.
         separator: The text between the values in the mode `list`.
@@ -29,7 +29,7 @@ class Printer:
     def __init__(self, stdout: IO[str], mode: str) -> None:
         self._stdout = self._file = stdout
         self.mode, self.headers = mode, True
-        self._once = self._has_printed = False
+        self._is_redirected_once = self._has_printed = False
         self.null: str | None = None
         self.separator = "|"
 
@@ -54,7 +54,7 @@ class Printer:
     def text(self, text: str) -> None:
         """Print text such as SQL. Only a terminal gets control characters escaped, so that a file stays valid SQL."""
         self._has_printed = True
-        self._file.write(_for_terminal(text) if self.is_terminal else text)
+        self._file.write(_escape_for_terminal(text) if self.is_terminal else text)
         self._file.flush()
 
     def redirect(self, path: Path | None, *, once: bool = False) -> None:
@@ -66,31 +66,33 @@ class Printer:
         if path is not None:
             file = path.open("w", encoding="utf-8", errors="backslashreplace", newline="")
         previous, self._file = self._file, file
-        self._once, self._has_printed = once, False
+        self._is_redirected_once, self._has_printed = once, False
         if previous is not self._stdout:
             with suppress(OSError):  # every write was flushed, so its failure has been reported
                 previous.close()
 
     def end_command(self) -> None:
         """Switch back to standard output if the file of `.once` has received its result."""
-        if self._once and self._has_printed:
+        if self._is_redirected_once and self._has_printed:
             self.redirect(None)
 
 
 def note(text: str) -> None:
     """Print a remark, such as the number of rows."""
-    click.secho(_wrapped(text), err=True, dim=True)
+    click.secho(_wrap_message(text), err=True, dim=True)
 
 
 def warn(text: str) -> None:
     """Print a message that the user should not miss."""
-    click.secho(_wrapped(text), err=True, fg="yellow")
+    click.secho(_wrap_message(text), err=True, fg="yellow")
 
 
 def error(text: str, excerpt: str = "") -> None:
     """Print an error message with its first word highlighted. The lines of `excerpt` follow without wrapping."""
-    first, space, rest = _wrapped(text).partition(" ")
-    click.echo(click.style(first, fg="red", bold=True) + space + rest + _for_terminal(excerpt), err=True)
+    first, space, rest = _wrap_message(text).partition(" ")
+    click.echo(
+        click.style(first, fg="red", bold=True) + space + rest + _escape_for_terminal(excerpt), err=True
+    )
 
 
 def end_line() -> None:
@@ -99,14 +101,14 @@ def end_line() -> None:
         click.echo(err=True)
 
 
-def _wrapped(text: str) -> str:
+def _wrap_message(text: str) -> str:
     """Return an escaped message. For a terminal, long lines are broken between words."""
-    lines = _for_terminal(text).split("\n")
+    lines = _escape_for_terminal(text).split("\n")
     if sys.stderr.isatty():
         width = shutil.get_terminal_size().columns
         lines = [textwrap.fill(line, width, break_long_words=False, break_on_hyphens=False) for line in lines]
     return "\n".join(lines)
 
 
-def _for_terminal(text: str) -> str:
+def _escape_for_terminal(text: str) -> str:
     return escape_message(text.replace("\r\n", "\n").replace("\t", "    "))

@@ -8,15 +8,15 @@ from typing import IO, Final, NamedTuple
 
 from raylite.policies import limits
 from raylite.policies.errors import Invalid, LimitExceeded, ParameterError
-from raylite.policies.sql.tokens import TokenKind, is_empty, statement_end, tokens, tokens_of
+from raylite.policies.sql.tokens import TokenKind, is_empty_sql, statement_end, tokens, tokens_of_kinds
 
 _MAY_END_STATEMENT: Final = re.compile(r";\s*+(?:--|/\*|\Z)")
 """Matches a line that may end a statement. Other lines are not parsed, so a long statement is not rescanned."""
 _TEXT_AFTER_CR: Final = re.compile(r"\r[ \t]*+\S", re.ASCII)
-_USE_IMPORT: Final = "`raylite import` reads large files, SQLite files, gzip and UTF-16."
+_USE_IMPORT_ADVICE: Final = "`raylite import` reads large files, SQLite files, gzip and UTF-16."
 
 
-class Entry(NamedTuple):
+class ScriptEntry(NamedTuple):
     """A statement or a dot command.
 
     Attributes:
@@ -32,7 +32,7 @@ class Entry(NamedTuple):
     is_complete: bool = True
 
 
-def entries(lines: Iterable[str]) -> Iterator[Entry]:
+def entries(lines: Iterable[str]) -> Iterator[ScriptEntry]:
     """Yield the SQL statements and dot commands in `lines`, which must include their line endings.
 
     A dot command is recognized only on a line between statements.
@@ -46,7 +46,7 @@ def entries(lines: Iterable[str]) -> Iterator[Entry]:
         if not pending:
             first = number
             if line.lstrip().startswith("."):
-                yield Entry(line.strip(), number, is_dot_command=True)
+                yield ScriptEntry(line.strip(), number, is_dot_command=True)
                 continue
         pending += line
         if _TEXT_AFTER_CR.search(line):
@@ -61,11 +61,11 @@ def entries(lines: Iterable[str]) -> Iterator[Entry]:
                 "characters",
                 "Split the statement, or check it for an unclosed quote or comment.",
             )
-        if is_empty(pending) and statement_end(f"{pending}\n;") is not None:  # no comment is open
+        if is_empty_sql(pending) and statement_end(f"{pending}\n;") is not None:  # no comment is open
             pending = ""
     pending, first = yield from _complete_statements(pending, first)
     if pending:
-        yield _entry(pending, first)._replace(is_complete=False)
+        yield _statement_entry(pending, first)._replace(is_complete=False)
 
 
 def read_lines(file: IO[bytes]) -> Iterator[str]:
@@ -76,33 +76,35 @@ def read_lines(file: IO[bytes]) -> Iterator[str]:
     """
     for number, data in enumerate(iter(lambda: file.readline(limits.SCRIPT_BYTES + 1), b""), 1):
         if len(data) > limits.SCRIPT_BYTES:
-            raise ParameterError(f"line {number} is longer than {limits.SCRIPT_BYTES:,} bytes", _USE_IMPORT)
+            raise ParameterError(
+                f"line {number} is longer than {limits.SCRIPT_BYTES:,} bytes", _USE_IMPORT_ADVICE
+            )
         try:
             line = data.decode("utf-8-sig" if number == 1 else "utf-8")
         except UnicodeDecodeError:
-            raise ParameterError(f"line {number} is not UTF-8 text", _USE_IMPORT) from None
+            raise ParameterError(f"line {number} is not UTF-8 text", _USE_IMPORT_ADVICE) from None
         yield line
 
 
 def is_complete(text: str) -> bool:
     """Return whether the text ends outside any statement or comment, so that the shell can run it."""
     try:
-        return all(entry.is_complete for entry in entries(lines_of(text)))
+        return all(entry.is_complete for entry in entries(split_at_line_feeds(text)))
     except Invalid:  # running the text reports the error
         return True
 
 
-def lines_of(text: str) -> list[str]:
+def split_at_line_feeds(text: str) -> list[str]:
     """Split a text after each line feed. `str.splitlines` would also split at other characters."""
     return re.findall(r"[^\n]*\n|[^\n]+", text)
 
 
-def _complete_statements(sql: str, line: int) -> Generator[Entry, None, tuple[str, int]]:
+def _complete_statements(sql: str, line: int) -> Generator[ScriptEntry, None, tuple[str, int]]:
     """Yield the complete statements of `sql`, which starts at `line`. Return the rest and its line."""
     start = 0
     while (end := statement_end(sql, start)) is not None:
-        if not is_empty(statement := sql[start:end]):
-            yield _entry(statement, line)
+        if not is_empty_sql(statement := sql[start:end]):
+            yield _statement_entry(statement, line)
         line += statement.count("\n")
         start = end
     return sql[start:], line
@@ -110,7 +112,7 @@ def _complete_statements(sql: str, line: int) -> Generator[Entry, None, tuple[st
 
 def _check_comments(sql: str, line: int) -> None:
     """Reject a `--` comment that hides the lines after it. SQLite ends such a comment only at a line feed."""
-    comments = (comment.text for comment in tokens_of(sql, TokenKind.COMMENT))
+    comments = (comment.text for comment in tokens_of_kinds(sql, TokenKind.COMMENT))
     if any(text.startswith("--") and _TEXT_AFTER_CR.search(text) for text in comments):
         raise ParameterError(
             f"line {line} has a comment that ends in a bare carriage return",
@@ -118,6 +120,6 @@ def _check_comments(sql: str, line: int) -> None:
         )
 
 
-def _entry(sql: str, line: int) -> Entry:
+def _statement_entry(sql: str, line: int) -> ScriptEntry:
     start = next((token.start for token in tokens(sql)), 0)
-    return Entry(sql[start:], line + sql.count("\n", 0, start))
+    return ScriptEntry(sql[start:], line + sql.count("\n", 0, start))

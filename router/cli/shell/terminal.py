@@ -21,11 +21,11 @@ from raylite.router.cli.shell import printer
 from raylite.router.cli.shell.completion import ShellCompleter
 from raylite.router.cli.shell.connection import TransactionState
 from raylite.router.cli.shell.history import PrivateHistory, history_path
-from raylite.router.cli.shell.interpreter import Interpreter
+from raylite.router.cli.shell.interpreter import ShellInterpreter
 from raylite.router.cli.shell.script import is_complete
 
-_MARKS: Final = {TransactionState.NONE: "", TransactionState.OPEN: "*", TransactionState.LOST: "!"}
-_BARE_COMMANDS: Final = {"exit": ".quit", "quit": ".quit", "help": ".help"}
+_PROMPT_MARKS: Final = {TransactionState.NONE: "", TransactionState.OPEN: "*", TransactionState.LOST: "!"}
+_DOTLESS_COMMANDS: Final = {"exit": ".quit", "quit": ".quit", "help": ".help"}
 _REFRESH_SECONDS: Final = 0.5
 # The named colors follow the terminal's theme, whether it is light or dark.
 _STYLE: Final = Style.from_dict(
@@ -40,13 +40,13 @@ _STYLE: Final = Style.from_dict(
 )
 
 
-def interact(shell: Interpreter, screen: TextIO) -> None:
+def run_prompt_loop(shell: ShellInterpreter, screen: TextIO) -> None:
     """Prompt for commands on `screen` and run them, until `.quit` or Ctrl-D."""
     printer.note(
         f"Connected to {shell.connection.database.name}. End SQL with a semicolon. Enter .help for help."
     )
     session: PromptSession[str] = PromptSession(
-        lambda: f"{shell.connection.database.name}{_MARKS[shell.connection.state]}> ",
+        lambda: f"{shell.connection.database.name}{_PROMPT_MARKS[shell.connection.state]}> ",
         multiline=True,
         prompt_continuation=lambda width, _line, wraps: ("" if wraps else "...> "[-width:]).rjust(width),
         key_bindings=_key_bindings(),
@@ -60,28 +60,28 @@ def interact(shell: Interpreter, screen: TextIO) -> None:
     )
     while not shell.has_quit:
         in_transaction = shell.connection.state is not TransactionState.NONE
-        session.bottom_toolbar = (lambda: _status(shell)) if in_transaction else None
+        session.bottom_toolbar = (lambda: _transaction_status_line(shell)) if in_transaction else None
         # The application reads its refresh interval when it starts, and an idle prompt needs no timer.
         session.refresh_interval = _REFRESH_SECONDS if in_transaction else 0
         try:
             text = session.prompt()
-            shell.run_text(_bare_command(text) or text)
+            shell.run_text(_as_dot_command(text) or text)
         except KeyboardInterrupt:
             continue
         except EOFError:
             return
 
 
-def _status(shell: Interpreter) -> str:
+def _transaction_status_line(shell: ShellInterpreter) -> str:
     if shell.connection.state is TransactionState.OPEN:
-        seconds = math.ceil(shell.connection.seconds_left)
+        seconds = math.ceil(shell.connection.seconds_until_rollback)
         return f" Transaction open. Other writes wait. Automatic rollback in {seconds} s."
     cause = "was rolled back" if shell.connection.lost else "timed out and was rolled back"
     return f" The transaction {cause}. Enter ROLLBACK; to continue."
 
 
-def _bare_command(text: str) -> str | None:
-    return _BARE_COMMANDS.get(text.strip().removesuffix(";").lower())
+def _as_dot_command(text: str) -> str | None:
+    return _DOTLESS_COMMANDS.get(text.strip().removesuffix(";").lower())
 
 
 def _key_bindings() -> KeyBindings:
@@ -92,7 +92,7 @@ def _key_bindings() -> KeyBindings:
         buffer = event.current_buffer
         if buffer.complete_state is not None and buffer.complete_state.current_completion is not None:
             buffer.complete_state = None
-        elif is_complete(buffer.text) or _bare_command(buffer.text):
+        elif is_complete(buffer.text) or _as_dot_command(buffer.text):
             buffer.validate_and_handle()
         else:
             buffer.newline(copy_margin=False)  # an indent would change a string that spans lines

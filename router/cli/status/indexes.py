@@ -15,10 +15,10 @@ import apsw
 from raylite.actors.sqlite.apsw_types import Connection, typed_connection
 from raylite.actors.sqlite.functions import add_functions
 from raylite.policies.sql.tokens import quoted
-from raylite.router.dbapi.parameters import without_values
+from raylite.router.dbapi.parameters import null_parameters
 
-_EQUAL: Final = (apsw.SQLITE_INDEX_CONSTRAINT_EQ, apsw.SQLITE_INDEX_CONSTRAINT_IS)
-_RANGE: Final = (
+_EQUALITY_OPERATORS: Final = (apsw.SQLITE_INDEX_CONSTRAINT_EQ, apsw.SQLITE_INDEX_CONSTRAINT_IS)
+_RANGE_OPERATORS: Final = (
     apsw.SQLITE_INDEX_CONSTRAINT_GT, apsw.SQLITE_INDEX_CONSTRAINT_GE,
     apsw.SQLITE_INDEX_CONSTRAINT_LT, apsw.SQLITE_INDEX_CONSTRAINT_LE,
 )  # fmt: skip
@@ -55,8 +55,10 @@ class _RecordingTable:
             for one in range(index_info.nConstraint)
             if index_info.get_aConstraint_usable(one)
         ]
-        equal = sorted({column for column, operator in usable if operator in _EQUAL and column >= 0})
-        ranges = [column for column, operator in usable if operator in _RANGE and column >= 0][:1]
+        equal = sorted(
+            {column for column, operator in usable if operator in _EQUALITY_OPERATORS and column >= 0}
+        )
+        ranges = [column for column, operator in usable if operator in _RANGE_OPERATORS and column >= 0][:1]
         ordered = [index_info.get_aOrderBy_iColumn(one) for one in range(index_info.nOrderBy)]
         for more in (ranges, ordered, []):
             columns = dict.fromkeys([*equal, *more])
@@ -89,9 +91,11 @@ def suggest_indexes(texts: Iterable[str], schema: Sequence[tuple[str, str]]) -> 
             recording.execute(virtual if " TABLE " in sql[:20].upper() else sql)
     for text in texts:
         module.candidates.clear()
-        _plan(recording, text)
+        _query_plan(recording, text)
         longest_first = sorted(module.candidates, key=lambda one: -len(one[1]))
-        yield next((one for one in map(_create_index_sql, longest_first) if _is_used(plain, text, one)), "")
+        yield next(
+            (one for one in map(_create_index_sql, longest_first) if _is_index_used(plain, text, one)), ""
+        )
 
 
 def _create_index_sql(candidates: tuple[str, tuple[str, ...]]) -> str:
@@ -100,20 +104,20 @@ def _create_index_sql(candidates: tuple[str, tuple[str, ...]]) -> str:
     return f"CREATE INDEX {name} ON {quoted(table)} ({', '.join(map(quoted, columns))})"
 
 
-def _is_used(plain: Connection, text: str, statement: str) -> bool:
+def _is_index_used(plain: Connection, text: str, statement: str) -> bool:
     """Return whether the query's plan uses the index that `statement` creates."""
     name = statement.split(" ON ", maxsplit=1)[0].removeprefix("CREATE INDEX ")
     with suppress(apsw.Error):
         plain.execute(statement)
         try:
-            return any(f"INDEX {name.strip(chr(34))} " in f"{step} " for step in _plan(plain, text))
+            return any(f"INDEX {name.strip(chr(34))} " in f"{step} " for step in _query_plan(plain, text))
         finally:
             plain.execute(f"DROP INDEX {name}")
     return False
 
 
-def _plan(connection: Connection, text: str) -> list[str]:
+def _query_plan(connection: Connection, text: str) -> list[str]:
     with suppress(apsw.Error):
-        rows = connection.execute(f"EXPLAIN QUERY PLAN {text}", without_values(text))
+        rows = connection.execute(f"EXPLAIN QUERY PLAN {text}", null_parameters(text))
         return [str(row[-1]) for row in rows]
     return []

@@ -17,18 +17,18 @@ from raylite.actors.service.service import Service
 from raylite.policies.errors import Error
 from raylite.policies.query import OwnSql
 from raylite.policies.status import StatementTotals
-from raylite.router.cli.printing.wording import MEASURES
+from raylite.router.cli.printing.wording import INSIGHT_MEASURES
 from raylite.router.cli.status.indexes import suggest_indexes
 from raylite.router.client import api
 from raylite.router.client.database import DatabaseInfo, running_actors
 from raylite.router.client.sync import Database
-from raylite.router.dbapi.parameters import without_values
+from raylite.router.dbapi.parameters import null_parameters
 from raylite.router.execution.background import background
 
-_SCHEMA: Final = "SELECT name, sql FROM sqlite_schema WHERE sql IS NOT NULL ORDER BY rowid"
+_SCHEMA_SQL: Final = "SELECT name, sql FROM sqlite_schema WHERE sql IS NOT NULL ORDER BY rowid"
 
 
-class Insight(StatementTotals):
+class QueryInsight(StatementTotals):
     """The statistics of one query.
 
     Attributes:
@@ -41,7 +41,7 @@ class Insight(StatementTotals):
     index: str = ""
 
 
-def insights(name: str, by: str = MEASURES[0], count: int = 50) -> list[Insight]:
+def insights(name: str, by: str = INSIGHT_MEASURES[0], count: int = 50) -> list[QueryInsight]:
     """Return the database's most expensive queries, ranked by the measure `by`."""
     database = api.connect(name)
     return with_query_plans(
@@ -56,39 +56,41 @@ async def _fetch_statistics(info: DatabaseInfo) -> list[Mapping[str, StatementTo
     return [one for one in found if not isinstance(one, BaseException)]
 
 
-def merge_statistics(copies: Iterable[Mapping[str, StatementTotals]], by: str, count: int) -> list[Insight]:
+def merge_statistics(
+    copies: Iterable[Mapping[str, StatementTotals]], by: str, count: int
+) -> list[QueryInsight]:
     """Merge the query statistics of the primary and the replicas, and return the top `count` by the measure `by`."""
-    found: defaultdict[str, Insight] = defaultdict(Insight)
+    found: defaultdict[str, QueryInsight] = defaultdict(QueryInsight)
     for copy in copies:
         for text, one in copy.items():
             if not text.upper().startswith("EXPLAIN"):
                 mine = found[text]
                 mine.text = text
                 mine.slowest_ms = max(mine.slowest_ms, one.slowest_ms)
-                for measure in MEASURES:
+                for measure in INSIGHT_MEASURES:
                     if measure != "slowest_ms":
                         setattr(mine, measure, getattr(mine, measure) + getattr(one, measure))
     return sorted(found.values(), key=attrgetter(by), reverse=True)[:count]
 
 
-def with_query_plans(found: Iterable[Insight], database: Database) -> list[Insight]:
+def with_query_plans(found: Iterable[QueryInsight], database: Database) -> list[QueryInsight]:
     """Return the insights with their table scans and suggested indexes. A query that SQLite cannot plan gets none."""
-    plans = [msgspec.structs.replace(one, scans=_scans(one.text, database)) for one in found]
+    plans = [msgspec.structs.replace(one, scans=_find_table_scans(one.text, database)) for one in found]
     scanning = [one for one in plans if one.scans]
     if scanning:
-        schema = [(str(name), str(sql)) for name, sql in database.prepare(OwnSql(_SCHEMA)).raw()]
+        schema = [(str(name), str(sql)) for name, sql in database.prepare(OwnSql(_SCHEMA_SQL)).raw()]
         for one, index in zip(scanning, suggest_indexes([one.text for one in scanning], schema), strict=True):
             one.index = index
     return plans
 
 
-def _scans(text: str, database: Database) -> tuple[str, ...]:
-    asked = database.prepare(OwnSql(f"EXPLAIN QUERY PLAN {text}")).bind(*without_values(text))
+def _find_table_scans(text: str, database: Database) -> tuple[str, ...]:
+    asked = database.prepare(OwnSql(f"EXPLAIN QUERY PLAN {text}")).bind(*null_parameters(text))
     with suppress(Error):
         plan = [str(row[-1]) for row in asked.raw()]
-        return tuple([one for one in plan if " AUTOMATIC " in one or _reads_a_table(one)])
+        return tuple([one for one in plan if " AUTOMATIC " in one or _is_table_scan(one)])
     return ()
 
 
-def _reads_a_table(step: str) -> bool:
+def _is_table_scan(step: str) -> bool:
     return step.startswith("SCAN ") and "CONSTANT ROW" not in step and "VIRTUAL TABLE" not in step

@@ -13,7 +13,7 @@ from typing import IO
 
 
 @contextmanager
-def quit_key(keyboard: IO[str] | None) -> Generator[Callable[[float], bool]]:
+def watch_quit_key(keyboard: IO[str] | None) -> Generator[Callable[[float], bool]]:
     """Yield a function that waits for some seconds, and returns True early if the user presses `q`.
 
     Without a terminal the function only sleeps, and leaves the input unread.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from rich.text import Text
 
 from raylite.policies.placement.node_report import HeldNode, NodeReport
-from raylite.router.cli.printing.wording import counted, printable
+from raylite.router.cli.printing.wording import counted, printable_line
 
 
 def node_lines(report: NodeReport) -> list[Text]:
@@ -15,11 +15,11 @@ def node_lines(report: NodeReport) -> list[Text]:
         total = counted(len(report.held) + report.unused, "node")
         lines.append(Text(f"raylite holds {len(report.held):,} of {total}:"))
         for node in report.held:
-            lines.append(Text(f"  {_name(node)}: {node.reason}, {counted(len(node.actors), 'actor')}"))
+            lines.append(Text(f"  {_node_label(node)}: {node.reason}, {counted(len(node.actors), 'actor')}"))
             if node.warning:
                 lines.append(Text(f"    {node.warning}", style="yellow"))
     return [*lines, *map(Text, report.hints)]
 
 
-def _name(node: HeldNode) -> str:
-    return printable(f"{node.id[:8]} ({node.address}, {node.region}{', head' if node.head else ''})")
+def _node_label(node: HeldNode) -> str:
+    return printable_line(f"{node.id[:8]} ({node.address}, {node.region}{', head' if node.head else ''})")

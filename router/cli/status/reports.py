@@ -22,26 +22,26 @@ from raylite.policies.rebuilt import RebuiltDatabase
 from raylite.policies.status import ActorStatus, QueryInFlight
 from raylite.router.cli.lifecycle.cluster import RecoveredDatabase, RecoveredSystem
 from raylite.router.cli.printing.escaping import escape
-from raylite.router.cli.printing.output import in_words, label, print_json, table
+from raylite.router.cli.printing.output import format_readable, label, print_json, table
 from raylite.router.cli.printing.progress import console
 from raylite.router.cli.printing.wording import (
-    ACTOR_COLUMNS,
+    ACTOR_COLUMN_HELP,
     counted,
-    fault_tolerance,
-    head_loss,
-    not_responding,
-    printable,
+    describe_fault_tolerance,
+    describe_head_loss,
+    describe_missing_actor,
+    printable_line,
     restart_lines,
     runs_in,
 )
 from raylite.router.cli.session import SystemStatus
-from raylite.router.cli.status.insights import Insight
+from raylite.router.cli.status.insights import QueryInsight
 from raylite.router.cli.status.node_lines import node_lines
-from raylite.router.client.database import DatabaseInfo, info_of, running_actors
+from raylite.router.client.database import DatabaseInfo, build_database_info, running_actors
 
-_SQL_CHARACTERS = 200
+_MAX_SQL_CHARACTERS = 200
 """The maximum number of characters of a statement that a terminal shows."""
-_LATER_WRITES_LOST: Final = "Any writes that were acknowledged after the recovered bookmark are lost."
+_LOST_WRITES_NOTICE: Final = "Any writes that were acknowledged after the recovered bookmark are lost."
 
 
 def databases(
@@ -53,7 +53,7 @@ def databases(
 ) -> None:
     """Print one row for each database. In JSON, only `detailed` rows say where the database runs."""
     rows: list[dict[str, object]] = []
-    for one in map(info_of, entries):
+    for one in map(build_database_info, entries):
         row: dict[str, object] = {"name": one.name, "id": one.database_id, "primary": one.region}
         if not as_json:
             row["replicas"] = [f"{region}*" if region in one.on_demand else region for region in one.replicas]
@@ -74,7 +74,7 @@ def databases(
         padding=(0, 1, 0, 0),
     )
     for row in rows:
-        shown.add_row(*map(in_words, row.values()))
+        shown.add_row(*map(format_readable, row.values()))
     console.print(shown)
     if any(one.on_demand for one in entries):
         console.print("* The replica starts at the first session read in its region.")
@@ -106,10 +106,10 @@ def info(found: DatabaseInfo, starting: Collection[str], *, as_json: bool) -> No
     answering = {one.actor for one in found.actors}
     for one in running_actors(found):
         if one not in answering:
-            console.print(not_responding(one, starting), style="" if one in starting else "red")
+            console.print(describe_missing_actor(one, starting), style="" if one in starting else "red")
 
 
-def insights(found: Sequence[Insight], *, as_json: bool) -> None:
+def insights(found: Sequence[QueryInsight], *, as_json: bool) -> None:
     """Print one row for each query, followed by its table scans and a suggested index."""
     if as_json:
         print_json(found)
@@ -122,7 +122,7 @@ def insights(found: Sequence[Insight], *, as_json: bool) -> None:
     for one in found:
         text = Text("\n").join(
             [
-                Text(_statement(one.text)),
+                Text(_format_statement(one.text)),
                 *[Text(f"Query plan: {escape(scan)}", "yellow") for scan in one.scans],
                 *([Text(f"Suggested index: {escape(one.index)}", "green")] if one.index else []),
             ]
@@ -139,17 +139,21 @@ def queries(found: Sequence[QueryInFlight], *, as_json: bool) -> None:
             "id": f"{one.number:x}" if one.number else "",
             "seconds": round(one.seconds, 1),
             "actor": one.actor,
-            "sql": one.sql if as_json else _statement(one.sql),
+            "sql": one.sql if as_json else _format_statement(one.sql),
         }
         for one in found
     ]
     table(rows, as_json=as_json, empty="No queries are running.")
 
 
-def _statement(sql: str) -> str:
+def _format_statement(sql: str) -> str:
     """Return a statement on one line. Only a terminal gets a shortened one."""
-    line = printable(sql)
-    return f"{line[:_SQL_CHARACTERS]}..." if console.is_terminal and len(line) > _SQL_CHARACTERS else line
+    line = printable_line(sql)
+    return (
+        f"{line[:_MAX_SQL_CHARACTERS]}..."
+        if console.is_terminal and len(line) > _MAX_SQL_CHARACTERS
+        else line
+    )
 
 
 def system(found: SystemStatus, *, as_json: bool) -> None:
@@ -159,7 +163,7 @@ def system(found: SystemStatus, *, as_json: bool) -> None:
         return
     for actor in found.missing:
         console.print(
-            not_responding(actor, found.starting), style="" if actor in found.starting else "bold red"
+            describe_missing_actor(actor, found.starting), style="" if actor in found.starting else "bold red"
         )
     console.print(actors(found.actors, found.homes, console.width))
     if hosts := [one for one in found.actors if one.role == "host"]:
@@ -172,15 +176,15 @@ def system(found: SystemStatus, *, as_json: bool) -> None:
     for line in node_lines(found.nodes):
         console.print(line)
     for drain in found.drains:
-        console.print(Text(f"Node {drain.node[:8]} is {printable(drain.summary)}"))
+        console.print(Text(f"Node {drain.node[:8]} is {printable_line(drain.summary)}"))
     if found.settings:
         changed = ", ".join(f"{name}={format_setting(value)}" for name, value in found.settings.items())
         console.print(f"Changed settings: {changed}")
     for restart in restart_lines(found.restarts, time.time()):
-        console.print(Text(printable(restart), style="yellow"))
-    console.print(fault_tolerance(found.tolerated_nodes))
-    for effect in head_loss(found.head, found.tolerated_nodes):
-        console.print(Text(printable(effect)))
+        console.print(Text(printable_line(restart), style="yellow"))
+    console.print(describe_fault_tolerance(found.tolerated_nodes))
+    for effect in describe_head_loss(found.head, found.tolerated_nodes):
+        console.print(Text(printable_line(effect)))
     if found.crowded:
         console.print(
             "Some databases have several followers on one node, although other nodes are available. "
@@ -201,7 +205,7 @@ def recovered(found: RecoveredSystem, *, as_json: bool) -> None:
         return
     for one in found.databases:
         console.print(str(one), soft_wrap=True)
-    console.print(_LATER_WRITES_LOST)
+    console.print(_LOST_WRITES_NOTICE)
     for unnamed in found.unnamed:
         console.print(
             f"Database {unnamed} was not recovered, because the recovered catalogue of databases does not list it. "
@@ -216,7 +220,7 @@ def rebuilt(found: RebuiltDatabase, *, as_json: bool) -> None:
         print_json(msgspec.to_builtins(one))
         return
     console.print(str(one), soft_wrap=True)
-    console.print(_LATER_WRITES_LOST)
+    console.print(_LOST_WRITES_NOTICE)
 
 
 def actors(
@@ -226,11 +230,11 @@ def actors(
 ) -> RenderableType:
     """Render the actors' problems, and a table with one row for each actor. It fits 80 columns unless names are long.
 
-    `ACTOR_COLUMNS` explains the columns. A wide terminal also shows the node and uptime of each actor in `homes`, and
-    the size of each primary's database.
+    `ACTOR_COLUMN_HELP` explains the columns. A wide terminal also shows the node and uptime of each actor in `homes`,
+    and the size of each primary's database.
     """
     is_wide = bool(homes) and width >= _WIDE_TERMINAL_WIDTH
-    explained = [name.replace(" ", "\n") for name in ACTOR_COLUMNS]
+    explained = [name.replace(" ", "\n") for name in ACTOR_COLUMN_HELP]
     names = ("actor", "region", "pid", "state", *explained, *(_WIDE_COLUMNS if is_wide else ()))
     table = Table(box=None, pad_edge=False, padding=(0, 1, 0, 0), header_style="bold")
     for name in names:
@@ -239,7 +243,7 @@ def actors(
         state = counted(one.databases, "guest") if one.role == "host" else one.state
         cells = [
             one.actor, one.region, str(one.pid), state, _short_bookmark(one.bookmark),
-            _lag(one.lag_ms), f"{one.wal_bytes / 1e6:.1f}" if one.bookmark or one.wal_bytes else "",
+            _format_lag(one.lag_ms), f"{one.wal_bytes / 1e6:.1f}" if one.bookmark or one.wal_bytes else "",
             f"{one.answering}/{one.needed}" if one.needed else "",
         ]  # fmt: skip
         home = homes.get(one.actor)
@@ -248,7 +252,7 @@ def actors(
             size = decimal(one.database_bytes) if one.database_bytes else ""
             cells += [home.node if home else "", str(since), size]
         table.add_row(*cells)
-    trouble = [f"{one.actor}: {printable(problem)}" for one in statuses for problem in one.problems]
+    trouble = [f"{one.actor}: {printable_line(problem)}" for one in statuses for problem in one.problems]
     return Group(*(Text(line, style="red") for line in trouble), table)
 
 
@@ -258,7 +262,7 @@ _PRECISE_LAG_MS = 1000
 """The replication lag from which decimals are omitted, so that the table fits 80 columns."""
 
 
-def _lag(milliseconds: float | None) -> str:
+def _format_lag(milliseconds: float | None) -> str:
     if milliseconds is None:
         return ""
     return f"{milliseconds:.1f}" if milliseconds < _PRECISE_LAG_MS else f"{milliseconds:.0f}"

@@ -18,12 +18,17 @@ from rich.text import Text
 
 from raylite.policies.errors import Error
 from raylite.policies.hosting import HOST_PREFIX
-from raylite.policies.patterns import matches
+from raylite.policies.patterns import matches_pattern
 from raylite.policies.status import ActorStatus, with_current_lag
 from raylite.policies.system import REGISTRY, database_of
 from raylite.router.cli.printing.progress import console
-from raylite.router.cli.printing.wording import counted, not_responding, printable, tolerance_summary
-from raylite.router.cli.status.keyboard import quit_key
+from raylite.router.cli.printing.wording import (
+    counted,
+    describe_missing_actor,
+    printable_line,
+    tolerance_summary,
+)
+from raylite.router.cli.status.keyboard import watch_quit_key
 
 if TYPE_CHECKING:
     from raylite.router.cli.session import SystemStatus
@@ -32,7 +37,7 @@ _FIXED_LINES = 7
 """The number of screen lines that show neither a database nor a problem."""
 _NOTE_WIDTH = 80
 """The width to which notes are wrapped. It is fixed, so that their number of lines is the same in any terminal."""
-LOAD_COLUMNS: Final = {
+LOAD_COLUMN_HELP: Final = {
     "database": "The name of the database. "
     "A row such as `host:enam:0` is the total of all primaries and replicas in that host.",
     "primary": "The region of the primary, or its host if it runs in one.",
@@ -162,9 +167,11 @@ def render_top(
     system: SystemStatus, busiest: list[DatabaseLoad], height: int, total: float = 0.0, pattern: str = ""
 ) -> RenderableType:
     """Render the problems, the hosts and as many matching databases as fit. `total` is in queries per second."""
-    trouble = [not_responding(one, system.starting) for one in system.missing]
-    trouble += [f"{one.actor}: {printable(problem)}" for one in system.actors for problem in one.problems]
-    lines = [_line(one, "red") for one in trouble[: height // 3]]
+    trouble = [describe_missing_actor(one, system.starting) for one in system.missing]
+    trouble += [
+        f"{one.actor}: {printable_line(problem)}" for one in system.actors for problem in one.problems
+    ]
+    lines = [_unwrapped_line(one, "red") for one in trouble[: height // 3]]
     table = Table(box=None, pad_edge=False, padding=(0, 1, 0, 0))
     table.add_column("database", overflow="ellipsis")  # this column shrinks to fit the others
     table.add_column("primary", no_wrap=True)
@@ -173,7 +180,9 @@ def render_top(
     free_rows = max(1, height - _FIXED_LINES - len(lines))
     hosts = [one for one in busiest if one.database.startswith(HOST_PREFIX)][: free_rows // 2]
     databases = [
-        one for one in busiest if not one.database.startswith(HOST_PREFIX) and matches(one.database, pattern)
+        one
+        for one in busiest
+        if not one.database.startswith(HOST_PREFIX) and matches_pattern(one.database, pattern)
     ]
     for one in (*hosts, *databases)[:free_rows]:
         replica_share = "" if one in hosts else f"{one.replica_share:.0%}"
@@ -184,10 +193,10 @@ def render_top(
     inventory = f"{counted(system.databases, 'database')} ({system.asleep:,} hibernating)"
     head = f"{time.strftime('%X')}  {total:.0f} queries/s, {inventory}"
     notes = textwrap.wrap(tolerance_summary(system.tolerated_nodes, system.head), _NOTE_WIDTH)
-    return Group(_line(head), *lines, *map(_line, notes), "", table)
+    return Group(_unwrapped_line(head), *lines, *map(_unwrapped_line, notes), "", table)
 
 
-def _line(text: str, style: str = "") -> Text:
+def _unwrapped_line(text: str, style: str = "") -> Text:
     return Text(text, style, overflow="ellipsis", no_wrap=True)
 
 
@@ -196,7 +205,7 @@ def watch(fetch_status: Callable[[], SystemStatus], seconds: float, pattern: str
     before, began = fetch_status(), time.monotonic()
     with (
         suppress(KeyboardInterrupt),
-        quit_key(sys.stdin if console.is_terminal else None) as wait_for_quit,
+        watch_quit_key(sys.stdin if console.is_terminal else None) as wait_for_quit,
         Live(console=console, screen=console.is_terminal, auto_refresh=False) as live,
     ):
         while not wait_for_quit(seconds):

@@ -12,7 +12,7 @@ from nicegui import ui
 
 from raylite.policies.errors import Error
 from raylite.policies.query import Value
-from raylite.router.cli.ui.parts import FIELD, show_problems
+from raylite.router.cli.ui.parts import FIELD_PROPS, show_problems
 from raylite.router.cli.ui.table_sql import Table
 from raylite.router.cli.ui.values import INPUT_HINT, parse
 
@@ -21,16 +21,16 @@ async def confirm(question: str, verb: str) -> bool:
     """Return whether the user confirms a destructive action."""
     with ui.dialog() as dialog, ui.card():
         ui.label(question).classes("[overflow-wrap:anywhere]")
-        _buttons(dialog, verb, lambda: dialog.submit(True), "negative")
-    return bool(await _answer(dialog))
+        _add_buttons(dialog, verb, lambda: dialog.submit(True), "negative")
+    return bool(await _await_answer(dialog))
 
 
 async def ask_for_text(label: str, verb: str) -> str:
     """Return the text that the user enters, or "" if the user cancels."""
     with ui.dialog() as dialog, ui.card():
-        field = ui.input(label).props(f"{FIELD} autofocus").classes("w-64")
-        _buttons(dialog, verb, lambda: dialog.submit(field.value))
-    return str(await _answer(dialog) or "")
+        field = ui.input(label).props(f"{FIELD_PROPS} autofocus").classes("w-64")
+        _add_buttons(dialog, verb, lambda: dialog.submit(field.value))
+    return str(await _await_answer(dialog) or "")
 
 
 async def ask_for_row(table: Table, insert: Callable[[dict[str, Value]], int]) -> int | None:
@@ -56,20 +56,22 @@ async def ask_for_row(table: Table, insert: Callable[[dict[str, Value]], int]) -
             if not one.is_generated
         ]
         for _, field in fields:
-            field.props(f"{FIELD} stack-label").classes("w-full").on("keydown.enter", submit)
+            field.props(f"{FIELD_PROPS} stack-label").classes("w-full").on("keydown.enter", submit)
         problems = ui.column().classes("w-full empty:hidden")
-        button = _buttons(dialog, "Add", submit)
-    changes = await _answer(dialog)
+        button = _add_buttons(dialog, "Add", submit)
+    changes = await _await_answer(dialog)
     return changes if isinstance(changes, int) else None
 
 
-def _buttons(dialog: ui.dialog, verb: str, submit: Callable[[], object], color: str = "primary") -> ui.button:
+def _add_buttons(
+    dialog: ui.dialog, verb: str, submit: Callable[[], object], color: str = "primary"
+) -> ui.button:
     with ui.row().classes("w-full justify-end"):
         ui.button("Cancel", on_click=lambda: dialog.submit(None)).props("flat no-caps")
         return ui.button(verb, on_click=submit, color=color).props("no-caps")
 
 
-async def _answer(dialog: ui.dialog) -> object:
+async def _await_answer(dialog: ui.dialog) -> object:
     answer = await dialog
     if not dialog.is_deleted:
         dialog.delete()

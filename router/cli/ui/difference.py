@@ -7,16 +7,16 @@ from typing import Final
 
 from raylite.policies.errors import NotAllowed
 from raylite.policies.query import Value
-from raylite.router.cli.ui.table_sql import Source, describe, fetch
-from raylite.router.cli.ui.values import display
+from raylite.router.cli.ui.table_sql import QuerySource, describe, fetch
+from raylite.router.cli.ui.values import display_value
 
 COMPARED_ROWS: Final = 50_000
 
-_Rows = dict[tuple[Value, ...], dict[str, Value]]
+_RowsByKey = dict[tuple[Value, ...], dict[str, Value]]
 
 
 @dataclass(frozen=True)
-class Difference:
+class TableDifference:
     """The rows of a table that differ between two points in time.
 
     Attributes:
@@ -30,9 +30,9 @@ class Difference:
     is_partial: bool
 
 
-def compare(before: Source, after: Source, table: str) -> Difference:
+def compare_table(before: QuerySource, after: QuerySource, table: str) -> TableDifference:
     """Return what has changed in a table. Rows are matched by rowid, or by primary key if they have no rowid."""
-    (old_names, old), (new_names, new) = _read(before, table), _read(after, table)
+    (old_names, old), (new_names, new) = _read_keyed_rows(before, table), _read_keyed_rows(after, table)
     names = [*dict.fromkeys((*new_names, *old_names))]
     is_old_cut, is_new_cut = len(old) == COMPARED_ROWS, len(new) == COMPARED_ROWS
     # A row after the last common one may lie just beyond the part that was read from the other side.
@@ -45,26 +45,26 @@ def compare(before: Source, after: Source, table: str) -> Difference:
     ]
     rows += [["added", *map(row.get, names)] for key, row in new.items() if key not in old]
     rows += [
-        ["changed", *(_change(row.get(name), new[key].get(name)) for name in names)]
+        ["changed", *(_format_changed_value(row.get(name), new[key].get(name)) for name in names)]
         for key, row in old.items()
         if key in new and any(row.get(name) != new[key].get(name) for name in names)
     ]
-    return Difference(names, rows, is_old_cut or is_new_cut)
+    return TableDifference(names, rows, is_old_cut or is_new_cut)
 
 
-def _read(source: Source, name: str) -> tuple[list[str], _Rows]:
+def _read_keyed_rows(source: QuerySource, name: str) -> tuple[list[str], _RowsByKey]:
     table = describe(source, name)
     if not table.key:
         raise NotAllowed(f"comparing {name!r}, whose rows have no key,", "Choose a different table.")
     names, split = [one.name for one in table.columns], len(table.key)
-    rows = fetch(source, table.keyed_rows(COMPARED_ROWS))
+    rows = fetch(source, table.keyed_rows_sql(COMPARED_ROWS))
     return names, {tuple(row[:split]): dict(zip(names, row[split:], strict=True)) for row in rows}
 
 
-def _drop_unmatched_tail(rows: _Rows, other: _Rows) -> None:
+def _drop_unmatched_tail(rows: _RowsByKey, other: _RowsByKey) -> None:
     while rows and next(reversed(rows)) not in other:
         rows.popitem()
 
 
-def _change(old: Value, new: Value) -> Value:
-    return new if old == new else f"{display(old)} → {display(new)}"
+def _format_changed_value(old: Value, new: Value) -> Value:
+    return new if old == new else f"{display_value(old)} → {display_value(new)}"

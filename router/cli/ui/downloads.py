@@ -18,13 +18,13 @@ from nicegui import ui
 from starlette.responses import PlainTextResponse, Response, StreamingResponse
 
 from raylite.router.cli.ui.parts import run_or_notify
-from raylite.router.features.files.tables.writers import CsvWriter, JsonWriter, Rows, Writer
+from raylite.router.features.files.tables.writers import CsvWriter, JsonWriter, Rows, TableWriter
 
-ROUTE: Final = "/download/{token}"
-SPREADSHEET: Final = "CSV for spreadsheets"
-FORMATS: Final = {"CSV": "csv", SPREADSHEET: "csv", "JSON": "json", "JSON Lines": "jsonl"}
+DOWNLOAD_ROUTE: Final = "/download/{token}"
+SPREADSHEET_FORMAT: Final = "CSV for spreadsheets"
+FORMATS: Final = {"CSV": "csv", SPREADSHEET_FORMAT: "csv", "JSON": "json", "JSON Lines": "jsonl"}
 """The formats for rows, with their file suffixes."""
-WAITING_FILES: Final = 8
+MAX_WAITING_FILES: Final = 8
 """The maximum number of files that wait for the browser to fetch them. A further file replaces the oldest."""
 _CHUNK_BYTES: Final = 1 << 20
 
@@ -40,18 +40,18 @@ class Downloads:
         file = await run_or_notify(partial(_write_temporary, filename.rpartition(".")[2], write))
         if file is None:
             return
-        if len(self._files) >= WAITING_FILES:
+        if len(self._files) >= MAX_WAITING_FILES:
             self._files.pop(next(iter(self._files))).close()
         token = secrets.token_urlsafe(16)
         self._files[token] = file
-        ui.download.from_url(ROUTE.format(token=token), filename)
+        ui.download.from_url(DOWNLOAD_ROUTE.format(token=token), filename)
 
     async def send(self, token: str) -> Response:
         """Handle the request for a file."""
         file = self._files.pop(token, None)
         if file is None:
             return PlainTextResponse("This download has expired. Start it again from the page.\n", 404)
-        return StreamingResponse(_chunks(file), media_type="application/octet-stream")
+        return StreamingResponse(_read_chunks(file), media_type="application/octet-stream")
 
 
 def _write_temporary(suffix: str, write: Callable[[Path], object]) -> BinaryIO:
@@ -61,7 +61,7 @@ def _write_temporary(suffix: str, write: Callable[[Path], object]) -> BinaryIO:
         return path.open("rb")
 
 
-def _chunks(file: BinaryIO) -> Iterator[bytes]:
+def _read_chunks(file: BinaryIO) -> Iterator[bytes]:
     with file:
         yield from iter(partial(file.read, _CHUNK_BYTES), b"")
 
@@ -69,19 +69,19 @@ def _chunks(file: BinaryIO) -> Iterator[bytes]:
 def write_rows(path: Path, form: str, columns: Sequence[str], batches: Iterable[Rows]) -> None:
     """Write rows in one of `FORMATS`, as `raylite export` does."""
     with path.open("wb") as file:
-        if form == SPREADSHEET:
+        if form == SPREADSHEET_FORMAT:
             file.write(codecs.BOM_UTF8)
-        writer: Writer = (
-            CsvWriter(file, columns, ",", escape_formulas=form == SPREADSHEET)
+        writer: TableWriter = (
+            CsvWriter(file, columns, ",", escape_formulas=form == SPREADSHEET_FORMAT)
             if FORMATS[form] == "csv"
-            else JsonWriter(file, _numbered(columns), as_lines=FORMATS[form] == "jsonl")
+            else JsonWriter(file, _number_repeated_names(columns), as_lines=FORMATS[form] == "jsonl")
         )
         for rows in batches:
             writer.write(rows)
         writer.finish(lambda: None)
 
 
-def _numbered(columns: Sequence[str]) -> list[str]:
+def _number_repeated_names(columns: Sequence[str]) -> list[str]:
     """Number repeated names, because a JSON object would keep only one of their values."""
     names: list[str] = []
     for name in columns:

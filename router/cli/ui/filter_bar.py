@@ -10,8 +10,8 @@ from functools import partial
 
 from nicegui import ui
 
-from raylite.router.cli.ui.parts import FIELD, action, toolbar
-from raylite.router.cli.ui.table_sql import OPERATORS, Column, Filter
+from raylite.router.cli.ui.parts import FIELD_PROPS, action, toolbar
+from raylite.router.cli.ui.table_sql import FILTER_OPERATORS, Column, RowFilter
 
 
 class FilterBar:
@@ -24,33 +24,39 @@ class FilterBar:
     def __init__(self, on_change: Callable[[], Awaitable[None]]) -> None:
         self._on_change = on_change
         self._columns: dict[str, Column] = {}
-        self.applied: tuple[Filter, ...] = ()
+        self.applied: tuple[RowFilter, ...] = ()
         with toolbar():
-            self._column = ui.select([], label="Column").props(FIELD).classes("w-48")
-            self._operator = ui.select([*OPERATORS], label="Operator", value="=").props(FIELD).classes("w-36")
-            self._value = ui.input("Value").props(FIELD).classes("w-56").on("keydown.enter", self._add)
-            self._value.bind_enabled_from(self._operator, "value", lambda name: "?" in OPERATORS[name])
+            self._column_select = ui.select([], label="Column").props(FIELD_PROPS).classes("w-48")
+            self._operator_select = (
+                ui.select([*FILTER_OPERATORS], label="Operator", value="=").props(FIELD_PROPS).classes("w-36")
+            )
+            self._value = ui.input("Value").props(FIELD_PROPS).classes("w-56").on("keydown.enter", self._add)
+            self._value.bind_enabled_from(
+                self._operator_select, "value", lambda name: "?" in FILTER_OPERATORS[name]
+            )
             action("Add filter", "filter_alt", self._add)
             self._chips = ui.row().classes("gap-0")
 
     def reset(self, columns: Sequence[Column]) -> None:
         """Offer different columns, and remove all filters without a call of `on_change`."""
         self._columns = {one.name: one for one in columns}
-        self._column.set_options([*self._columns], value=next(iter(self._columns), None))
-        self._set(())
+        self._column_select.set_options([*self._columns], value=next(iter(self._columns), None))
+        self._set_filters(())
 
     async def _add(self) -> None:
-        if self._column.value in self._columns:
-            added = Filter(self._columns[self._column.value], self._operator.value, self._value.value or "")
-            self._set((*self.applied, added))
+        if self._column_select.value in self._columns:
+            added = RowFilter(
+                self._columns[self._column_select.value], self._operator_select.value, self._value.value or ""
+            )
+            self._set_filters((*self.applied, added))
             self._value.value = ""
             await self._on_change()
 
-    async def _remove(self, removed: Filter) -> None:
-        self._set([one for one in self.applied if one != removed])
+    async def _remove(self, removed: RowFilter) -> None:
+        self._set_filters([one for one in self.applied if one != removed])
         await self._on_change()
 
-    def _set(self, filters: Sequence[Filter]) -> None:
+    def _set_filters(self, filters: Sequence[RowFilter]) -> None:
         self.applied = tuple(dict.fromkeys(filters))
         self._chips.clear()
         with self._chips:

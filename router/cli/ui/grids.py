@@ -11,11 +11,11 @@ from typing import Any, Final
 from nicegui import ui
 
 from raylite.policies.query import Value
-from raylite.router.cli.ui.table_sql import Column, Sort
-from raylite.router.cli.ui.values import display, editable_text, kind_of
+from raylite.router.cli.ui.table_sql import Column, SortOrder
+from raylite.router.cli.ui.values import display_value, editable_text, kind_of
 
 PAGE_ROWS: Final = 100
-STYLE: Final = """
+GRID_CSS: Final = """
 .nicegui-aggrid { position: relative }
 .nicegui-aggrid .ag-root-wrapper { position: absolute; inset: 0 }
 .ag-cell.cell-null, .ag-cell.cell-blob { color: #888; font-style: italic }
@@ -23,17 +23,17 @@ STYLE: Final = """
 .ag-cell.cell-text { white-space: pre }
 .ag-cell.cell-wrapped { line-height: 20px; padding-block: 4px; word-break: normal; overflow-wrap: anywhere }
 """
-_CELL: Final = "p.data.cells[p.colDef.colId]"
-_DATA_COLUMN: Final = {
+_CELL_JS: Final = "p.data.cells[p.colDef.colId]"
+_DATA_COLUMN_OPTIONS: Final = {
     ":comparator": "() => 0",  # the rows arrive in order
-    ":valueGetter": f"p => {_CELL}.edit ?? {_CELL}.text",
-    ":valueFormatter": f"p => {_CELL}.text",
+    ":valueGetter": f"p => {_CELL_JS}.edit ?? {_CELL_JS}.text",
+    ":valueFormatter": f"p => {_CELL_JS}.text",
     ":equals": "() => false",  # NULL and the text NULL can have the same value
-    ":editable": f"p => {_CELL}.edit !== null",
+    ":editable": f"p => {_CELL_JS}.edit !== null",
     "cellClassRules": {
-        f":cell-{kind}": f"p => {_CELL}.kind === '{kind}'" for kind in ("null", "number", "text", "blob")
+        f":cell-{kind}": f"p => {_CELL_JS}.kind === '{kind}'" for kind in ("null", "number", "text", "blob")
     },
-    ":cellEditorSelector": f"""p => {_CELL}.edit.includes('\\n')
+    ":cellEditorSelector": f"""p => {_CELL_JS}.edit.includes('\\n')
         ? {{component: 'agLargeTextCellEditor', popup: true, params: {{maxLength: 1e6}}}}
         : {{component: 'agTextCellEditor'}}""",
     ":suppressKeyboardEvent": "p => !p.editing && ['Delete', 'Backspace'].includes(p.event.key)",
@@ -90,10 +90,10 @@ class Grid:
 class DataGrid(Grid):
     """A grid of SQLite values. It shows rows in the order in which it gets them, and only reports a request to sort."""
 
-    def __init__(self, on_sort: Callable[[Sort | None], Awaitable[None]]) -> None:
+    def __init__(self, on_sort: Callable[[SortOrder | None], Awaitable[None]]) -> None:
         super().__init__(
             (),
-            defaultColDef={"cellDataType": False, **_DATA_COLUMN},
+            defaultColDef={"cellDataType": False, **_DATA_COLUMN_OPTIONS},
             suppressMultiSort=True,
             readOnlyEdit=True,
             stopEditingWhenCellsLoseFocus=True,
@@ -101,18 +101,18 @@ class DataGrid(Grid):
         )
         self._columns: Sequence[Column] = ()
         self._is_editable = False
-        self._api = f"getElement({self.element.id}).api"
+        self._grid_api_js = f"getElement({self.element.id}).api"
 
         def sort(event: Any) -> Awaitable[None]:
             column = event.args["column"]
-            return on_sort(Sort(int(column["colId"]), column["sort"] == "desc") if column else None)
+            return on_sort(SortOrder(int(column["colId"]), column["sort"] == "desc") if column else None)
 
-        sorted_column = f"{self._api}.getColumnState().find(one => one.sort) ?? null"
+        sorted_column = f"{self._grid_api_js}.getColumnState().find(one => one.sort) ?? null"
         self.element.on("sortChanged", sort, js_handler=f"() => emit({{column: {sorted_column}}})")
 
     def on_selection(self, handler: Callable[[list[str]], object]) -> None:
         """Call the handler with the ids of the selected rows whenever they change."""
-        ids = f"() => emit({{ids: {self._api}.getSelectedRows().map(row => row.id)}})"
+        ids = f"() => emit({{ids: {self._grid_api_js}.getSelectedRows().map(row => row.id)}})"
         self.element.on("selectionChanged", lambda event: handler(event.args["ids"]), js_handler=ids)
 
     def reset(
@@ -120,7 +120,7 @@ class DataGrid(Grid):
     ) -> None:
         """Show different columns, with widths that suit these rows. The rows are keyed by their ids."""
         self._columns, self._is_editable = columns, editable
-        self._rows = self._encode(rows)  # the browser builds a new grid, which asks for them
+        self._rows = self._encode_rows(rows)  # the browser builds a new grid, which asks for them
         self.element.options["columnDefs"] = [
             _data_column(index, column, [row[index] for row in rows.values()])
             for index, column in enumerate(columns)
@@ -132,25 +132,27 @@ class DataGrid(Grid):
 
     def show(self, rows: Mapping[str, Sequence[Value]]) -> None:
         """Show different rows of the same columns."""
-        self.set_rows(self._encode(rows))
+        self.set_rows(self._encode_rows(rows))
 
     def scroll_to_top(self) -> None:
         """Show the first row."""
         if self._rows:
             self.element.run_grid_method("ensureIndexVisible", 0)
 
-    def _encode(self, rows: Mapping[str, Sequence[Value]]) -> list[dict[str, object]]:
-        return [{"id": key, "cells": [*map(self._cell, self._columns, row)]} for key, row in rows.items()]
+    def _encode_rows(self, rows: Mapping[str, Sequence[Value]]) -> list[dict[str, object]]:
+        return [
+            {"id": key, "cells": [*map(self._encode_cell, self._columns, row)]} for key, row in rows.items()
+        ]
 
-    def _cell(self, column: Column, value: Value) -> dict[str, str | None]:
+    def _encode_cell(self, column: Column, value: Value) -> dict[str, str | None]:
         is_editable = self._is_editable and not column.is_generated
         edit = editable_text(value, is_text=column.is_text) if is_editable else None
-        return {"text": display(value), "kind": kind_of(value), "edit": edit}
+        return {"text": display_value(value), "kind": kind_of(value), "edit": edit}
 
 
 def _data_column(index: int, column: Column, values: Sequence[Value]) -> dict[str, object]:
     """Define a column that fits these values. Columns share the spare width, because later pages can need more."""
-    longest = max(len(column.name) + 3, max((len(display(value)) for value in values), default=0))
+    longest = max(len(column.name) + 3, max((len(display_value(value)) for value in values), default=0))
     width = min(max(8 * longest + 36, 100), 520)
     is_numeric = {kind_of(value) for value in values} - {"null"} == {"number"}
     return {
@@ -172,14 +174,16 @@ class Pager:
 
     def __init__(self, load: Callable[[], Awaitable[None]]) -> None:
         self.offset, self._last_offset, self._load = 0, 0, load
-        self._first = self._button("First page", "first_page", lambda: 0)
-        self._previous = self._button("Previous page", "chevron_left", lambda: self.offset - PAGE_ROWS)
-        self._next = self._button("Next page", "chevron_right", lambda: self.offset + PAGE_ROWS)
-        self._last = self._button("Last page", "last_page", lambda: self._last_offset)
+        self._first_button = self._add_button("First page", "first_page", lambda: 0)
+        self._previous_button = self._add_button(
+            "Previous page", "chevron_left", lambda: self.offset - PAGE_ROWS
+        )
+        self._next = self._add_button("Next page", "chevron_right", lambda: self.offset + PAGE_ROWS)
+        self._last = self._add_button("Last page", "last_page", lambda: self._last_offset)
         self._label = ui.label().classes("text-sm")
         self.clear()
 
-    def _button(self, title: str, icon: str, offset: Callable[[], int]) -> ui.button:
+    def _add_button(self, title: str, icon: str, offset: Callable[[], int]) -> ui.button:
         async def go() -> None:
             self.offset = max(0, offset())
             await self._load()
@@ -189,7 +193,7 @@ class Pager:
     def show(self, rows: int, total: int | None, *, has_more: bool) -> None:
         """Describe the current page. `total` is None while the number of all rows is unknown."""
         self._last_offset = max(0, (total or 0) - 1) // PAGE_ROWS * PAGE_ROWS
-        self._first.enabled = self._previous.enabled = self.offset > 0
+        self._first_button.enabled = self._previous_button.enabled = self.offset > 0
         self._next.enabled, self._last.enabled = has_more, has_more and total is not None
         of_total = "" if total is None else f" of {total:,}"
         self._label.text = (

@@ -13,19 +13,19 @@ import msgspec
 
 from raylite.policies.catalogue import DatabaseEntry, DatabasePage
 from raylite.policies.errors import Error
-from raylite.policies.hosting import is_copy
-from raylite.policies.patterns import containing
+from raylite.policies.hosting import is_primary_or_replica
+from raylite.policies.patterns import substring_pattern
 from raylite.policies.status import ActorStatus, with_current_lag
 from raylite.policies.system import database_of
-from raylite.router.cli.printing.wording import not_responding, runs_in
+from raylite.router.cli.printing.wording import describe_missing_actor, runs_in
 from raylite.router.cli.session import SystemStatus
 from raylite.router.cli.status.top import ActorRates, DatabaseLoad, database_loads, system_rates
 
 KEPT_SAMPLES: Final = 300
 """The number of load samples that are kept."""
-LISTED_DATABASES: Final = 200
+DATABASES_PER_PAGE: Final = 200
 """The number of databases that a page lists at once. A search or the next page finds the others."""
-_RECENT_DATABASES: Final = 32
+_MAX_RECENT_DATABASES: Final = 32
 """The number of recently viewed databases that are sampled even if they are not among a host's busiest."""
 
 
@@ -36,7 +36,7 @@ class LoadSample(msgspec.Struct, frozen=True):
     rates: Sequence[ActorRates]
 
 
-class Listing(msgspec.Struct, frozen=True):
+class DatabaseListing(msgspec.Struct, frozen=True):
     """One page of the list of databases.
 
     Attributes:
@@ -64,17 +64,17 @@ class SystemMonitor:
         every: float = 2.0,
     ) -> None:
         self.status = SystemStatus((), (), 0)
-        self._recent_databases: deque[str] = deque(maxlen=_RECENT_DATABASES)
+        self._recent_databases: deque[str] = deque(maxlen=_MAX_RECENT_DATABASES)
         self.problem = ""
         self.samples: deque[LoadSample] = deque(maxlen=KEPT_SAMPLES)
-        self._fetch_status, self._fetch_page, self._every = fetch_status, page, every
+        self._fetch_status, self._fetch_page, self._poll_seconds = fetch_status, page, every
         self._sampled_at, self._count = 0.0, 0
 
     async def run(self) -> None:
         """Sample the system periodically until the task is cancelled."""
         while True:
             await self.sample()
-            await asyncio.sleep(self._every)
+            await asyncio.sleep(self._poll_seconds)
 
     async def sample(self) -> None:
         """Fetch the system's status once, and record the load since the previous sample."""
@@ -93,35 +93,37 @@ class SystemMonitor:
     @property
     def problems(self) -> list[str]:
         """The messages of all current problems."""
-        missing = [not_responding(one, self.status.starting) for one in self.status.missing]
+        missing = [describe_missing_actor(one, self.status.starting) for one in self.status.missing]
         said = [f"{one.actor}: {problem}" for one in self.status.actors for problem in one.problems]
         return [*([self.problem] if self.problem else []), *missing, *said]
 
-    async def listing(self, part: str = "", after: str = "") -> Listing:
+    async def list_databases(self, part: str = "", after: str = "") -> DatabaseListing:
         """Return a page of the databases whose names contain `part`. The first page starts with the busiest ones."""
         entries: Sequence[DatabaseEntry] = ()
         with suppress(Error):  # `sample` reports that the registry does not respond
             entries = (
-                await asyncio.to_thread(self._fetch_page, containing(part), LISTED_DATABASES + 1, after)
+                await asyncio.to_thread(
+                    self._fetch_page, substring_pattern(part), DATABASES_PER_PAGE + 1, after
+                )
             ).entries
-        entries, has_more = entries[:LISTED_DATABASES], len(entries) > LISTED_DATABASES
+        entries, has_more = entries[:DATABASES_PER_PAGE], len(entries) > DATABASES_PER_PAGE
         sampled = [one for one in (self.samples[-1].rates if self.samples else ()) if one.role != "host"]
         places = {
             one.database: runs_in(one.host, asleep=False) for one in sampled if one.role == "primary"
         } | {one.name: runs_in(one.route.primary.host, asleep=one.asleep) for one in entries}
         measured = {one.database: one for one in database_loads(sampled) if part in one.database}
-        found = {} if after else dict([*measured.items()][:LISTED_DATABASES])
+        found = {} if after else dict([*measured.items()][:DATABASES_PER_PAGE])
         for one in entries:
             found.setdefault(one.name, measured.get(one.name) or DatabaseLoad(one.name)).region = one.region
         rows = [(one, places.get(one.database, "")) for one in found.values()]
-        return Listing(rows, entries[-1].name if has_more else "")
+        return DatabaseListing(rows, entries[-1].name if has_more else "")
 
     def copies(self, database: str) -> list[ActorStatus]:
         """Return the last status of a database's primary and replicas, and include them in the next samples."""
         if database not in self._recent_databases:
             self._recent_databases.append(database)
         guests = (one for some in self.status.guests.values() for one in some)
-        found = (one for one in (*self.status.actors, *guests) if is_copy(one.actor))
+        found = (one for one in (*self.status.actors, *guests) if is_primary_or_replica(one.actor))
         return [*with_current_lag(one for one in found if database_of(one.actor) == database)]
 
     def series(

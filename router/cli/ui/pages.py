@@ -19,14 +19,14 @@ from raylite.router.cli.dataset import cities
 from raylite.router.cli.printing.wording import tolerance_summary
 from raylite.router.cli.status.top import ActorRates, DatabaseLoad, total_queries
 from raylite.router.cli.ui.downloads import Downloads
-from raylite.router.cli.ui.grids import STYLE, Grid, number_column, text_column
+from raylite.router.cli.ui.grids import GRID_CSS, Grid, number_column, text_column
 from raylite.router.cli.ui.monitor import SystemMonitor
 from raylite.router.cli.ui.parts import (
-    FIELD,
+    FIELD_PROPS,
     GRAY,
-    figure,
-    frame,
-    line_chart,
+    add_headline_number,
+    add_page_frame,
+    line_chart_options,
     show_problems,
     toolbar,
     update_chart,
@@ -39,7 +39,7 @@ from raylite.router.cli.ui.time_travel_tab import TimeTravelTab
 from raylite.router.client.sync import Database
 
 _REFRESH_SECONDS: Final = 2.0
-_PANEL: Final = "w-full flex-1 gap-2"
+_PANEL_CLASSES: Final = "w-full flex-1 gap-2"
 
 
 class _Tab(Protocol):
@@ -47,7 +47,7 @@ class _Tab(Protocol):
         """Read the tab's data. The page calls this each time the tab opens."""
 
 
-class Pages:
+class WebPages:
     """The pages of the web UI. `connect` opens a database by name, and `regions` has the system's regions."""
 
     def __init__(
@@ -58,7 +58,7 @@ class Pages:
         downloads: Downloads,
     ) -> None:
         self._downloads = downloads
-        ui.add_css(STYLE, shared=True)
+        ui.add_css(GRID_CSS, shared=True)
         self._monitor, self._connect, self._regions = monitor, connect, regions
         ui.page("/", title="raylite")(self.overview)
         ui.page("/database/{name}", title="raylite", response_timeout=limits.START_SECONDS)(self.database)
@@ -66,34 +66,38 @@ class Pages:
     def overview(self) -> None:
         """Build the page that lists all databases, busiest first."""
         monitor = self._monitor
-        frame("")
+        add_page_frame("")
         figures, problems = ui.row().classes("w-full gap-8"), ui.column().classes("w-full gap-1 empty:hidden")
         tolerance = ui.label().classes("text-sm")
-        chart = ui.echart(line_chart("Queries per second, by region", {})).classes("w-full h-48")
-        self._list()
+        chart = ui.echart(line_chart_options("Queries per second, by region", {})).classes("w-full h-48")
+        self._add_database_list()
 
         def show() -> None:
             show_problems(problems, monitor.problems)
             figures.clear()
             with figures:
                 total = total_queries(monitor.samples[-1].rates if monitor.samples else ())
-                figure(f"{total:,.0f}", "queries per second")
-                figure(f"{monitor.status.databases:,}", "databases")
-                figure(f"{monitor.status.hosted:,}", "in hosts")
-                figure(f"{monitor.status.asleep:,}", "hibernating")
+                add_headline_number(f"{total:,.0f}", "queries per second")
+                add_headline_number(f"{monitor.status.databases:,}", "databases")
+                add_headline_number(f"{monitor.status.hosted:,}", "in hosts")
+                add_headline_number(f"{monitor.status.asleep:,}", "hibernating")
             if monitor.status.actors:  # there are none until the first status arrives
                 tolerance.set_text(tolerance_summary(monitor.status.tolerated_nodes, monitor.status.head))
             update_chart(
                 chart,
-                line_chart("Queries per second, by region", monitor.series("", lambda one: one.queries)),
+                line_chart_options(
+                    "Queries per second, by region", monitor.series("", lambda one: one.queries)
+                ),
             )
 
         ui.timer(_REFRESH_SECONDS, show)
 
-    def _list(self) -> None:
+    def _add_database_list(self) -> None:
         """Add the searchable list of databases, which shows one page at a time."""
         with toolbar():
-            search = ui.input("Find a database").props(f"{FIELD} clearable debounce=300").classes("w-64")
+            search = (
+                ui.input("Find a database").props(f"{FIELD_PROPS} clearable debounce=300").classes("w-64")
+            )
             ui.space()
             previous, following = (ui.button(title).props("flat no-caps") for title in ("Previous", "Next"))
         grid = Grid(LOAD_GRID_COLUMNS, rowClass="cursor-pointer", **{":getRowId": "p => p.data.database"})
@@ -102,7 +106,7 @@ class Pages:
         async def show() -> None:
             nonlocal next_after
             wanted = search.value or "", starts[-1]
-            listing = await self._monitor.listing(*wanted)
+            listing = await self._monitor.list_databases(*wanted)
             if wanted != (search.value or "", starts[-1]):  # a newer request is running
                 return
             next_after = listing.next_after
@@ -123,7 +127,7 @@ class Pages:
 
     async def database(self, name: str) -> None:
         """Build the page of one database."""
-        header = frame(name)
+        header = add_page_frame(name)
         try:
             database = await asyncio.to_thread(self._connect, name)
         except Error as error:
@@ -136,18 +140,18 @@ class Pages:
             "Queries": lambda: QueriesTab(name),
             "Time travel": lambda: TimeTravelTab(database, self._downloads),
         }
-        panels = {title: ui.column().classes(_PANEL) for title in ("Overview", *makers)}
+        panels = {title: ui.column().classes(_PANEL_CLASSES) for title in ("Overview", *makers)}
         with panels["Overview"] as panel:
-            self._copies(name, panel)
+            self._add_database_overview(name, panel)
         _add_tabs(header, panels, makers)
 
-    def _copies(self, name: str, panel: ui.column) -> None:
+    def _add_database_overview(self, name: str, panel: ui.column) -> None:
         monitor = self._monitor
         problems = ui.column().classes("w-full gap-1 empty:hidden")
         with ui.row().classes("w-full items-stretch"):
             world = ui.echart(self._map([])).classes("flex-1 self-center h-48 min-w-[18rem]")
             with ui.column().classes("flex-[2.6] min-w-[18rem]"):
-                grid = Grid(COPY_GRID_COLUMNS, **{":getRowId": "p => p.data.actor"})
+                grid = Grid(ACTOR_GRID_COLUMNS, **{":getRowId": "p => p.data.actor"})
         charts: dict[str, Callable[[ActorRates], float]] = {
             "Queries per second": lambda one: one.queries,
             "Mean latency (ms)": lambda one: 1000 * one.seconds / one.queries if one.queries else 0.0,
@@ -156,7 +160,7 @@ class Pages:
         }
         with ui.element().classes("w-full flex-1 grid grid-cols-1 md:grid-cols-2 gap-4"):
             drawn = {
-                title: ui.echart(line_chart(title, {})).classes("h-full min-h-[13rem] [contain:size]")
+                title: ui.echart(line_chart_options(title, {})).classes("h-full min-h-[13rem] [contain:size]")
                 for title in charts
             }
 
@@ -166,9 +170,9 @@ class Pages:
                 return
             show_problems(problems, [f"{one.actor}: {problem}" for one in copies for problem in one.problems])
             update_chart(world, self._map(copies))
-            grid.set_rows([_copy_row(one) for one in copies])
+            grid.set_rows([_actor_row(one) for one in copies])
             for title, value in charts.items():
-                update_chart(drawn[title], line_chart(title, monitor.series(name, value)))
+                update_chart(drawn[title], line_chart_options(title, monitor.series(name, value)))
 
         ui.timer(_REFRESH_SECONDS, show)
 
@@ -191,13 +195,14 @@ class Pages:
             "xAxis": {"min": -180, "max": 180, **hidden},
             "yAxis": {"min": -60, "max": 75, **hidden},
             "series": [
-                {"type": "scatter", "data": WORLD, "symbolSize": 2, "silent": True, "itemStyle": {"color": GRAY}},
+                {"type": "scatter", "data": WORLD_MAP_POINTS, "symbolSize": 2, "silent": True,
+                "itemStyle": {"color": GRAY}},
                 {"type": "scatter", "data": places, "label": label},
             ],
         }  # fmt: skip
 
 
-WORLD: Final = [[round(one[4], 1), round(one[3], 1)] for one in cities()]
+WORLD_MAP_POINTS: Final = [[round(one[4], 1), round(one[3], 1)] for one in cities()]
 
 
 LOAD_GRID_COLUMNS: Final = (
@@ -212,7 +217,7 @@ LOAD_GRID_COLUMNS: Final = (
     number_column("failed", "failed/s"),
     number_column("lag", "max lag (ms)"),
 )
-COPY_GRID_COLUMNS: Final = (
+ACTOR_GRID_COLUMNS: Final = (
     text_column("role", "role", minWidth=90),
     text_column("region", "region", minWidth=90),
     text_column("state", "state"),
@@ -244,7 +249,7 @@ def _add_tabs(
     tabs.on_value_change(open_tab)
 
 
-def _copy_row(one: ActorStatus) -> dict[str, object]:
+def _actor_row(one: ActorStatus) -> dict[str, object]:
     return {
         "actor": one.actor, "role": one.role, "region": one.region, "state": one.state, "queries": one.work.queries,
         "lag": None if one.lag_ms is None else round(one.lag_ms, 1), "bookmark": one.bookmark,

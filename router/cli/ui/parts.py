@@ -15,11 +15,11 @@ from raylite.policies.errors import Error
 
 T = TypeVar("T")
 GRAY: Final = "#8888"
-FIELD: Final = "dense outlined options-dense"
+FIELD_PROPS: Final = "dense outlined options-dense"
 """The Quasar props of input fields."""
 
 
-def frame(name: str) -> ui.header:
+def add_page_frame(name: str) -> ui.header:
     """Add the header and return it. The rest of the page is a column that fills the window."""
     ui.dark_mode(None)
     ui.query(".q-page").classes("flex flex-col")
@@ -42,10 +42,10 @@ def action(title: str, icon: str, on_click: Callable[[], object]) -> ui.button:
 
 def table_select() -> ui.select:
     """Add a searchable list of tables, without options yet."""
-    return ui.select([], label="Table", with_input=True).props(FIELD).classes("w-64")
+    return ui.select([], label="Table", with_input=True).props(FIELD_PROPS).classes("w-64")
 
 
-def figure(value: str, title: str) -> None:
+def add_headline_number(value: str, title: str) -> None:
     """Add a number in large type, with a caption."""
     with ui.column().classes("gap-0"):
         ui.label(value).classes("text-2xl font-bold")
@@ -60,7 +60,7 @@ def show_problems(place: ui.column, problems: Sequence[str]) -> None:
             ui.label(one).classes("w-full rounded px-3 py-1 bg-negative text-white")
 
 
-def line_chart(title: str, series: dict[str, list[tuple[float, float]]]) -> dict[str, Any]:
+def line_chart_options(title: str, series: dict[str, list[tuple[float, float]]]) -> dict[str, Any]:
     """Return the options of a line chart over time. `series` has the points of each line, by name."""
     line = {"type": "line", "showSymbol": False}
     return {

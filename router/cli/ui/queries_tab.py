@@ -11,7 +11,7 @@ from typing import Final
 from raylite.router.cli.status.insights import insights
 from raylite.router.cli.ui.grids import Grid, number_column, text_column
 from raylite.router.cli.ui.parts import action, run_or_notify, toolbar
-from raylite.router.cli.ui.table_sql import OWN_QUERY
+from raylite.router.cli.ui.table_sql import UI_QUERY_PREFIX
 
 _COLUMNS: Final = (
     text_column("query", "query", flex=4, minWidth=280),
@@ -44,6 +44,6 @@ class QueriesTab:
                     "scans": ", ".join(one.scans), "index": one.index,
                 }
                 for one in await run_or_notify(partial(insights, self._name)) or ()
-                if not one.text.startswith(OWN_QUERY)
+                if not one.text.startswith(UI_QUERY_PREFIX)
             ]
         )  # fmt: skip

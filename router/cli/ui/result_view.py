@@ -14,7 +14,7 @@ from raylite.policies.query import Value
 from raylite.router.cli.ui.downloads import FORMATS, Downloads, download_button, write_rows
 from raylite.router.cli.ui.grids import PAGE_ROWS, DataGrid, Pager
 from raylite.router.cli.ui.parts import toolbar
-from raylite.router.cli.ui.table_sql import Column, Sort
+from raylite.router.cli.ui.table_sql import Column, SortOrder
 from raylite.router.cli.ui.values import sort_key
 
 
@@ -24,7 +24,7 @@ class ResultView:
     def __init__(self, downloads: Downloads, filename: str) -> None:
         self._downloads, self._filename = downloads, filename
         self._columns: Sequence[str] = ()
-        self._original: Sequence[Sequence[Value]] = ()
+        self._unsorted_rows: Sequence[Sequence[Value]] = ()
         self._rows: Sequence[Sequence[Value]] = ()
         self._grid = DataGrid(self._sort)
         with toolbar():
@@ -35,23 +35,23 @@ class ResultView:
 
     def show(self, columns: Sequence[str], rows: Sequence[Sequence[Value]]) -> None:
         """Replace the result. Columns may share a name."""
-        self._columns, self._original, self._rows = columns, rows, rows
+        self._columns, self._unsorted_rows, self._rows = columns, rows, rows
         self._pager.clear()
         self._download_button.enabled = bool(columns)
-        self._grid.reset([*map(Column, columns)], self._page() if columns else {})
+        self._grid.reset([*map(Column, columns)], self._current_page() if columns else {})
 
-    def _page(self) -> dict[str, Sequence[Value]]:
+    def _current_page(self) -> dict[str, Sequence[Value]]:
         offset = self._pager.offset
         rows = self._rows[offset : offset + PAGE_ROWS]
         self._pager.show(len(rows), len(self._rows), has_more=offset + PAGE_ROWS < len(self._rows))
         return {str(number): row for number, row in enumerate(rows, offset)}
 
     async def _turn_page(self) -> None:
-        self._grid.show(self._page())
+        self._grid.show(self._current_page())
         self._grid.scroll_to_top()
 
-    async def _sort(self, sort: Sort | None) -> None:
-        self._rows, self._pager.offset = self._original, 0
+    async def _sort(self, sort: SortOrder | None) -> None:
+        self._rows, self._pager.offset = self._unsorted_rows, 0
         if sort is not None and sort.column < len(self._columns):
             self._rows = sorted(
                 self._rows, key=lambda row: sort_key(row[sort.column]), reverse=sort.descending

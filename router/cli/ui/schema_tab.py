@@ -11,18 +11,18 @@ from typing import Final
 
 from nicegui import ui
 
-from raylite.policies.features.vectors import NOT_INTERNAL
+from raylite.policies.features.vectors import NOT_VECTOR_OBJECT_SQL
 from raylite.router.cli.ui.downloads import Downloads, download_button
 from raylite.router.cli.ui.grids import Grid, text_column
 from raylite.router.cli.ui.parts import action, run_or_notify, table_select, toolbar
-from raylite.router.cli.ui.table_sql import Column, Source, Sql, describe, fetch, list_tables
+from raylite.router.cli.ui.table_sql import BoundSql, Column, QuerySource, describe, fetch, list_tables
 from raylite.router.client.sync import Database
 
-_DEFINITIONS: Final = f"""SELECT sql FROM sqlite_schema WHERE tbl_name = ? COLLATE NOCASE AND sql IS NOT NULL
-AND {NOT_INTERNAL} ORDER BY type = 'trigger', type = 'index', name"""
-_REFERENCES: Final = 'SELECT "from", "table", "to", on_delete FROM pragma_foreign_key_list(?)'
+_DEFINITIONS_SQL: Final = f"""SELECT sql FROM sqlite_schema WHERE tbl_name = ? COLLATE NOCASE AND sql IS NOT NULL
+AND {NOT_VECTOR_OBJECT_SQL} ORDER BY type = 'trigger', type = 'index', name"""
+_FOREIGN_KEYS_SQL: Final = 'SELECT "from", "table", "to", on_delete FROM pragma_foreign_key_list(?)'
 _COLUMNS: Final = ("column", "type", "constraints", "default", "references")
-_EXPORTS: Final = {
+_EXPORT_CHOICES: Final = {
     "Schema as SQL": ("-schema.sql", False),
     "Database as SQL": (".sql", True),
     "Database as SQLite file": (".sqlite", True),
@@ -38,10 +38,10 @@ class Schema:
     sql: str
 
 
-def read_schema(source: Source, name: str) -> Schema:
+def read_schema(source: QuerySource, name: str) -> Schema:
     """Return the schema of a table or view."""
     references: dict[str, list[str]] = {}
-    for column, parent, target, on_delete in fetch(source, Sql(_REFERENCES, (name,))):
+    for column, parent, target, on_delete in fetch(source, BoundSql(_FOREIGN_KEYS_SQL, (name,))):
         words = f"{parent!s}({target!s})" if target else str(parent)
         words += "" if on_delete == "NO ACTION" else f" ON DELETE {on_delete!s}"
         references.setdefault(str(column).lower(), []).append(words)
@@ -52,7 +52,9 @@ def read_schema(source: Source, name: str) -> Schema:
         }
         for one in describe(source, name).columns
     ]  # fmt: skip
-    return Schema(columns, "\n\n".join(f"{sql!s};" for (sql,) in fetch(source, Sql(_DEFINITIONS, (name,)))))
+    return Schema(
+        columns, "\n\n".join(f"{sql!s};" for (sql,) in fetch(source, BoundSql(_DEFINITIONS_SQL, (name,))))
+    )
 
 
 def _constraints(column: Column) -> str:
@@ -66,10 +68,10 @@ class SchemaTab:
     def __init__(self, database: Database, downloads: Downloads) -> None:
         self._database, self._downloads = database, downloads
         with toolbar():
-            self._choice = table_select().on_value_change(self._show)
+            self._table_select = table_select().on_value_change(self._show_schema)
             action("Refresh", "refresh", self.refresh)
             ui.space()
-            download_button(_EXPORTS, self._download)
+            download_button(_EXPORT_CHOICES, self._download)
         self._grid = Grid([text_column(name, name) for name in _COLUMNS])
         self._sql = ui.label().classes("w-full max-h-[40vh] overflow-auto rounded p-3 bg-gray-500/10")
         self._sql.classes("font-mono whitespace-pre-wrap empty:hidden")
@@ -78,20 +80,22 @@ class SchemaTab:
         """Read the list of tables and the chosen table's schema again."""
         if (tables := await run_or_notify(partial(list_tables, self._database))) is None:
             return
-        chosen = self._choice.value
-        self._choice.set_options([*tables], value=chosen if chosen in tables else next(iter(tables), None))
-        if self._choice.value == chosen:  # otherwise the change has shown it
-            await self._show()
+        chosen = self._table_select.value
+        self._table_select.set_options(
+            [*tables], value=chosen if chosen in tables else next(iter(tables), None)
+        )
+        if self._table_select.value == chosen:  # otherwise the change has shown it
+            await self._show_schema()
 
-    async def _show(self) -> None:
-        name = self._choice.value
+    async def _show_schema(self) -> None:
+        name = self._table_select.value
         schema = None if name is None else await run_or_notify(partial(read_schema, self._database, name))
-        if name == self._choice.value:
+        if name == self._table_select.value:
             self._grid.set_rows(schema.columns if schema else ())
             self._sql.text = schema.sql if schema else ""
 
     async def _download(self, choice: str) -> None:
-        ending, has_rows = _EXPORTS[choice]
+        ending, has_rows = _EXPORT_CHOICES[choice]
         await self._downloads.offer(
             self._database.name + ending, partial(self._database.export, data=has_rows)
         )

@@ -21,17 +21,17 @@ from starlette.responses import PlainTextResponse, RedirectResponse
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from raylite.router.cli.session import CliSession
-from raylite.router.cli.ui.downloads import ROUTE, Downloads
+from raylite.router.cli.ui.downloads import DOWNLOAD_ROUTE, Downloads
 from raylite.router.cli.ui.monitor import SystemMonitor
-from raylite.router.cli.ui.pages import Pages
+from raylite.router.cli.ui.pages import WebPages
 from raylite.router.client import api
 
-COOKIE: Final = "raylite-ui"
+KEY_COOKIE_NAME: Final = "raylite-ui"
 RECONNECT_SECONDS: Final = 60.0
 """How long a browser may stay disconnected. After that it reloads the page, and loses its filters and SQL text."""
 
 
-class KeyMiddleware:
+class AccessKeyMiddleware:
     """ASGI middleware that requires the secret key: first in the URL, then in a cookie that other sites cannot use."""
 
     def __init__(self, app: ASGIApp, key: str) -> None:
@@ -45,10 +45,10 @@ class KeyMiddleware:
         given = parse_qs(scope["query_string"].decode("latin-1")).get("key", [""])[0]
         if scope["type"] == "http" and secrets.compare_digest(given.encode(), self._key.encode()):
             answer = RedirectResponse(scope["path"], 303)
-            answer.set_cookie(COOKIE, self._key, httponly=True, samesite="strict")
+            answer.set_cookie(KEY_COOKIE_NAME, self._key, httponly=True, samesite="strict")
             await answer(scope, receive, send)
         elif secrets.compare_digest(
-            HTTPConnection(scope).cookies.get(COOKIE, "").encode(), self._key.encode()
+            HTTPConnection(scope).cookies.get(KEY_COOKIE_NAME, "").encode(), self._key.encode()
         ):
             await self._app(scope, receive, send)
         elif scope["type"] == "http":
@@ -64,16 +64,19 @@ def application(monitor: SystemMonitor, key: str) -> FastAPI:
     """Return the ASGI application of the web pages, protected by this key."""
     app = FastAPI(openapi_url=None)
     downloads = Downloads()
-    app.add_api_route(ROUTE, downloads.send)
-    Pages(monitor, api.connect, api.settings().regions, downloads)
+    app.add_api_route(DOWNLOAD_ROUTE, downloads.send)
+    WebPages(monitor, api.connect, api.settings().regions, downloads)
     ui.run_with(app, title="raylite", show_welcome_message=False, reconnect_timeout=RECONNECT_SECONDS)
-    app.add_middleware(KeyMiddleware, key=key)
+    app.add_middleware(AccessKeyMiddleware, key=key)
     return app
 
 
 def serve(session: CliSession, host: str, port: int, ready: Callable[[str], None]) -> None:
     """Serve the web pages until Ctrl-C. `ready` is called with the URL to open."""
-    monitor, key = SystemMonitor(partial(session.activity, ""), session.page), secrets.token_urlsafe(16)
+    monitor, key = (
+        SystemMonitor(partial(session.sample_activity, ""), session.page),
+        secrets.token_urlsafe(16),
+    )
     app = application(monitor, key)
     listener = socket.create_server((host, port))
     server = uvicorn.Server(uvicorn.Config(app, log_level="warning"))

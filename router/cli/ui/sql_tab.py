@@ -21,7 +21,7 @@ from raylite.router.cli.ui.result_view import ResultView
 from raylite.router.client.sync import Database
 from raylite.router.execution.results import Result
 
-_FIRST_QUERY: Final = "SELECT name, sql FROM sqlite_schema"
+_INITIAL_EDITOR_SQL: Final = "SELECT name, sql FROM sqlite_schema"
 
 
 def run_sql(database: Database, sql: str, *, explain: bool = False) -> tuple[list[Result], str]:
@@ -45,7 +45,7 @@ class SqlTab:
         self._database = database
         self._results: list[Result] = []
         self._editor = ui.codemirror(
-            _FIRST_QUERY,
+            _INITIAL_EDITOR_SQL,
             language="SQLite",
             theme="oneDark",
             line_wrapping=True,
@@ -54,14 +54,16 @@ class SqlTab:
         with toolbar():
             self._run_button = ui.button("Run", icon="play_arrow", on_click=self._run).props("no-caps")
             action("Show query plan", "account_tree", partial(self._run, explain=True))
-            self._choice = ui.select({}, on_change=self._show).props("dense outlined options-dense")
+            self._result_select = ui.select({}, on_change=self._show_selected_result).props(
+                "dense outlined options-dense"
+            )
             ui.space()
             ui.label("Ctrl+Enter runs all statements. Each one commits separately.").classes(
                 "text-xs opacity-70"
             )
-        self._problems = ui.column().classes("w-full empty:hidden")
+        self._error_panel = ui.column().classes("w-full empty:hidden")
         self._summary = ui.label().classes("text-sm [overflow-wrap:anywhere] empty:hidden")
-        self._view = ResultView(downloads, "result")
+        self._result_view = ResultView(downloads, "result")
         self._set_results([], "")
 
     async def refresh(self) -> None:
@@ -72,36 +74,36 @@ class SqlTab:
             return
         self._run_button.enabled = False
         self._set_results([], "")
-        show_problems(self._problems, [])
+        show_problems(self._error_panel, [])
         try:
             self._set_results(
                 *await asyncio.to_thread(run_sql, self._database, self._editor.value, explain=explain)
             )
         except Error as error:
-            show_problems(self._problems, [str(error)])
+            show_problems(self._error_panel, [str(error)])
         finally:
             self._run_button.enabled = True
 
     def _set_results(self, results: list[Result], bookmark: str) -> None:
         """Show the last result that has columns, and offer the others."""
-        self._results, self._summary.text = results, _summary(results, bookmark) if results else ""
+        self._results, self._summary.text = results, _summarize_results(results, bookmark) if results else ""
         options = {
             index: f"Statement {index + 1}: {counted(len(one.rows), 'row')}"
             for index, one in enumerate(results)
             if one.columns
         }
-        self._choice.visible = len(options) > 1
-        self._choice.set_options(options, value=max(options, default=None))
+        self._result_select.visible = len(options) > 1
+        self._result_select.set_options(options, value=max(options, default=None))
 
-    def _show(self) -> None:
-        if self._choice.value is None:
-            self._view.show((), ())
+    def _show_selected_result(self) -> None:
+        if self._result_select.value is None:
+            self._result_view.show((), ())
         else:
-            result = self._results[self._choice.value]
-            self._view.show(result.columns, result.rows)
+            result = self._results[self._result_select.value]
+            self._result_view.show(result.columns, result.rows)
 
 
-def _summary(results: list[Result], bookmark: str) -> str:
+def _summarize_results(results: list[Result], bookmark: str) -> str:
     meta, returned = results[-1].meta, sum(len(one.rows) for one in results)
     changes, sqlite_ms = sum(one.meta.changes for one in results), sum(one.meta.duration for one in results)
     return (

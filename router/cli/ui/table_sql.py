@@ -7,19 +7,19 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from raylite.policies.errors import StatementError
-from raylite.policies.features.vectors import NOT_INTERNAL
+from raylite.policies.features.vectors import NOT_VECTOR_OBJECT_SQL
 from raylite.policies.query import OwnSql, Value
 from raylite.policies.sql.tokens import quoted
-from raylite.router.cli.ui.values import SHOWN_LENGTH, parse
+from raylite.router.cli.ui.values import MAX_CELL_LENGTH, parse
 from raylite.router.client.sync import Database, Past
 
-Source = Database | Past
+QuerySource = Database | Past
 PageRow = Sequence[Value]
 """A row as `Table.page` selects it: the key, and then the shown values."""
 
-OWN_QUERY: Final = "/* raylite ui */ "
+UI_QUERY_PREFIX: Final = "/* raylite ui */ "
 """The SQL comment that marks the web UI's own queries, so that the Queries tab can leave them out."""
-OPERATORS: Final = {
+FILTER_OPERATORS: Final = {
     "=": "{} IS ?",
     "≠": "{} IS NOT ?",
     "<": "{} < ?",
@@ -31,18 +31,18 @@ OPERATORS: Final = {
     "is NULL": "{} IS NULL",
     "is not NULL": "{} IS NOT NULL",
 }
-_SEARCHES: Final = ("contains", "starts with")
+_TEXT_SEARCH_OPERATORS: Final = ("contains", "starts with")
 _ROWID_NAMES: Final = ("rowid", "_rowid_", "oid")
-_HIDDEN: Final = 1
+_HIDDEN_COLUMN_CODE: Final = 1
 """The `hidden` value of a virtual table's hidden column. Generated columns have higher values."""
-_TABLES: Final = f"""SELECT name, type FROM pragma_table_list
-WHERE schema = 'main' AND type != 'shadow' AND name NOT GLOB 'sqlite_*' AND {NOT_INTERNAL}
+_TABLES_SQL: Final = f"""SELECT name, type FROM pragma_table_list
+WHERE schema = 'main' AND type != 'shadow' AND name NOT GLOB 'sqlite_*' AND {NOT_VECTOR_OBJECT_SQL}
 ORDER BY name COLLATE NOCASE"""
-_COLUMNS: Final = """SELECT t.type, t.wr, c.name, c.type, c."notnull", c.dflt_value, c.pk, c.hidden
+_COLUMNS_SQL: Final = """SELECT t.type, t.wr, c.name, c.type, c."notnull", c.dflt_value, c.pk, c.hidden
 FROM pragma_table_list(?1) AS t, pragma_table_xinfo(?1) AS c WHERE t.schema = 'main' ORDER BY c.cid"""
 
 
-class Sql(NamedTuple):
+class BoundSql(NamedTuple):
     """A statement and its parameters."""
 
     text: str
@@ -67,7 +67,7 @@ class Column:
         return "INT" not in declared and any(word in declared for word in ("CHAR", "CLOB", "TEXT"))
 
 
-class Sort(NamedTuple):
+class SortOrder(NamedTuple):
     """The position of the column by which rows are sorted, and the direction."""
 
     column: int
@@ -75,8 +75,8 @@ class Sort(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Filter:
-    """A condition on a column. `operator` is a key of `OPERATORS`, and `text` is what the user typed."""
+class RowFilter:
+    """A condition on a column. `operator` is a key of `FILTER_OPERATORS`, and `text` is what the user typed."""
 
     column: Column
     operator: str
@@ -88,9 +88,13 @@ class Filter:
     @property
     def params(self) -> tuple[Value, ...]:
         """The parameters of the condition."""
-        if "?" not in OPERATORS[self.operator]:
+        if "?" not in FILTER_OPERATORS[self.operator]:
             return ()
-        return (self.text if self.operator in _SEARCHES else parse(self.text, is_text=self.column.is_text),)
+        return (
+            self.text
+            if self.operator in _TEXT_SEARCH_OPERATORS
+            else parse(self.text, is_text=self.column.is_text),
+        )
 
 
 @dataclass(frozen=True)
@@ -101,58 +105,64 @@ class Table:
     columns: tuple[Column, ...]
     key: tuple[str, ...]
 
-    def page(self, filters: Sequence[Filter], sort: Sort | None, limit: int, offset: int) -> Sql:
+    def page(self, filters: Sequence[RowFilter], sort: SortOrder | None, limit: int, offset: int) -> BoundSql:
         """Build the query for a page of rows: the key, then the values, cut just beyond what a cell shows."""
-        text, params = self._select(
-            [*map(_qualified, self.key), *map(_cell_expression, self.columns)], filters, sort
+        text, params = self._select_sql(
+            [*map(_qualify_column, self.key), *map(_cell_expression, self.columns)], filters, sort
         )
-        return Sql(f"{text} LIMIT ? OFFSET ?", (*params, limit, offset))
+        return BoundSql(f"{text} LIMIT ? OFFSET ?", (*params, limit, offset))
 
-    def rows(self, filters: Sequence[Filter] = (), sort: Sort | None = None) -> Sql:
+    def rows(self, filters: Sequence[RowFilter] = (), sort: SortOrder | None = None) -> BoundSql:
         """Build the query for the complete values of all matching rows."""
-        return self._select([_qualified(column.name) for column in self.columns], filters, sort)
+        return self._select_sql([_qualify_column(column.name) for column in self.columns], filters, sort)
 
-    def keyed_rows(self, limit: int) -> Sql:
+    def keyed_rows_sql(self, limit: int) -> BoundSql:
         """Build the query for the key and the complete values of the first `limit` rows."""
         names = (*self.key, *(column.name for column in self.columns))
-        return Sql(f"{self._select([*map(_qualified, names)], (), None).text} LIMIT ?", (limit,))
+        return BoundSql(
+            f"{self._select_sql([*map(_qualify_column, names)], (), None).text} LIMIT ?", (limit,)
+        )
 
-    def count(self, filters: Sequence[Filter]) -> Sql:
+    def count(self, filters: Sequence[RowFilter]) -> BoundSql:
         """Build the query that counts the matching rows."""
-        text, params = self._from(filters)
-        return Sql(f"SELECT count(*) {text}", params)
+        text, params = self._from_where_clause(filters)
+        return BoundSql(f"SELECT count(*) {text}", params)
 
-    def insert(self, values: Mapping[str, Value]) -> Sql:
+    def insert(self, values: Mapping[str, Value]) -> BoundSql:
         """Build the INSERT of one row. Columns without a value get their defaults."""
         names, marks = ", ".join(map(quoted, values)), ", ".join("?" * len(values))
         row = f"({names}) VALUES ({marks})" if values else "DEFAULT VALUES"
-        return Sql(f"INSERT INTO {quoted(self.name)} {row}", tuple(values.values()))
+        return BoundSql(f"INSERT INTO {quoted(self.name)} {row}", tuple(values.values()))
 
-    def update(self, row: PageRow, column: str, value: Value) -> Sql:
+    def update(self, row: PageRow, column: str, value: Value) -> BoundSql:
         """Build the UPDATE of one value in one row."""
-        where, params = self._identify(row)
+        where, params = self._row_condition(row)
         assignment = f"{quoted(column)} = ?{len(params) + 1}"
-        return Sql(f"UPDATE {quoted(self.name)} AS t SET {assignment} WHERE {where}", (*params, value))
+        return BoundSql(f"UPDATE {quoted(self.name)} AS t SET {assignment} WHERE {where}", (*params, value))
 
-    def delete(self, row: PageRow) -> Sql:
+    def delete(self, row: PageRow) -> BoundSql:
         """Build the DELETE of one row."""
-        where, params = self._identify(row)
-        return Sql(f"DELETE FROM {quoted(self.name)} AS t WHERE {where}", params)
+        where, params = self._row_condition(row)
+        return BoundSql(f"DELETE FROM {quoted(self.name)} AS t WHERE {where}", params)
 
-    def _select(self, expressions: Sequence[str], filters: Sequence[Filter], sort: Sort | None) -> Sql:
+    def _select_sql(
+        self, expressions: Sequence[str], filters: Sequence[RowFilter], sort: SortOrder | None
+    ) -> BoundSql:
         # The key breaks ties. Otherwise a row could appear on two pages, or on none.
         names = (self.columns[sort.column].name, *self.key) if sort else self.key
         direction = " DESC" if sort and sort.descending else ""
-        order = ", ".join(_qualified(name) + direction for name in names)
-        text, params = self._from(filters)
-        return Sql(f"SELECT {', '.join(expressions)} {text}{order and f' ORDER BY {order}'}", params)
+        order = ", ".join(_qualify_column(name) + direction for name in names)
+        text, params = self._from_where_clause(filters)
+        return BoundSql(f"SELECT {', '.join(expressions)} {text}{order and f' ORDER BY {order}'}", params)
 
-    def _from(self, filters: Sequence[Filter]) -> Sql:
-        where = " AND ".join(OPERATORS[one.operator].format(_qualified(one.column.name)) for one in filters)
+    def _from_where_clause(self, filters: Sequence[RowFilter]) -> BoundSql:
+        where = " AND ".join(
+            FILTER_OPERATORS[one.operator].format(_qualify_column(one.column.name)) for one in filters
+        )
         params = tuple(value for one in filters for value in one.params)
-        return Sql(f"FROM {quoted(self.name)} AS t{where and f' WHERE {where}'}", params)
+        return BoundSql(f"FROM {quoted(self.name)} AS t{where and f' WHERE {where}'}", params)
 
-    def _identify(self, row: PageRow) -> Sql:
+    def _row_condition(self, row: PageRow) -> BoundSql:
         """Return a condition that matches the row only while its rowid still belongs to it.
 
         SQLite reuses the rowid of a deleted row, and VACUUM renumbers rows. So the primary key must match too, or
@@ -170,41 +180,41 @@ class Table:
                 marks.append(mark)
                 params.append(value)
         shown = ", ".join(_cell_expression(column) for column, _ in compared)
-        return Sql(f"{self._by_key()} AND ({shown}) IS ({', '.join(marks)})", params)
+        return BoundSql(f"{self._key_condition()} AND ({shown}) IS ({', '.join(marks)})", params)
 
-    def _by_key(self) -> str:
+    def _key_condition(self) -> str:
         # A primary key can distinguish texts that its column's collation does not. The first test uses the index.
         assert self.key, "only rows with a key can be changed"
         return " AND ".join(
             f"{name} = ?{number} AND {name} = ?{number} COLLATE BINARY"
-            for number, name in enumerate(map(_qualified, self.key), 1)
+            for number, name in enumerate(map(_qualify_column, self.key), 1)
         )
 
 
-def _qualified(column: str) -> str:
+def _qualify_column(column: str) -> str:
     """Return a column name with the table alias. Without it, SQLite can read an unknown quoted name as a string."""
     return f"t.{quoted(column)}"
 
 
 def _cell_expression(column: Column) -> str:
-    name = _qualified(column.name)
-    return f"CASE WHEN octet_length({name}) > {SHOWN_LENGTH} THEN {_shortened(name)} ELSE {name} END"
+    name = _qualify_column(column.name)
+    return f"CASE WHEN octet_length({name}) > {MAX_CELL_LENGTH} THEN {_shortening_expression(name)} ELSE {name} END"
 
 
-def _shortened(name: str) -> str:
+def _shortening_expression(name: str) -> str:
     # `substr` ends a text at a NUL character. The cell would then look complete, and could be edited.
-    head = f"substr({name}, 1, {SHOWN_LENGTH + 1})"
+    head = f"substr({name}, 1, {MAX_CELL_LENGTH + 1})"
     return f"iif(typeof({name}) = 'text' AND instr({name}, char(0)), {head} || char(0), {head})"
 
 
-def list_tables(source: Source) -> dict[str, str]:
+def list_tables(source: QuerySource) -> dict[str, str]:
     """Return the type of each of the user's tables and views, by name: `table`, `virtual` or `view`."""
-    return {str(name): str(kind) for name, kind in fetch(source, Sql(_TABLES))}
+    return {str(name): str(kind) for name, kind in fetch(source, BoundSql(_TABLES_SQL))}
 
 
-def describe(source: Source, name: str) -> Table:
+def describe(source: QuerySource, name: str) -> Table:
     """Read the columns and the key of a table or view. Raise `StatementError` if it does not exist."""
-    found = fetch(source, Sql(_COLUMNS, (name,)))
+    found = fetch(source, BoundSql(_COLUMNS_SQL, (name,)))
     if not found:
         raise StatementError(f"no such table: {name}")
     columns = tuple(
@@ -213,7 +223,7 @@ def describe(source: Source, name: str) -> Table:
             int(position or 0), bool(hidden),
         )
         for _, _, column, declared, not_null, default, position, hidden in found
-        if hidden != _HIDDEN
+        if hidden != _HIDDEN_COLUMN_CODE
     )  # fmt: skip
     kind, without_rowid = found[0][:2]
     if kind == "view":
@@ -225,6 +235,6 @@ def describe(source: Source, name: str) -> Table:
     return Table(name, columns, tuple(one for one in _ROWID_NAMES if one not in taken)[:1])
 
 
-def fetch(source: Source, sql: Sql, timeout: float | None = None) -> list[list[Value]]:
+def fetch(source: QuerySource, sql: BoundSql, timeout: float | None = None) -> list[list[Value]]:
     """Run a statement and return its rows."""
-    return source.prepare(OwnSql(OWN_QUERY + sql.text)).bind(*sql.params).raw(timeout=timeout)
+    return source.prepare(OwnSql(UI_QUERY_PREFIX + sql.text)).bind(*sql.params).raw(timeout=timeout)

@@ -22,12 +22,28 @@ from raylite.router.cli.ui.dialogs import ask_for_row, confirm
 from raylite.router.cli.ui.downloads import FORMATS, Downloads, download_button, write_rows
 from raylite.router.cli.ui.filter_bar import FilterBar
 from raylite.router.cli.ui.grids import PAGE_ROWS, DataGrid, Pager
-from raylite.router.cli.ui.parts import FIELD, action, run_or_notify, show_problems, table_select, toolbar
-from raylite.router.cli.ui.table_sql import OWN_QUERY, Sort, Source, Sql, Table, describe, fetch, list_tables
+from raylite.router.cli.ui.parts import (
+    FIELD_PROPS,
+    action,
+    run_or_notify,
+    show_problems,
+    table_select,
+    toolbar,
+)
+from raylite.router.cli.ui.table_sql import (
+    UI_QUERY_PREFIX,
+    BoundSql,
+    QuerySource,
+    SortOrder,
+    Table,
+    describe,
+    fetch,
+    list_tables,
+)
 from raylite.router.cli.ui.values import INPUT_HINT, editable_text, parse
 from raylite.router.client.sync import Database, Past
 
-COUNT_SECONDS: Final = 5.0
+COUNT_TIMEOUT_SECONDS: Final = 5.0
 """Time for counting the matching rows. After that the page omits the total."""
 
 
@@ -36,29 +52,31 @@ class TablesTab:
 
     def __init__(self, database: Database, downloads: Downloads) -> None:
         self._database, self._downloads = database, downloads
-        self._source: Source = database
-        self._requested: str | None = None
+        self._source: QuerySource = database
+        self._requested_table_name: str | None = None
         self._table: Table | None = None
-        self._sort: Sort | None = None
+        self._sort: SortOrder | None = None
         self._rows: dict[str, Sequence[Value]] = {}
         self._total: int | None = None
-        self._selected: list[str] = []
-        self._is_drawn = False
+        self._selected_row_ids: list[str] = []
+        self._has_grid_columns = False
         self._lock = asyncio.Lock()  # requests take effect in the order of the clicks
         with toolbar():
-            self._choice = table_select().on_value_change(self._choose)
-            self._moment = ui.input("As of (time or bookmark)").props(f"{FIELD} clearable").classes("w-80")
-            self._moment.on("keydown.enter", self.refresh).on("clear", self.refresh)
+            self._table_select = table_select().on_value_change(self._on_table_chosen)
+            self._as_of_input = (
+                ui.input("As of (time or bookmark)").props(f"{FIELD_PROPS} clearable").classes("w-80")
+            )
+            self._as_of_input.on("keydown.enter", self.refresh).on("clear", self.refresh)
             action("Refresh", "refresh", self.refresh)
             ui.space()
             self._add_button = action("Add row", "add", self._add)
-            self._delete_button = action("Delete rows", "delete", self._delete)
+            self._delete_button = action("Delete rows", "delete", self._delete_selected_rows)
             self._download_button = download_button(FORMATS, self._download)
         self._filters = FilterBar(self._restart)
-        self._problems = ui.column().classes("w-full empty:hidden")
+        self._error_panel = ui.column().classes("w-full empty:hidden")
         self._grid = DataGrid(self._set_sort)
-        self._grid.on_selection(self._select)
-        self._grid.element.on("cellEditRequest", self._edit, ["rowId", "colId", "newValue"])
+        self._grid.on_selection(self._on_rows_selected)
+        self._grid.element.on("cellEditRequest", self._on_cell_edited, ["rowId", "colId", "newValue"])
         with toolbar():
             self._pager = Pager(self._turn_page)
             ui.space()
@@ -68,38 +86,40 @@ class TablesTab:
     async def refresh(self) -> None:
         """Read the list of tables and the current page again."""
         async with self._lock:
-            moment = (self._moment.value or "").strip()
+            moment = (self._as_of_input.value or "").strip()
             try:
                 source = await asyncio.to_thread(self._database.at, moment) if moment else self._database
                 names = [*await asyncio.to_thread(list_tables, source)]
-                name = self._choice.value if self._choice.value in names else next(iter(names), None)
-                self._requested = name
-                self._choice.set_options(names, value=name)
+                name = (
+                    self._table_select.value if self._table_select.value in names else next(iter(names), None)
+                )
+                self._requested_table_name = name
+                self._table_select.set_options(names, value=name)
                 table = None if name is None else await asyncio.to_thread(describe, source, name)
             except Error as error:
                 self._open(None, self._database)
-                show_problems(self._problems, [str(error)])
+                show_problems(self._error_panel, [str(error)])
                 return
             self._open(table, source)
             await self._load()
         await self._count()
 
-    async def _choose(self) -> None:
-        if self._choice.value not in (None, self._requested):
+    async def _on_table_chosen(self) -> None:
+        if self._table_select.value not in (None, self._requested_table_name):
             await self.refresh()
 
-    def _open(self, table: Table | None, source: Source) -> None:
+    def _open(self, table: Table | None, source: QuerySource) -> None:
         """Switch to a table and a state of the database. Keep the filters, sorting and page where possible."""
         was_editable, is_same = self._is_editable, table is not None and table == self._table
         self._table, self._source, self._total = table, source, None
         if not is_same:
             self._filters.reset(table.columns if table else ())
         if not is_same or was_editable != self._is_editable:
-            self._sort, self._rows, self._selected, self._is_drawn = None, {}, [], False
+            self._sort, self._rows, self._selected_row_ids, self._has_grid_columns = None, {}, [], False
             self._pager.clear()
             self._grid.reset((), {})
         self._add_button.enabled, self._download_button.enabled = self._is_editable, table is not None
-        self._select(self._selected)
+        self._on_rows_selected(self._selected_row_ids)
         if self._is_editable:
             self._hint.text = f"Double-click a cell to edit it. {INPUT_HINT}"
         elif isinstance(source, Past):
@@ -111,7 +131,7 @@ class TablesTab:
     def _is_editable(self) -> bool:
         return self._source is self._database and self._table is not None and bool(self._table.key)
 
-    async def _set_sort(self, sort: Sort | None) -> None:
+    async def _set_sort(self, sort: SortOrder | None) -> None:
         if sort is not None and (self._table is None or sort.column >= len(self._table.columns)):
             return  # the click was on the previous table
         self._sort, self._pager.offset = sort, 0
@@ -128,7 +148,7 @@ class TablesTab:
             self._grid.scroll_to_top()
 
     async def _load(self) -> None:
-        show_problems(self._problems, [])
+        show_problems(self._error_panel, [])
         if (table := self._table) is None:
             self._hint.text = "This database has no tables. Create one in the SQL tab."
             return
@@ -137,7 +157,7 @@ class TablesTab:
             sql = table.page(self._filters.applied, self._sort, PAGE_ROWS + 1, offset)
             found = await asyncio.to_thread(fetch, self._source, sql)
         except Error as error:
-            show_problems(self._problems, [str(error)])
+            show_problems(self._error_panel, [str(error)])
             self._total = None
         else:
             if offset and not found:  # the rows of this page were deleted
@@ -154,11 +174,11 @@ class TablesTab:
             for number, row in enumerate(found[:PAGE_ROWS], offset)
         }
         cells = {key: row[split:] for key, row in self._rows.items()}
-        if self._is_drawn:
+        if self._has_grid_columns:
             self._grid.show(cells)
         else:
             self._grid.reset(table.columns, cells, editable=self._is_editable)
-        self._is_drawn = True
+        self._has_grid_columns = True
         self._pager.show(len(cells), self._total, has_more=has_more)
 
     async def _count(self) -> None:
@@ -167,18 +187,18 @@ class TablesTab:
         if table is None or self._total is not None:
             return
         with suppress(Error):
-            found = await asyncio.to_thread(fetch, source, table.count(filters), COUNT_SECONDS)
+            found = await asyncio.to_thread(fetch, source, table.count(filters), COUNT_TIMEOUT_SECONDS)
             async with self._lock:
                 if asked == (self._table, self._source, self._filters.applied) and self._total is None:
                     self._total = int(found[0][0] or 0)
                     has_more = self._pager.offset + PAGE_ROWS < self._total
                     self._pager.show(len(self._rows), self._total, has_more=has_more)
 
-    def _select(self, ids: list[str]) -> None:
-        self._selected = ids
+    def _on_rows_selected(self, ids: list[str]) -> None:
+        self._selected_row_ids = ids
         self._delete_button.enabled = bool(ids) and self._is_editable
 
-    async def _edit(self, event: Any) -> None:
+    async def _on_cell_edited(self, event: Any) -> None:
         table, row, text = self._table, self._rows.get(event.args["rowId"]), event.args.get("newValue") or ""
         if table is None or row is None or not self._is_editable:
             ui.notify("Not saved: the row is no longer on this page.", type="warning")
@@ -205,10 +225,10 @@ class TablesTab:
             ui.notify("Added 1 row" if changes else "Not added: the table ignored the row.")
             await self.refresh()
 
-    async def _delete(self) -> None:
+    async def _delete_selected_rows(self) -> None:
         if (table := self._table) is None:
             return
-        rows = [self._rows[one] for one in self._selected if one in self._rows]
+        rows = [self._rows[one] for one in self._selected_row_ids if one in self._rows]
         if rows and await confirm(f"Delete {counted(len(rows), 'row')} from {table.name}?", "Delete"):
             if (changes := await self._write([table.delete(row) for row in rows])) is not None:
                 others = (
@@ -217,12 +237,12 @@ class TablesTab:
                 ui.notify(f"{counted(changes, 'row')} affected.{others}")
             await self.refresh()
 
-    async def _write(self, statements: Sequence[Sql]) -> int | None:
+    async def _write(self, statements: Sequence[BoundSql]) -> int | None:
         """Run statements in one transaction. Return the number of changes, or None after showing an error."""
         async with self._lock:
             return await run_or_notify(partial(self._apply, statements))
 
-    def _apply(self, statements: Sequence[Sql]) -> int:
+    def _apply(self, statements: Sequence[BoundSql]) -> int:
         """Run statements in one transaction, and return the number of changes."""
         bound = [self._database.prepare(text).bind(*params) for text, params in statements]
         return sum(one.meta.changes for one in self._database.batch(bound))
@@ -235,8 +255,8 @@ class TablesTab:
             await self._downloads.offer(f"{table.name}.{FORMATS[form]}", write)
 
 
-def _write_table(source: Source, table: Table, sql: Sql, form: str, path: Path) -> None:
-    with source.prepare(OwnSql(OWN_QUERY + sql.text)).bind(*sql.params).stream() as stream:
+def _write_table(source: QuerySource, table: Table, sql: BoundSql, form: str, path: Path) -> None:
+    with source.prepare(OwnSql(UI_QUERY_PREFIX + sql.text)).bind(*sql.params).stream() as stream:
         write_rows(path, form, [column.name for column in table.columns], stream)
 
 

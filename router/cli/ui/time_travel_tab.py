@@ -12,12 +12,12 @@ from nicegui import ui
 
 from raylite.router.cli.printing.wording import counted
 from raylite.router.cli.ui.dialogs import ask_for_text, confirm
-from raylite.router.cli.ui.difference import COMPARED_ROWS, compare
+from raylite.router.cli.ui.difference import COMPARED_ROWS, compare_table
 from raylite.router.cli.ui.downloads import Downloads
-from raylite.router.cli.ui.parts import FIELD, action, run_or_notify, table_select, toolbar
+from raylite.router.cli.ui.parts import FIELD_PROPS, action, run_or_notify, table_select, toolbar
 from raylite.router.cli.ui.result_view import ResultView
 from raylite.router.cli.ui.table_sql import list_tables
-from raylite.router.client.moments import as_text, describe
+from raylite.router.client.moments import describe, format_time_us
 from raylite.router.client.sync import Database
 
 
@@ -27,52 +27,57 @@ class TimeTravelTab:
     def __init__(self, database: Database, downloads: Downloads) -> None:
         self._database, self._undo_bookmark = database, ""
         with toolbar():
-            self._moment = ui.input("Time (UTC) or bookmark").props(FIELD).classes("w-[34rem] max-w-full")
+            self._restore_point_input = (
+                ui.input("Time (UTC) or bookmark").props(FIELD_PROPS).classes("w-[34rem] max-w-full")
+            )
             self._slider = ui.slider(min=0, max=1, step=1).classes("flex-1 min-w-[12rem] mx-3")
             self._slider.on("update:model-value", lambda event: self._set_time(1000 * event.args))
-        self._span = ui.label().classes("text-xs opacity-70")
+        self._range_label = ui.label().classes("text-xs opacity-70")
         with toolbar():
-            self._choice = table_select()
+            self._table_select = table_select()
             action("Compare with now", "difference", self._compare)
             ui.space()
             action("Fork from this point", "fork_right", self._fork)
             action("Restore to this point", "history", self._restore).props("color=negative")
-        with toolbar() as self._restored:
+        with toolbar() as self._undo_toolbar:
             self._undo_label = ui.label().classes("text-sm [overflow-wrap:anywhere]")
             action("Undo the restore", "undo", self._undo)
-        self._restored.visible = False
+        self._undo_toolbar.visible = False
         self._summary = ui.label().classes("text-sm empty:hidden")
-        self._view = ResultView(downloads, "changes")
+        self._difference_view = ResultView(downloads, "changes")
 
     async def refresh(self) -> None:
         """Read the tables and the range of restore points again."""
         found = await run_or_notify(partial(list_tables, self._database)) or {}
-        names, chosen = [name for name, kind in found.items() if kind != "view"], self._choice.value
-        self._choice.set_options(names, value=chosen if chosen in names else next(iter(names), None))
+        names, chosen = [name for name, kind in found.items() if kind != "view"], self._table_select.value
+        self._table_select.set_options(names, value=chosen if chosen in names else next(iter(names), None))
         if (span := await run_or_notify(self._database.span)) is None:
             return
-        self._span.text = f"Restore points range from {as_text(span.oldest_us)} to {as_text(span.newest_us)}."
+        self._range_label.text = (
+            f"Restore points range from {format_time_us(span.oldest_us)} to {format_time_us(span.newest_us)}."
+        )
         # Rounding up keeps the first and the last entry within the slider's milliseconds.
         oldest_ms, newest_ms = span.oldest_us // 1000 + 1, span.newest_us // 1000 + 1
         self._slider.props.update(min=oldest_ms, max=max(newest_ms, oldest_ms + 1))
-        if not self._moment.value:
+        if not self._restore_point_input.value:
             self._slider.value = newest_ms
             self._set_time(1000 * newest_ms)
 
     def _set_time(self, time_us: int) -> None:
-        self._moment.value = as_text(time_us)
+        self._restore_point_input.value = format_time_us(time_us)
 
     @property
-    def _point(self) -> str:
-        return str(self._moment.value or "").strip()
+    def _restore_point(self) -> str:
+        return str(self._restore_point_input.value or "").strip()
 
     async def _compare(self) -> None:
-        name, point, database = self._choice.value, self._point, self._database
+        name, point, database = self._table_select.value, self._restore_point, self._database
         self._summary.text = ""
-        self._view.show((), ())
+        self._difference_view.show((), ())
         if (
             name is None
-            or (found := await run_or_notify(lambda: compare(database.at(point), database, name))) is None
+            or (found := await run_or_notify(lambda: compare_table(database.at(point), database, name)))
+            is None
         ):
             return
         counts = Counter(row[0] for row in found.rows)
@@ -81,15 +86,15 @@ class TimeTravelTab:
             f"Since {describe(point)}: {counted(counts['deleted'], 'row')} deleted, {counts['added']:,} added, "
             f"{counts['changed']:,} changed.{limit}"
         )
-        self._view.show(["change", *found.columns], found.rows)
+        self._difference_view.show(["change", *found.columns], found.rows)
 
     async def _fork(self) -> None:
         name = await ask_for_text("Name of the new database", "Fork")
-        if name and (fork := await run_or_notify(partial(self._database.fork, name, self._point))):
+        if name and (fork := await run_or_notify(partial(self._database.fork, name, self._restore_point))):
             ui.navigate.to(f"/database/{fork.name}")
 
     async def _restore(self) -> None:
-        await self._restore_to(self._point)
+        await self._restore_to(self._restore_point)
 
     async def _undo(self) -> None:
         await self._restore_to(self._undo_bookmark)
@@ -101,9 +106,9 @@ class TimeTravelTab:
         if await confirm(question, "Restore") and (
             done := await run_or_notify(partial(self._database.restore, point))
         ):
-            self._undo_bookmark, self._restored.visible, self._summary.text = done.undo, True, ""
+            self._undo_bookmark, self._undo_toolbar.visible, self._summary.text = done.undo, True, ""
             self._undo_label.text = (
                 f"The database was restored. Its previous state has the bookmark {done.undo}."
             )
-            self._view.show((), ())
+            self._difference_view.show((), ())
             await self.refresh()

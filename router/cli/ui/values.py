@@ -8,15 +8,15 @@ from typing import Final
 
 from raylite.policies.query import Value
 
-SHOWN_LENGTH: Final = 2000
+MAX_CELL_LENGTH: Final = 2000
 """The maximum number of characters or bytes that a cell shows. A longer value cannot be edited in a grid."""
 INPUT_HINT: Final = "Type NULL for NULL and x'00ff' for a blob. Single quotes force text, as in 'NULL'."
 
-_BLOB: Final = re.compile(r"[xX]'((?:[0-9a-fA-F]{2})*)'")
-_QUOTED: Final = re.compile(r"'((?:[^']|'')*)'")
-_INTEGER: Final = re.compile(r"-?(?:0|[1-9][0-9]{0,18})")
-_REAL: Final = re.compile(r"-?(?:(?:0|[1-9][0-9]*)(?=[.eE])(?:\.[0-9]+)?(?:[eE][-+]?[0-9]+)?|Inf)")
-_LOST_IN_EDITORS: Final = re.compile("[\0\r\ud800-\udfff]")
+_BLOB_LITERAL: Final = re.compile(r"[xX]'((?:[0-9a-fA-F]{2})*)'")
+_STRING_LITERAL: Final = re.compile(r"'((?:[^']|'')*)'")
+_INTEGER_LITERAL: Final = re.compile(r"-?(?:0|[1-9][0-9]{0,18})")
+_REAL_LITERAL: Final = re.compile(r"-?(?:(?:0|[1-9][0-9]*)(?=[.eE])(?:\.[0-9]+)?(?:[eE][-+]?[0-9]+)?|Inf)")
+_UNEDITABLE_CHARACTERS: Final = re.compile("[\0\r\ud800-\udfff]")
 """Matches the characters that a browser's text field would change."""
 
 
@@ -24,34 +24,34 @@ def parse(text: str, *, is_text: bool) -> Value:
     """Return the value that a user means by `text`. In a column with TEXT affinity, digits stay text."""
     if text == "NULL" or not (text or is_text):
         return None
-    if blob := _BLOB.fullmatch(text):
+    if blob := _BLOB_LITERAL.fullmatch(text):
         return bytes.fromhex(blob[1])
-    if quoted := _QUOTED.fullmatch(text):
+    if quoted := _STRING_LITERAL.fullmatch(text):
         return quoted[1].replace("''", "'")
-    if not is_text and _INTEGER.fullmatch(text) and -(1 << 63) <= int(text) < 1 << 63:
+    if not is_text and _INTEGER_LITERAL.fullmatch(text) and -(1 << 63) <= int(text) < 1 << 63:
         return int(text)
-    return float(text) if not is_text and _REAL.fullmatch(text) else text
+    return float(text) if not is_text and _REAL_LITERAL.fullmatch(text) else text
 
 
-def display(value: Value) -> str:
+def display_value(value: Value) -> str:
     """Return the text of a cell. Numbers travel as text too, because JavaScript rounds integers beyond 2^53."""
     if value is None:
         return "NULL"
     if isinstance(value, bytes):
-        return f"x'{value.hex()}'" if len(value) <= SHOWN_LENGTH else f"x'{value[:32].hex()}…"
+        return f"x'{value.hex()}'" if len(value) <= MAX_CELL_LENGTH else f"x'{value[:32].hex()}…"
     if isinstance(value, str):
-        shown = value if len(value) <= SHOWN_LENGTH else f"{value[:SHOWN_LENGTH]}…"
+        shown = value if len(value) <= MAX_CELL_LENGTH else f"{value[:MAX_CELL_LENGTH]}…"
         return shown.encode(errors="replace").decode()
     return repr(value).title() if math.isinf(value) else repr(value)
 
 
 def editable_text(value: Value, *, is_text: bool) -> str | None:
     """Return a text that `parse` turns back into exactly this value, or None if a text field cannot hold one."""
-    if isinstance(value, str | bytes) and len(value) > SHOWN_LENGTH:
+    if isinstance(value, str | bytes) and len(value) > MAX_CELL_LENGTH:
         return None
     if not isinstance(value, str):
-        return display(value)
-    if _LOST_IN_EDITORS.search(value):
+        return display_value(value)
+    if _UNEDITABLE_CHARACTERS.search(value):
         return None
     return value if parse(value, is_text=is_text) == value else "'" + value.replace("'", "''") + "'"
 

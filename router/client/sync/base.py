@@ -15,22 +15,22 @@ from raylite.router.execution.askers import Asker
 from raylite.router.execution.background import background
 from raylite.router.execution.parameters import checked_batch, timeout_seconds
 from raylite.router.execution.results import TimedAnswer
-from raylite.router.execution.transactions import TransactionAsker
+from raylite.router.execution.transactions import TransactionExecutor
 from raylite.router.features.calls.asker import FunctionAsker, run_unsuspended
 from raylite.router.query.write import WritePermit
 
 T = TypeVar("T")
-LEAST_SECONDS = 0.001
+MIN_TIMEOUT_SECONDS = 0.001
 """The timeout that the background loop gets if a blocking read has used up the whole timeout."""
 
 
-class Blocking:
+class BlockingHandle:
     """The base class of blocking handles. Queries run on the background loop. `seconds` is the default timeout."""
 
     def __init__(self, asker: Asker, seconds: float) -> None:
         self._asker, self._seconds = asker, seconds
 
-    def _timeout(self, timeout: float | None) -> float:
+    def _resolve_timeout(self, timeout: float | None) -> float:
         return timeout_seconds(timeout, self._seconds, self._asker.config)
 
     def _wait(
@@ -38,9 +38,9 @@ class Blocking:
     ) -> T:
         """Run a query other than COMMIT and block for its result. Only a sent write can raise `OutcomeUnknown`.
 
-        `Background.run` raises that error for any work that is cut off by a shutdown or by a blocked event loop.
+        `BackgroundLoop.run` raises that error for any work that is cut off by a shutdown or by a blocked event loop.
         """
-        seconds, permit = self._timeout(timeout), WritePermit()
+        seconds, permit = self._resolve_timeout(timeout), WritePermit()
         if isinstance(self._asker, FunctionAsker):
             return run_unsuspended(ask(seconds, permit))
         try:
@@ -48,8 +48,8 @@ class Blocking:
         except Invalid as error:  # the frames of the event loop say nothing about a mistake in the query
             raise error.with_traceback(None) from error.__cause__
         except OutcomeUnknown as error:
-            if isinstance(self._asker, TransactionAsker):
-                call_soon(partial(self._asker.abort, error.reason))
+            if isinstance(self._asker, TransactionExecutor):
+                call_soon_in_background(partial(self._asker.abort, error.reason))
                 raise TransactionLost(self._asker.database_name, error.reason) from None
             if permit.revoke():
                 raise Unreachable(error.database, error.reason) from None
@@ -61,7 +61,7 @@ class Blocking:
         return await self._asker.ask(mode, checked_batch(texts), seconds, permit)
 
 
-def call_soon(callback: Callable[[], None]) -> None:
+def call_soon_in_background(callback: Callable[[], None]) -> None:
     """Schedule a rollback on the background loop. If the loop has ended, so have its connections and transactions."""
     if (loop := background.running) is not None:
         with contextlib.suppress(RuntimeError):

@@ -26,7 +26,7 @@ from raylite.router.client.sync.transaction import Transaction
 from raylite.router.execution.background import background, run_read_only
 from raylite.router.execution.parameters import checked_statement, timeout_seconds
 from raylite.router.execution.results import Result, results_of
-from raylite.router.features.feed.settings import alter_feed, retention_alteration, table_names
+from raylite.router.features.feed.settings import alter_feed, retention_alteration, validate_table_names
 from raylite.router.features.files.tables.options import Loaded
 from raylite.router.features.files.transfer.common import Exported, ImportedFile, ProgressCallback
 
@@ -69,7 +69,7 @@ class Database(DatabaseOrSession):
         return self._inner
 
     @property
-    def _maintenance_seconds(self) -> float:
+    def _maintenance_timeout_seconds(self) -> float:
         """How long a thread waits for a restore or verification. A low limit for queries does not shorten the wait."""
         longest = max(self._asker.config.max_query_seconds, DEFAULT_CONFIG.max_query_seconds)
         return longest + limits.START_SECONDS
@@ -210,7 +210,7 @@ class Database(DatabaseOrSession):
             assert db.run_transaction(take_all) == 3
             ```
         """
-        until = boottime() + self._timeout(timeout)
+        until = boottime() + self._resolve_timeout(timeout)
         while True:
             try:
                 with self.transaction() as transaction:
@@ -274,7 +274,7 @@ class Database(DatabaseOrSession):
             print("To undo the restore, restore to", restored.undo)
             ```
         """
-        return background.run(self._inner.restore(moment), self._maintenance_seconds)
+        return background.run(self._inner.restore(moment), self._maintenance_timeout_seconds)
 
     def fork(self, name: str, moment: Moment | None = None, *, placement: str = "auto") -> Database:
         """Create an independent copy of the database, from its current state or from an earlier state.
@@ -324,7 +324,7 @@ class Database(DatabaseOrSession):
             assert not db.verify().problems
             ```
         """
-        return run_read_only(self._inner.verify(), self._maintenance_seconds)
+        return run_read_only(self._inner.verify(), self._maintenance_timeout_seconds)
 
     def span(self) -> TimeSpan:
         """Return the earliest and latest points in the database's history that `at`, `restore` and `fork` can use.
@@ -455,7 +455,7 @@ class Database(DatabaseOrSession):
             StatementError: A table does not exist.
             NotAllowed: A name belongs to a view, a virtual table or a table with a VIRTUAL generated column.
         """
-        self._alter_feed(Alteration(enable=table_names((table, *tables))), timeout)
+        self._alter_feed(Alteration(enable=validate_table_names((table, *tables))), timeout)
 
     def disable_changes(self, table: str, *tables: str, timeout: float | None = None) -> None:
         """Stop recording the changes of some tables. The changes that were recorded stay readable.
@@ -468,7 +468,7 @@ class Database(DatabaseOrSession):
         Raises:
             StatementError: A table does not exist, and was never in the feed.
         """
-        self._alter_feed(Alteration(disable=table_names((table, *tables))), timeout)
+        self._alter_feed(Alteration(disable=validate_table_names((table, *tables))), timeout)
 
     def set_change_retention(
         self,
@@ -535,7 +535,7 @@ class Database(DatabaseOrSession):
         work = self._inner.create_vector_index(
             table, column, dimensions=dimensions, metric=metric, rebuild=rebuild, timeout=timeout
         )
-        return background.run(work, self._maintenance_seconds)
+        return background.run(work, self._maintenance_timeout_seconds)
 
     def drop_vector_index(self, table: str, column: str, *, timeout: float | None = None) -> bool:
         """Drop the vector index of a column, and return whether it had one. The vectors stay in the table.
@@ -543,7 +543,7 @@ class Database(DatabaseOrSession):
         See `Database.create_vector_index` for the arguments.
         """
         work = self._inner.drop_vector_index(table, column, timeout=timeout)
-        return background.run(work, self._maintenance_seconds)
+        return background.run(work, self._maintenance_timeout_seconds)
 
     def vector_indexes(self, *, timeout: float | None = None) -> list[VectorIndex]:
         """Return the database's vector indexes, ordered by table and column.
@@ -551,7 +551,7 @@ class Database(DatabaseOrSession):
         Args:
             timeout: The time limit for the call, in seconds.
         """
-        return run_read_only(self._inner.vector_indexes(timeout=timeout), self._maintenance_seconds)
+        return run_read_only(self._inner.vector_indexes(timeout=timeout), self._maintenance_timeout_seconds)
 
     def load(
         self,

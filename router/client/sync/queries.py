@@ -6,20 +6,20 @@ from collections.abc import Iterable, Sequence
 from functools import partial
 
 from raylite.policies.query import Mode
-from raylite.router.client.statements import AsyncStatement, batch_of
-from raylite.router.client.sync.base import Blocking
+from raylite.router.client.statements import AsyncStatement, run_batch
+from raylite.router.client.sync.base import BlockingHandle
 from raylite.router.client.sync.statement import Statement
 from raylite.router.execution.parameters import (
     Parameters,
     bound_statement,
-    checked_iterable,
     checked_statement,
+    checked_statement_iterable,
 )
 from raylite.router.execution.results import Result
 from raylite.router.features.vectors.search import search_statement, translating_search_errors
 
 
-class Queries(Blocking):
+class Queries(BlockingHandle):
     """The base class of the objects that run SQL."""
 
     def execute(self, sql: str, params: Parameters = (), *, timeout: float | None = None) -> Result:
@@ -121,5 +121,7 @@ class Queries(Blocking):
             return Statement(AsyncStatement(self._asker, text), self._seconds).all(timeout=timeout)
 
     def _batch(self, statements: Iterable[Statement | str], timeout: float | None) -> list[Result]:
-        inner = [one.inner if isinstance(one, Statement) else one for one in checked_iterable(statements)]
-        return self._wait(partial(batch_of, self._asker, inner), timeout)
+        inner = [
+            one.inner if isinstance(one, Statement) else one for one in checked_statement_iterable(statements)
+        ]
+        return self._wait(partial(run_batch, self._asker, inner), timeout)

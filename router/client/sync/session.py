@@ -10,16 +10,16 @@ from raylite.actors.platform.machine import boottime
 from raylite.policies import limits
 from raylite.policies.query import Answer, Mode
 from raylite.policies.query import Statement as SqlStatement
-from raylite.router.client.deprecated import answer_mode
+from raylite.router.client.deprecated import translate_answer_arguments
 from raylite.router.client.sessions import AsyncSession
-from raylite.router.client.sync.base import LEAST_SECONDS
+from raylite.router.client.sync.base import MIN_TIMEOUT_SECONDS
 from raylite.router.client.sync.queries import Queries
 from raylite.router.client.sync.statement import Statement
 from raylite.router.client.sync.transaction import Transaction
 from raylite.router.execution.background import run_read_only
 from raylite.router.execution.results import Result
 from raylite.router.features.calls.request import FunctionCall
-from raylite.router.features.feed.settings import FeedInfo, feed_info, table_names
+from raylite.router.features.feed.settings import FeedInfo, feed_info, validate_table_names
 from raylite.router.features.feed.snapshot import Snapshot, take_snapshot
 from raylite.router.features.feed.streams import Changes
 
@@ -65,7 +65,7 @@ class DatabaseOrSession(Queries):
                 print(change.table, change.op, change.old, change.new)
             ```
         """
-        seconds = self._timeout(timeout)
+        seconds = self._resolve_timeout(timeout)
         return Changes(self._asker, after, follow=follow, idle_timeout=idle_timeout, timeout=seconds)
 
     def snapshot(self, *tables: str, timeout: float | None = None) -> Snapshot:
@@ -90,8 +90,8 @@ class DatabaseOrSession(Queries):
             later = db.changes(after=snapshot.cursor)
             ```
         """
-        seconds = self._timeout(timeout)
-        work = take_snapshot(self._asker, table_names(tables), seconds)
+        seconds = self._resolve_timeout(timeout)
+        work = take_snapshot(self._asker, validate_table_names(tables), seconds)
         return Snapshot(run_read_only(work, 2 * seconds + limits.THREAD_GRACE_SECONDS), seconds)
 
     def change_feed(self, *, timeout: float | None = None) -> FeedInfo:
@@ -103,7 +103,7 @@ class DatabaseOrSession(Queries):
         Returns:
             The settings and state. Pass its `cursor` to `changes` to get only the changes from now on.
         """
-        seconds = self._timeout(timeout)
+        seconds = self._resolve_timeout(timeout)
         return run_read_only(feed_info(self._asker, seconds), seconds + limits.THREAD_GRACE_SECONDS)
 
     @overload
@@ -245,12 +245,12 @@ class Session(DatabaseOrSession):
 
         `together` and `after` are deprecated. Use `mode` and `see` instead.
         """
-        mode = answer_mode(mode, together, after, self.see)
-        seconds = self._timeout(timeout)
+        mode = translate_answer_arguments(mode, together, after, self.see)
+        seconds = self._resolve_timeout(timeout)
         began = boottime()
         return (
             self._inner.read(texts, seconds, mode=mode)
             or self._wait(
-                partial(self._run, mode, texts), max(LEAST_SECONDS, seconds - (boottime() - began))
+                partial(self._run, mode, texts), max(MIN_TIMEOUT_SECONDS, seconds - (boottime() - began))
             ).answer
         )

@@ -9,7 +9,7 @@ from typing import overload
 from raylite.actors.platform.machine import boottime
 from raylite.policies.query import Mode, Value
 from raylite.router.client.statements import AsyncStatement
-from raylite.router.client.sync.base import LEAST_SECONDS, Blocking
+from raylite.router.client.sync.base import MIN_TIMEOUT_SECONDS, BlockingHandle
 from raylite.router.execution.background import background
 from raylite.router.execution.conversion import Bindable
 from raylite.router.execution.cursors import RowStream
@@ -26,7 +26,7 @@ from raylite.router.execution.results import (
 from raylite.router.features.live.queries import LiveQuery
 
 
-class Statement(Blocking):
+class Statement(BlockingHandle):
     """An immutable SQL statement with its bound values, created by `prepare`. A statement can run any number of times.
 
     A statement runs on the `Database`, `Session`, `Transaction` or `Past` object whose `prepare` method created it.
@@ -230,7 +230,7 @@ class Statement(Blocking):
                     print(len(batch), "rows")
             ```
         """
-        seconds = self._timeout(timeout)
+        seconds = self._resolve_timeout(timeout)
         asked = Statement(self._inner.batched(), seconds)._ask(None)
         return RowStream(self._asker.router, asked, seconds, background.loop)
 
@@ -266,12 +266,14 @@ class Statement(Blocking):
             ```
         """
         text = self._inner.text_for(self._asker.database_id)
-        return LiveQuery(self._asker, text, self._timeout(timeout), idle_timeout)
+        return LiveQuery(self._asker, text, self._resolve_timeout(timeout), idle_timeout)
 
     def _ask(self, timeout: float | None) -> TimedAnswer:
         """Run the statement on this thread if it is a fast read, and on the background loop otherwise."""
-        seconds = self._seconds if timeout is None else self._timeout(timeout)  # saves two calls per read
+        seconds = (
+            self._seconds if timeout is None else self._resolve_timeout(timeout)
+        )  # saves two calls per read
         began = boottime()
         return self._inner.read(seconds) or self._wait(
-            self._inner.ask, max(LEAST_SECONDS, seconds - (boottime() - began))
+            self._inner.ask, max(MIN_TIMEOUT_SECONDS, seconds - (boottime() - began))
         )

@@ -12,7 +12,7 @@ from raylite.policies.errors import OutcomeUnknown
 from raylite.policies.query import Answer, Mode
 from raylite.policies.query import Statement as SqlStatement
 from raylite.router.client.sessions import AsyncTransaction
-from raylite.router.client.sync.base import call_soon
+from raylite.router.client.sync.base import call_soon_in_background
 from raylite.router.client.sync.queries import Queries
 from raylite.router.client.sync.statement import Statement
 from raylite.router.execution.background import background
@@ -45,7 +45,7 @@ class Transaction(Queries):
     def __del__(self) -> None:
         """Roll back an abandoned transaction at once, because other writes wait for it."""
         if not self._inner.is_over:
-            call_soon(self._inner.leave)
+            call_soon_in_background(self._inner.leave)
 
     def __enter__(self) -> Self:
         return self
@@ -91,15 +91,15 @@ class Transaction(Queries):
             OutcomeUnknown: The transaction may or may not have been committed.
             ParameterError: `commit` or `rollback` was already called.
         """
-        seconds = self._timeout(timeout)
+        seconds = self._resolve_timeout(timeout)
         background.run(self._inner.commit(timeout=seconds), seconds + limits.THREAD_GRACE_SECONDS)
 
     def rollback(self) -> None:
         """Roll back the transaction. Do nothing if `commit` or `rollback` was already called."""
-        if background.is_here:  # called by a finalizer, which can interrupt any code on the loop
+        if background.is_current_thread:  # called by a finalizer, which can interrupt any code on the loop
             background.loop.call_soon(self._inner.leave)
             return
         try:
             background.run(self._inner.rollback(), limits.THREAD_GRACE_SECONDS)
         except OutcomeUnknown:  # the loop is blocked or has ended; without COMMIT, nothing is applied
-            call_soon(self._inner.leave)
+            call_soon_in_background(self._inner.leave)

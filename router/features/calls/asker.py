@@ -11,20 +11,21 @@ from raylite.policies.query import Answer, Failure, Mode, Query, Statement, from
 from raylite.router.execution.parameters import timeout_seconds
 from raylite.router.execution.results import TimedAnswer
 from raylite.router.execution.session_order import counters_after
-from raylite.router.execution.transactions import TransactionAsker
+from raylite.router.execution.transactions import TransactionExecutor
 from raylite.router.query.router import Router
 from raylite.router.query.write import WritePermit
 
 T = TypeVar("T")
-Exchange = Callable[["FunctionAsker", Mode, tuple[Statement, ...], float], Answer | Failure]
+QueryExchange = Callable[["FunctionAsker", Mode, tuple[Statement, ...], float], Answer | Failure]
 """Sends a query with its timeout to the primary, and blocks until the response arrives."""
 
 
-class FunctionAsker(TransactionAsker):
+class FunctionAsker(TransactionExecutor):
     """Runs the queries of one `Database.call` in its transaction. Queries block, so no coroutine here suspends.
 
     Attributes:
-        ending: `Mode.COMMIT` or `Mode.ROLLBACK` if the function has asked for one. It takes effect after the function.
+        requested_end_mode: `Mode.COMMIT` or `Mode.ROLLBACK` if the function has asked for one. It takes effect after
+            the function.
         recalls: The session's values of `last_insert_rowid()` and `changes()`.
     """
 
@@ -34,12 +35,12 @@ class FunctionAsker(TransactionAsker):
         database_id: str,
         recalls: tuple[int, int],
         config: Config,
-        exchange: Exchange,
+        exchange: QueryExchange,
     ) -> None:
         self.database_name, self.database_id, self.config = database_name, database_id, config
         self.router = cast("Router", None)  # only cursors need one, and a function gets all rows at once
         self.recalls, self._exchange = recalls, exchange
-        self.ending: Mode | None = None
+        self.requested_end_mode: Mode | None = None
         self.is_over = False
 
     def read(self, mode: Mode, statements: tuple[Statement, ...], seconds: float) -> TimedAnswer:
@@ -73,12 +74,12 @@ class FunctionAsker(TransactionAsker):
     async def commit(self, seconds: float | None) -> None:
         """End the transaction, and have the primary commit it when the function ends."""
         self.check_open()
-        self.ending, self.is_over = Mode.COMMIT, True
+        self.requested_end_mode, self.is_over = Mode.COMMIT, True
 
     def roll_back(self) -> None:
         """End the transaction, and have the primary roll it back when the function ends."""
         if not self.is_over:
-            self.ending, self.is_over = Mode.ROLLBACK, True
+            self.requested_end_mode, self.is_over = Mode.ROLLBACK, True
 
 
 def run_unsuspended(work: Coroutine[object, object, T]) -> T:

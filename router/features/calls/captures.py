@@ -16,21 +16,21 @@ from typing import Any, Final
 
 import cloudpickle
 
-from raylite.router.features.calls.ownership import is_own, module_of
+from raylite.router.features.calls.ownership import is_user_module, module_of
 
 Captures = list[object]
 """Every object that a function's pickle contains. Holding them keeps their identities unique."""
 
-CACHED_FUNCTIONS: Final = 256
+MAX_CACHED_FUNCTIONS: Final = 256
 _MAX_CAPTURED_OBJECTS: Final = 250
 """The most captured objects that are compared. A function that captures more is pickled for each call."""
-_IMMUTABLE: Final = frozenset(
+_IMMUTABLE_TYPES: Final = frozenset(
     (type(None), bool, int, float, complex, str, bytes, range, object, CodeType, GetSetDescriptorType)
 ) | {re.Pattern, logging.Logger}
 """Types whose pickle cannot change. A logger's pickle has only its name."""
-_COLLECTIONS: Final = frozenset((tuple, list, set, frozenset))
-_GLOBAL_OPERATIONS: Final = frozenset(("LOAD_GLOBAL", "STORE_GLOBAL", "DELETE_GLOBAL", "LOAD_NAME"))
-_UNBOUND: Final = object()
+_COLLECTION_TYPES: Final = frozenset((tuple, list, set, frozenset))
+_GLOBAL_NAME_OPCODES: Final = frozenset(("LOAD_GLOBAL", "STORE_GLOBAL", "DELETE_GLOBAL", "LOAD_NAME"))
+_UNBOUND_MARKER: Final = object()
 
 
 def captures_of(function: object) -> Captures | None:
@@ -43,12 +43,12 @@ def captures_of(function: object) -> Captures | None:
     while pending:
         value = pending.pop()
         kind = type(value)
-        if kind in _IMMUTABLE or _is_installed(value):
+        if kind in _IMMUTABLE_TYPES or _is_from_installed_module(value):
             found.append(value)
         elif id(value) in positions:
-            found += _UNBOUND, positions[id(value)]
+            found += _UNBOUND_MARKER, positions[id(value)]
         else:
-            parts = _parts(value)
+            parts = _referenced_objects(value)
             if parts is None or len(found) + len(pending) + len(parts) > _MAX_CAPTURED_OBJECTS:
                 return None
             positions[id(value)] = len(found)
@@ -58,33 +58,33 @@ def captures_of(function: object) -> Captures | None:
     return found
 
 
-def are_same(one: Captures | None, other: Captures | None) -> bool:
+def are_same_captures(one: Captures | None, other: Captures | None) -> bool:
     """Return whether two results of `captures_of` stand for the same pickle."""
     return one is not None and other is not None and len(one) == len(other) and all(map(is_, one, other))
 
 
-def _is_installed(value: Any) -> bool:
+def _is_from_installed_module(value: Any) -> bool:
     """Return whether a value belongs to an installed module, so that a pickle has only its name."""
     if isinstance(value, ModuleType):
-        return not is_own(value) and value.__spec__ is not None
+        return not is_user_module(value) and value.__spec__ is not None
     if not isinstance(value, FunctionType | BuiltinFunctionType | type):
         return False
     module = module_of(value)
-    return module is not None and vars(module).get(value.__qualname__) is value and not is_own(module)
+    return module is not None and vars(module).get(value.__qualname__) is value and not is_user_module(module)
 
 
-def _parts(value: Any) -> list[Any] | None:
+def _referenced_objects(value: Any) -> list[Any] | None:
     """Return the objects that a value refers to directly, or None if they cannot be listed or are too many."""
     kind = type(value)
     if kind is FunctionType:
         code, names = value.__code__, value.__globals__
         parts = [code, value.__qualname__, value.__defaults__, value.__kwdefaults__, value.__dict__ or None]
-        parts += [names.get(name, _UNBOUND) for name in _global_names(code)]
+        parts += [names.get(name, _UNBOUND_MARKER) for name in _global_names(code)]
         try:
             return parts + [cell.cell_contents for cell in value.__closure__ or ()]
         except ValueError:  # an empty cell
             return None
-    if kind in _COLLECTIONS:
+    if kind in _COLLECTION_TYPES:
         return [*value] if len(value) < _MAX_CAPTURED_OBJECTS else None
     if kind is dict:
         return [*value, *value.values()] if len(value) < _MAX_CAPTURED_OBJECTS else None
@@ -98,9 +98,9 @@ def _parts(value: Any) -> list[Any] | None:
     return None
 
 
-@lru_cache(4 * CACHED_FUNCTIONS)
+@lru_cache(4 * MAX_CACHED_FUNCTIONS)
 def _global_names(code: CodeType) -> tuple[str, ...]:
-    names = {one.argval for one in dis.get_instructions(code) if one.opname in _GLOBAL_OPERATIONS}
+    names = {one.argval for one in dis.get_instructions(code) if one.opname in _GLOBAL_NAME_OPCODES}
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
             names.update(_global_names(constant))

@@ -10,15 +10,15 @@ from types import ModuleType
 from typing import Final
 
 _PACKAGE_FOLDERS: Final = frozenset(("site-packages", "dist-packages"))
-_CACHED_FILES: Final = 4096
+_MAX_CACHED_FILES: Final = 4096
 
 
-def is_own(module: ModuleType) -> bool:
+def is_user_module(module: ModuleType) -> bool:
     """Return whether a module is `__main__`, or Python source outside the standard library and installed packages."""
     name, file = module.__name__, vars(module).get("__file__")
     if name == "__main__":
         return True
-    return isinstance(file, str) and name.partition(".")[0] != "raylite" and _is_own_file(file)
+    return isinstance(file, str) and name.partition(".")[0] != "raylite" and _is_user_source_file(file)
 
 
 def module_of(defined: object) -> ModuleType | None:
@@ -27,8 +27,8 @@ def module_of(defined: object) -> ModuleType | None:
     return module if isinstance(module, ModuleType) else None
 
 
-@lru_cache(_CACHED_FILES)
-def _is_own_file(file: str) -> bool:
+@lru_cache(_MAX_CACHED_FILES)
+def _is_user_source_file(file: str) -> bool:
     path = Path(file)
     if path.suffix != ".py" or _PACKAGE_FOLDERS.intersection(path.parts):
         return False

@@ -15,18 +15,18 @@ from weakref import WeakKeyDictionary, WeakValueDictionary
 import cloudpickle
 
 from raylite.policies.errors import NotAllowed
-from raylite.policies.features.calls import CONNECTING_IN_FUNCTION
-from raylite.router.features.calls.ownership import is_own, module_of
+from raylite.policies.features.calls import CONNECT_IN_FUNCTION_ERROR_ARGS
+from raylite.router.features.calls.ownership import is_user_module, module_of
 from raylite.router.query.router import Router
 
 PLAIN_TYPES: Final = frozenset((type(None), bool, int, float, str, bytes))
 """The types of the values that the standard `pickle` module handles, without cloudpickle."""
-_CACHE_WRAPPER: Final = type(lru_cache(len))
+_LRU_CACHE_WRAPPER_TYPE: Final = type(lru_cache(len))
 _registry_lock: Final = threading.Lock()
-_sent_tokens: Final[WeakKeyDictionary[type, str]] = WeakKeyDictionary()
-_sent_classes: Final[WeakValueDictionary[str, type]] = WeakValueDictionary()
-_received_tokens: Final[WeakKeyDictionary[type, str]] = WeakKeyDictionary()
-_initial_names: Final[WeakKeyDictionary[type, frozenset[str]]] = WeakKeyDictionary()
+_token_by_sent_class: Final[WeakKeyDictionary[type, str]] = WeakKeyDictionary()
+_sent_class_by_token: Final[WeakValueDictionary[str, type]] = WeakValueDictionary()
+_token_by_received_class: Final[WeakKeyDictionary[type, str]] = WeakKeyDictionary()
+_initial_class_attributes: Final[WeakKeyDictionary[type, frozenset[str]]] = WeakKeyDictionary()
 """The attributes that each received class had before the pickle filled it."""
 
 
@@ -52,31 +52,31 @@ def dump_response(value: object) -> bytes:
 class _RequestPickler(cloudpickle.Pickler):
     def __init__(self, file: io.BytesIO, with_own_code: bool) -> None:
         super().__init__(file)
-        self._with_own_code = with_own_code
+        self._includes_user_code = with_own_code
 
     def reducer_override(self, value: Any) -> Any:
         if isinstance(value, Router):
-            raise NotAllowed(*CONNECTING_IN_FUNCTION)
+            raise NotAllowed(*CONNECT_IN_FUNCTION_ERROR_ARGS)
         if isinstance(value, MethodType | BuiltinMethodType):
             return _reduce_method(value)
         if isinstance(value, CodeType):  # since 3.1.3, cloudpickle drops the file name that tracebacks need
-            return _code_in_file, (value.co_filename, *self.dispatch_table[CodeType](value))
-        if not isinstance(value, FunctionType | type | ModuleType | TypeVar | _CACHE_WRAPPER):
+            return _rebuild_code, (value.co_filename, *self.dispatch_table[CodeType](value))
+        if not isinstance(value, FunctionType | type | ModuleType | TypeVar | _LRU_CACHE_WRAPPER_TYPE):
             return NotImplemented
         module = value if isinstance(value, ModuleType) else module_of(value)
-        if module is None or not (self._with_own_code and is_own(module)):
+        if module is None or not (self._includes_user_code and is_user_module(module)):
             reduced = super().reducer_override(value)
-        elif isinstance(value, _CACHE_WRAPPER):
+        elif isinstance(value, _LRU_CACHE_WRAPPER_TYPE):
             parameters = value.cache_parameters()
-            return _cached, (value.__wrapped__, parameters["maxsize"], parameters["typed"])
+            return _rebuild_lru_cache, (value.__wrapped__, parameters["maxsize"], parameters["typed"])
         else:
             reduced = self._reduce_by_value(value, module)
         if (
             isinstance(value, type) and isinstance(reduced, tuple) and len(reduced) > 2
         ):  # a class with its content
-            token = _sent_tokens.setdefault(value, uuid.uuid4().hex)
-            _sent_classes[token] = value
-            return _received_class, (token, *reduced[:2]), *reduced[2:]
+            token = _token_by_sent_class.setdefault(value, uuid.uuid4().hex)
+            _sent_class_by_token[token] = value
+            return _rebuild_received_class, (token, *reduced[:2]), *reduced[2:]
         return reduced
 
     def _reduce_by_value(self, value: Any, module: ModuleType) -> Any:
@@ -96,13 +96,13 @@ class _RequestPickler(cloudpickle.Pickler):
 class _ResponsePickler(cloudpickle.Pickler):
     def reducer_override(self, value: Any) -> Any:
         # By value, loading would overwrite the methods of the caller's class with copies that have other globals.
-        if isinstance(value, type) and (token := _received_tokens.get(value)) is not None:
-            return _sent_class, (token,)
+        if isinstance(value, type) and (token := _token_by_received_class.get(value)) is not None:
+            return _find_sent_class, (token,)
         if isinstance(value, BaseException):
             kind = type(value)
             # By default, loading calls `__init__` with the message, which few constructors expect.
             if kind.__reduce__ is BaseException.__reduce__ and isinstance(kind.__init__, FunctionType):
-                return _exception, (kind, value.args), vars(value)
+                return _rebuild_exception, (kind, value.args), vars(value)
         return super().reducer_override(value)
 
 
@@ -113,31 +113,33 @@ def _reduce_method(method: Any) -> Any:
     """
     owner, name = method.__self__, getattr(method, "__name__", "")
     module = None if isinstance(owner, ModuleType) else module_of(type(owner))
-    if module is not None and vars(module).get(name) is method and not is_own(module):
+    if module is not None and vars(module).get(name) is method and not is_user_module(module):
         return getattr, (module, name)
     return NotImplemented
 
 
-def _code_in_file(file: str, create: Callable[..., CodeType], arguments: tuple[object, ...]) -> CodeType:
+def _rebuild_code(file: str, create: Callable[..., CodeType], arguments: tuple[object, ...]) -> CodeType:
     return create(*arguments).replace(co_filename=file)
 
 
-def _received_class(token: str, create: Callable[..., type], arguments: tuple[object, ...]) -> type:
+def _rebuild_received_class(token: str, create: Callable[..., type], arguments: tuple[object, ...]) -> type:
     created = create(*arguments)
     # cloudpickle returns the class of an earlier call if that still exists, with whatever the call added to it.
-    for name in vars(created).keys() - _initial_names.setdefault(created, frozenset(vars(created))):
+    for name in vars(created).keys() - _initial_class_attributes.setdefault(
+        created, frozenset(vars(created))
+    ):
         type.__delattr__(created, name)
-    _received_tokens[created] = token
+    _token_by_received_class[created] = token
     return created
 
 
-def _sent_class(token: str) -> type:
-    return _sent_classes[token]
+def _find_sent_class(token: str) -> type:
+    return _sent_class_by_token[token]
 
 
-def _exception(kind: type[BaseException], arguments: tuple[object, ...]) -> BaseException:
+def _rebuild_exception(kind: type[BaseException], arguments: tuple[object, ...]) -> BaseException:
     return BaseException.__new__(kind, *arguments)
 
 
-def _cached(function: Callable[..., object], size: int | None, typed: bool) -> object:
+def _rebuild_lru_cache(function: Callable[..., object], size: int | None, typed: bool) -> object:
     return lru_cache(size, typed)(function)

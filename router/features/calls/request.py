@@ -13,20 +13,25 @@ from typing import Any, Final, NamedTuple
 
 from raylite.policies import limits
 from raylite.policies.errors import FunctionError, LimitExceeded, NotAllowed, ParameterError, PartlyApplied
-from raylite.policies.features.calls import PYTHON, Call, CallFailure, CallOutput, call_label
+from raylite.policies.features.calls import PYTHON_VERSION, Call, CallFailure, CallOutput, call_label
 from raylite.policies.query import Answer, Mode, Statement, from_failure
 from raylite.router.execution.askers import Asker, PrimaryAsker
 from raylite.router.execution.conversion import type_name
 from raylite.router.execution.parameters import timeout_seconds
 from raylite.router.execution.session_order import SessionAsker
 from raylite.router.execution.transactions import not_applied_error_in
-from raylite.router.features.calls.captures import CACHED_FUNCTIONS, Captures, are_same, captures_of
+from raylite.router.features.calls.captures import (
+    MAX_CACHED_FUNCTIONS,
+    Captures,
+    are_same_captures,
+    captures_of,
+)
 from raylite.router.features.calls.pickling import PLAIN_TYPES, dump_request
 from raylite.router.query.ports import Reply
 from raylite.router.query.write import WritePermit
 
-_CACHED_CODE_BYTES: Final = 256 << 10
-_NAME_CHARACTERS: Final = 200
+_MAX_CACHED_PICKLE_BYTES: Final = 256 << 10
+_MAX_NAME_CHARACTERS: Final = 200
 _DIGEST_BYTES: Final = 16
 
 
@@ -36,7 +41,7 @@ class _PickledFunction(NamedTuple):
     captures: Captures | None = None
 
 
-_cache: Final[dict[int, _PickledFunction]] = {}
+_pickle_cache: Final[dict[int, _PickledFunction]] = {}
 """The latest pickle of each function, by the identity of its code object."""
 
 
@@ -55,18 +60,22 @@ class FunctionCall:
                 f"`call` needs a function, not {type_name(function)}", "To run SQL, use `execute` or `batch`."
             )
         inner = function.func if isinstance(function, partial) else function
-        self._name = str(getattr(inner, "__qualname__", type(inner).__qualname__))[:_NAME_CHARACTERS]
+        self._name = str(getattr(inner, "__qualname__", type(inner).__qualname__))[:_MAX_NAME_CHARACTERS]
         try:
-            self._code = self._cached_code(function, id(getattr(inner, "__code__", None)))
-            self._arguments = self._dump_arguments(arguments, with_own_code=True)
-        except _Unpicklable:  # such as a global lock, which is no obstacle if the node can import the module
+            self._pickled_function = self._dump_function_cached(
+                function, id(getattr(inner, "__code__", None))
+            )
+            self._pickled_arguments = self._dump_arguments(arguments, with_own_code=True)
+        except (
+            _UnpicklableError
+        ):  # such as a global lock, which is no obstacle if the node can import the module
             try:
-                self._code = self._dump_function(function, with_own_code=False)
-                self._arguments = self._dump_arguments(arguments, with_own_code=False)
-            except _Unpicklable as error:
+                self._pickled_function = self._dump_function(function, with_own_code=False)
+                self._pickled_arguments = self._dump_arguments(arguments, with_own_code=False)
+            except _UnpicklableError as error:
                 advice = "Pass plain data, and create objects such as files, locks and clients inside the function."
                 raise ParameterError(str(error), advice) from error.__cause__
-        size = len(self._code.pickled) + len(self._arguments)
+        size = len(self._pickled_function.pickled) + len(self._pickled_arguments)
         if size > limits.CALL_BYTES:
             what = f"the pickled size of the function {self._name} with its arguments"
             raise LimitExceeded(what, size, limits.CALL_BYTES, "bytes", "Pass less data, or `load` it first.")
@@ -78,8 +87,14 @@ class FunctionCall:
             timeout_seconds(seconds, asker.seconds, asker.config),
             (Statement(call_label(self._name)),),
         )
-        code = self._code
-        build = partial(Call, code=code.pickled, digest=code.digest, arguments=self._arguments, python=PYTHON)
+        code = self._pickled_function
+        build = partial(
+            Call,
+            code=code.pickled,
+            digest=code.digest,
+            arguments=self._pickled_arguments,
+            python=PYTHON_VERSION,
+        )
         if isinstance(asker, SessionAsker):
             return await asker.submit(build, Mode.RUN, statements, left, permit)
         return await asker.router.ask(build(asker.database_id, Mode.RUN, statements, "", left, True), permit)
@@ -90,14 +105,14 @@ class FunctionCall:
         if not isinstance(answer, Answer):
             error = from_failure(answer)
             if isinstance(answer, CallFailure):
-                _print(answer.returned)
-                if (raised := _exception(answer.returned.pickled)) is not None:
+                _print_output(answer.returned)
+                if (raised := _load_exception(answer.returned.pickled)) is not None:
                     if error.may_have_applied and not_applied_error_in(raised) is not None:
                         raise error from raised
                     raise raised from error
             raise error
         returned = CallOutput.from_rows(answer.results[0])
-        _print(returned)
+        _print_output(returned)
         try:
             return pickle.loads(returned.pickled)
         except Exception as error:
@@ -107,16 +122,18 @@ class FunctionCall:
                 raise PartlyApplied(type(error).__name__, cause, "Its writes were committed.") from error
             raise FunctionError(self._name, reason) from error
 
-    def _cached_code(self, function: Callable[..., object], key: int) -> _PickledFunction:
-        captures, known = captures_of(function), _cache.get(key)
-        if known is not None and are_same(known.captures, captures):
+    def _dump_function_cached(self, function: Callable[..., object], key: int) -> _PickledFunction:
+        captures, known = captures_of(function), _pickle_cache.get(key)
+        if known is not None and are_same_captures(known.captures, captures):
             return known
         code = self._dump_function(function, with_own_code=True)._replace(captures=captures)
         # Another thread may have changed a captured value in the meantime.
-        if len(code.pickled) <= _CACHED_CODE_BYTES and are_same(captures, captures_of(function)):
-            if len(_cache) >= CACHED_FUNCTIONS:
-                _cache.clear()
-            _cache[key] = code
+        if len(code.pickled) <= _MAX_CACHED_PICKLE_BYTES and are_same_captures(
+            captures, captures_of(function)
+        ):
+            if len(_pickle_cache) >= MAX_CACHED_FUNCTIONS:
+                _pickle_cache.clear()
+            _pickle_cache[key] = code
         return code
 
     def _dump_function(self, function: Callable[..., object], *, with_own_code: bool) -> _PickledFunction:
@@ -125,29 +142,29 @@ class FunctionCall:
                 f"the function {self._name} is a generator, which would run only after its transaction has ended",
                 "Return a list instead.",
             )
-        pickled = _dump(f"the function {self._name}", function, with_own_code)
+        pickled = _pickle_or_raise(f"the function {self._name}", function, with_own_code)
         return _PickledFunction(pickled, hashlib.blake2b(pickled, digest_size=_DIGEST_BYTES).digest())
 
     def _dump_arguments(self, arguments: tuple[object, ...], *, with_own_code: bool) -> bytes:
         if PLAIN_TYPES.issuperset(map(type, arguments)):
             return pickle.dumps(arguments)
-        return _dump(f"the arguments of the function {self._name}", arguments, with_own_code)
+        return _pickle_or_raise(f"the arguments of the function {self._name}", arguments, with_own_code)
 
 
-class _Unpicklable(Exception):
+class _UnpicklableError(Exception):
     pass
 
 
-def _dump(what: str, value: object, with_own_code: bool) -> bytes:
+def _pickle_or_raise(what: str, value: object, with_own_code: bool) -> bytes:
     try:
         return dump_request(value, with_own_code=with_own_code)
     except NotAllowed:
         raise
     except Exception as error:  # a class can raise anything while it is pickled
-        raise _Unpicklable(f"{what} cannot be pickled: {type(error).__name__}: {error}") from error
+        raise _UnpicklableError(f"{what} cannot be pickled: {type(error).__name__}: {error}") from error
 
 
-def _exception(pickled: bytes) -> Exception | None:
+def _load_exception(pickled: bytes) -> Exception | None:
     """Return the function's exception, if this process can load it."""
     with contextlib.suppress(Exception):
         if pickled and isinstance(found := pickle.loads(pickled), Exception):
@@ -155,7 +172,7 @@ def _exception(pickled: bytes) -> Exception | None:
     return None
 
 
-def _print(returned: CallOutput) -> None:
+def _print_output(returned: CallOutput) -> None:
     for data, stream in ((returned.stdout, sys.stdout), (returned.stderr, sys.stderr)):
         if data and stream is not None:
             with contextlib.suppress(OSError, ValueError):  # a closed stream must not hide a commit

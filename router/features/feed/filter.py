@@ -7,10 +7,10 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from raylite.policies.features.feed import folded
+from raylite.policies.features.feed import fold_table_name
 from raylite.router.features.feed.reader import Change
 
-NOW: Final = "now"
+NOW_CURSOR: Final = "now"
 """The keyword that means the cursor at the end of the feed, in the HTTP API and on the command line."""
 
 
@@ -25,7 +25,7 @@ class TableFilter:
     """
 
     def __init__(self, tables: Iterable[str]) -> None:
-        self._tables = {folded(name) for name in tables}
+        self._tables = {fold_table_name(name) for name in tables}
         self._pending: Change | None = None
         self.cursor = ""
 
@@ -33,7 +33,7 @@ class TableFilter:
         """Return the selected tables' changes. The last may be held back until it is known to end its transaction."""
         passed: list[Change] = []
         for change in changes:
-            if self._passes(change):
+            if self._is_selected(change):
                 if self._pending is not None:
                     passed.append(self._pending)
                     self.cursor = self._pending.cursor
@@ -45,10 +45,10 @@ class TableFilter:
                 self.cursor = change.cursor
         return passed
 
-    def _passes(self, change: Change) -> bool:
-        if not self._tables or folded(change.table) in self._tables:
+    def _is_selected(self, change: Change) -> bool:
+        if not self._tables or fold_table_name(change.table) in self._tables:
             return True
         former = (
             change.old["name"] if change.op == "schema" and change.old else None
         )  # it differs in a rename
-        return isinstance(former, str) and folded(former) in self._tables
+        return isinstance(former, str) and fold_table_name(former) in self._tables

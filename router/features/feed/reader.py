@@ -14,8 +14,8 @@ from raylite.policies.bookmark import origin
 from raylite.policies.errors import ChangeCursorError, Corrupt, ParameterError, StatementError
 from raylite.policies.features.feed import (
     CHANGES_TABLE,
-    PREFIX,
-    WHOLE_RECORD,
+    FEED_TABLE_PREFIX,
+    WHOLE_RECORD_COUNT,
     ColumnsEntry,
     FeedCursor,
     FeedEntry,
@@ -34,11 +34,11 @@ from raylite.router.query.watch import wait_for_commit
 Fields = dict[str, Value | list[str]]
 Operation = Literal["insert", "update", "delete", "schema", "gap"]
 
-_POSITION_RANGE: Final = Statement(
+_POSITION_RANGE_QUERY: Final = Statement(
     f"SELECT (SELECT min(position) FROM {CHANGES_TABLE}), (SELECT max(position) FROM {CHANGES_TABLE})",
     is_own=True,
 )
-_PAGE: Final = f"""
+_PAGE_SQL: Final = f"""
     WITH start(position) AS (SELECT coalesce(?1, (
         SELECT max(position) FROM {CHANGES_TABLE} WHERE position < coalesce((
             SELECT min(position) FROM {CHANGES_TABLE}
@@ -56,9 +56,11 @@ _PAGE: Final = f"""
 
 Without a position, the page starts at the last row of the oldest transaction, because its first rows are trimmed.
 """
-_DECODER: Final = msgspec.msgpack.Decoder(list[FeedEntry])
-_TRIMMED: Final = "is too old: the changes after it were trimmed"
-_NOT_IN_HISTORY: Final = "is not in the database's history, which was replaced by a restore or an import"
+_ENTRIES_DECODER: Final = msgspec.msgpack.Decoder(list[FeedEntry])
+_TRIMMED_REASON: Final = "is too old: the changes after it were trimmed"
+_NOT_IN_HISTORY_REASON: Final = (
+    "is not in the database's history, which was replaced by a restore or an import"
+)
 
 
 @encodes_as_object
@@ -112,12 +114,12 @@ class FeedReader:
     """
 
     def __init__(self, asker: Asker, after: str | None, *, follow: bool, seconds: float | None) -> None:
-        self._asker, self._follow, self._seconds = asker, follow, seconds
-        self._history = origin(asker.database_id).history
+        self._asker, self._is_following, self._seconds = asker, follow, seconds
+        self._history_id = origin(asker.database_id).history
         self._cursor = None if after is None else FeedCursor.parse(after)
-        if self._cursor is not None and self._cursor.history != self._history:
+        if self._cursor is not None and self._cursor.history != self._history_id:
             raise ChangeCursorError(str(after), f"belongs to another database than {asker.router.name!r}")
-        self._parts: list[bytes] = []
+        self._partial_record: list[bytes] = []
         self._end = math.inf
         self._is_at_end = False
         self._bookmark = self.served_by = ""
@@ -125,7 +127,7 @@ class FeedReader:
     async def read(self, wait_seconds: float) -> list[Change]:
         """Return the next changes. The list is empty at the end, or if none was committed within `wait_seconds`."""
         until = boottime() + wait_seconds
-        while not self._is_at_end or (self._follow and await self._wait(until)):
+        while not self._is_at_end or (self._is_following and await self._wait(until)):
             if changes := await self.read_page():
                 return changes
             if self._is_at_end and self._bookmark and boottime() >= until:
@@ -135,10 +137,10 @@ class FeedReader:
     async def read_page(self) -> list[Change]:
         """Return the changes of the next page without waiting. There may be none, even before the end."""
         cursor = self._cursor
-        start = (cursor.position, cursor.count == WHOLE_RECORD) if cursor else (None, True)
-        page = Statement(_PAGE, start, is_own=True)
+        start = (cursor.position, cursor.count == WHOLE_RECORD_COUNT) if cursor else (None, True)
+        page = Statement(_PAGE_SQL, start, is_own=True)
         while True:
-            answer = await self._ask(_POSITION_RANGE, page)
+            answer = await self._ask(_POSITION_RANGE_QUERY, page)
             oldest, newest = cast("tuple[int, int]", answer.results[0].rows[0])
             rows = [*map(_FeedRow._make, answer.results[1].rows)]
             if cursor is None or not (reason := _cursor_problem(cursor, rows, oldest)):
@@ -146,20 +148,20 @@ class FeedReader:
             if answer.primary or not isinstance(self._asker, SessionAsker):
                 raise ChangeCursorError(str(cursor), reason)
             self._asker.see(FIRST_PRIMARY)  # the replica may not have reached the cursor yet
-        if not self._follow:
+        if not self._is_following:
             self._end = min(self._end, newest)
-        changes = self._decode([row for row in rows if row.position <= self._end])
+        changes = self._decode_page([row for row in rows if row.position <= self._end])
         self._is_at_end, self.served_by = rows[-1].position >= min(newest, self._end), answer.served_by
         return changes
 
     async def _ask(self, *statements: Statement) -> Answer:
-        answer = await ask_feed(self._asker, statements, self._seconds)
+        answer = await query_feed(self._asker, statements, self._seconds)
         if answer is not None:
             return answer
         if self._cursor is None:
-            raise no_feed(self._asker)
+            raise no_feed_error(self._asker)
         advice = "Enable the change feed again, take a new snapshot, and continue from its cursor."
-        raise ChangeCursorError(str(self._cursor), _NOT_IN_HISTORY, advice)
+        raise ChangeCursorError(str(self._cursor), _NOT_IN_HISTORY_REASON, advice)
 
     async def _wait(self, until: float) -> bool:
         """Wait for a commit that the last page may have missed. Return False if there is none in time."""
@@ -176,24 +178,26 @@ class FeedReader:
         self._bookmark, self._is_at_end = bookmark, False
         return True
 
-    def _decode(self, rows: Sequence[_FeedRow]) -> list[Change]:
+    def _decode_page(self, rows: Sequence[_FeedRow]) -> list[Change]:
         """Decode the changes after the cursor from a page that starts at the cursor's row. Advance the cursor."""
         changes: list[Change] = []
-        parts = [*self._parts]
+        parts = [*self._partial_record]
         for row in rows:
             if row.body:
                 parts.append(row.body)
             if parts and not row.continues:
                 skipped = self._cursor.count if self._cursor and row is rows[0] else 0
-                changes += self._changes_of(b"".join(parts), row)[skipped:]
+                changes += self._decode_record(b"".join(parts), row)[skipped:]
                 parts = []
-        self._cursor = FeedCursor(self._history, rows[-1].position, WHOLE_RECORD, rows[-1].transaction)
-        self._parts = parts
+        self._cursor = FeedCursor(
+            self._history_id, rows[-1].position, WHOLE_RECORD_COUNT, rows[-1].transaction
+        )
+        self._partial_record = parts
         return changes
 
-    def _changes_of(self, record: bytes, row: _FeedRow) -> list[Change]:
+    def _decode_record(self, record: bytes, row: _FeedRow) -> list[Change]:
         try:
-            found = [*_changes_in_entries(_DECODER.decode(record))]
+            found = [*_changes_in_entries(_ENTRIES_DECODER.decode(record))]
         except ValueError as error:
             where = f"position {row.position} of database {self._asker.router.name!r}"
             raise Corrupt("the change feed", where, str(error)) from error
@@ -201,24 +205,24 @@ class FeedReader:
         for count, (table, op, old, new, sql) in enumerate(found, 1):
             is_last = count == len(found)
             cursor = FeedCursor(
-                self._history, row.position, WHOLE_RECORD if is_last else count, row.transaction
+                self._history_id, row.position, WHOLE_RECORD_COUNT if is_last else count, row.transaction
             )
             ends = is_last and bool(row.ends_transaction)
             changes.append(Change(table, op, old, new, str(cursor), ends, row.time_us, sql))
         return changes
 
 
-async def ask_feed(asker: Asker, statements: Sequence[Statement], seconds: float | None) -> Answer | None:
+async def query_feed(asker: Asker, statements: Sequence[Statement], seconds: float | None) -> Answer | None:
     """Run queries on the change feed's tables in one snapshot. Return None if the database has no feed."""
     try:
         return (await asker.ask(Mode.BATCH, tuple(statements), seconds)).answer
     except StatementError as error:
-        if error.message.startswith(f"no such table: {PREFIX}"):
+        if error.message.startswith(f"no such table: {FEED_TABLE_PREFIX}"):
             return None
         raise
 
 
-def no_feed(asker: Asker) -> ParameterError:
+def no_feed_error(asker: Asker) -> ParameterError:
     """Return the error for a database whose feed was never enabled."""
     return ParameterError(
         f"database {asker.router.name!r} has no change feed", "Call `enable_changes()` for its tables first."
@@ -233,10 +237,10 @@ def fields_of(table: FeedTable | None) -> Fields | None:
 def _cursor_problem(cursor: FeedCursor, rows: Sequence[_FeedRow], oldest: int) -> str:
     """Return why a page does not continue from the cursor, or "" if it does."""
     if cursor.position < oldest:
-        return _TRIMMED
+        return _TRIMMED_REASON
     if not rows or (rows[0].position, rows[0].transaction) != (cursor.position, cursor.transaction):
-        return _NOT_IN_HISTORY
-    return _TRIMMED if rows[0].body is None else ""
+        return _NOT_IN_HISTORY_REASON
+    return _TRIMMED_REASON if rows[0].body is None else ""
 
 
 def _changes_in_entries(

@@ -9,11 +9,11 @@ import msgspec
 
 from raylite.policies import limits
 from raylite.policies.errors import ParameterError
-from raylite.policies.features.feed import ALTER_FEED, Alteration, FeedSettings
+from raylite.policies.features.feed import ALTER_FEED_SQL, Alteration, FeedSettings
 from raylite.policies.query import Mode, Statement
 from raylite.router.execution.askers import Asker
 from raylite.router.execution.conversion import type_name
-from raylite.router.features.feed.snapshot import read_state
+from raylite.router.features.feed.snapshot import read_feed_state
 from raylite.router.query.write import WritePermit
 
 
@@ -39,7 +39,7 @@ class FeedInfo(msgspec.Struct, frozen=True):
 
 async def feed_info(asker: Asker, seconds: float | None = None) -> FeedInfo:
     """Return the settings and state of the feed."""
-    settings, cursor, size = await read_state(asker, seconds) or (FeedSettings(), None, 0)
+    settings, cursor, size = await read_feed_state(asker, seconds) or (FeedSettings(), None, 0)
     tables = tuple(one.name for one in settings.tables)
     return FeedInfo(tables, settings.absent, settings.keep_seconds, settings.keep_bytes, size, cursor)
 
@@ -48,11 +48,11 @@ async def alter_feed(
     asker: Asker, alteration: Alteration, seconds: float | None, permit: WritePermit | None = None
 ) -> None:
     """Change the feed's settings with an ordinary write."""
-    statement = Statement(ALTER_FEED, (msgspec.json.encode(alteration).decode(),))
+    statement = Statement(ALTER_FEED_SQL, (msgspec.json.encode(alteration).decode(),))
     await asker.ask(Mode.RUN, (statement,), seconds, permit)
 
 
-def table_names(names: Sequence[object]) -> tuple[str, ...]:
+def validate_table_names(names: Sequence[object]) -> tuple[str, ...]:
     """Return the names, or raise `ParameterError` if one cannot be the name of a table."""
     for name in names:
         if not isinstance(name, str):
@@ -67,13 +67,13 @@ def table_names(names: Sequence[object]) -> tuple[str, ...]:
 
 def retention_alteration(keep_seconds: object, keep_bytes: object) -> Alteration:
     """Return the alteration that sets these limits, or raise `ParameterError`."""
-    seconds, size = _limit("keep_seconds", keep_seconds), _limit("keep_bytes", keep_bytes)
+    seconds, size = _validate_limit("keep_seconds", keep_seconds), _validate_limit("keep_bytes", keep_bytes)
     return Alteration(
         keep_seconds=seconds, keep_bytes=None if size is None else int(min(size, limits.DATABASE_BYTES))
     )
 
 
-def _limit(name: str, value: object) -> float | None:
+def _validate_limit(name: str, value: object) -> float | None:
     if value is None:
         return None
     if isinstance(value, bool) or not isinstance(value, int | float) or not 0 <= value < math.inf:

@@ -14,11 +14,11 @@ from raylite.policies.errors import ParameterError, StatementError, Unreachable
 from raylite.policies.features.feed import (
     CHANGES_TABLE,
     SETTINGS_TABLE,
-    WHOLE_RECORD,
+    WHOLE_RECORD_COUNT,
     FeedCursor,
     FeedSettings,
     FeedTable,
-    folded,
+    fold_table_name,
 )
 from raylite.policies.query import Statement, Value
 from raylite.router.execution.askers import Asker
@@ -26,14 +26,14 @@ from raylite.router.execution.background import run_read_only
 from raylite.router.execution.cursors import AsyncRowStream, Batch, open_stream
 from raylite.router.execution.iterators import AsyncioIterator, BlockingIterator
 from raylite.router.execution.results import Row
-from raylite.router.features.feed.reader import Fields, ask_feed, no_feed
+from raylite.router.features.feed.reader import Fields, no_feed_error, query_feed
 
-_STATE: Final = f"""
+_FEED_STATE_SQL: Final = f"""
     SELECT position, txn, (SELECT settings FROM {SETTINGS_TABLE}),
         position - (SELECT min(position) FROM {CHANGES_TABLE})
     FROM {CHANGES_TABLE} WHERE position = (SELECT max(position) FROM {CHANGES_TABLE})
 """
-_SNAPSHOT: Final = f"{_STATE} -- and the rows of a snapshot"
+_SNAPSHOT_SQL: Final = f"{_FEED_STATE_SQL} -- and the rows of a snapshot"
 """The query that starts a snapshot. Its SQL text is distinct, because statistics and connection choice depend on it."""
 _SNAPSHOT_ATTEMPTS: Final = 5
 
@@ -46,15 +46,15 @@ class FeedState(NamedTuple):
     size_bytes: int
 
 
-async def read_state(asker: Asker, seconds: float | None) -> FeedState | None:
+async def read_feed_state(asker: Asker, seconds: float | None) -> FeedState | None:
     """Return the state of the feed, or None if it was never enabled."""
-    answer = await ask_feed(asker, [Statement(_STATE, is_own=True)], seconds)
-    return None if answer is None else _state_of(asker, answer.results[0].rows[0])
+    answer = await query_feed(asker, [Statement(_FEED_STATE_SQL, is_own=True)], seconds)
+    return None if answer is None else _parse_state_row(asker, answer.results[0].rows[0])
 
 
-def _state_of(asker: Asker, row: Sequence[Value]) -> FeedState:
+def _parse_state_row(asker: Asker, row: Sequence[Value]) -> FeedState:
     position, transaction, settings, size = cast("tuple[int, bytes, str, int]", row)
-    cursor = FeedCursor(origin(asker.database_id).history, position, WHOLE_RECORD, transaction)
+    cursor = FeedCursor(origin(asker.database_id).history, position, WHOLE_RECORD_COUNT, transaction)
     return FeedState(msgspec.json.decode(settings, type=FeedSettings), str(cursor), size)
 
 
@@ -70,7 +70,7 @@ class AsyncSnapshot(AsyncioIterator):
         self, stream: AsyncRowStream, tables: Sequence[FeedTable], cursor: str, first: Batch
     ) -> None:
         self._stream, self._unread = stream, deque(first)
-        self._tables, self._index = tables, -1
+        self._tables, self._table_index = tables, -1
         self.cursor = cursor
         self.tables: dict[str, Fields] = {one.name: msgspec.structs.asdict(one) for one in tables}
 
@@ -93,14 +93,14 @@ class AsyncSnapshot(AsyncioIterator):
         if not self._has_row():
             return None
         self._stream.note_use()
-        table = self._tables[self._index]
+        table = self._tables[self._table_index]
         return table.name, dict(zip(table.columns, self._unread.popleft(), strict=True))
 
     def _has_row(self) -> bool:
         """Return whether a row is ready, after skipping the empty rows that start each table."""
         while self._unread and not self._unread[0]:
             self._unread.popleft()
-            self._index += 1
+            self._table_index += 1
         return bool(self._unread)
 
     async def close(self) -> None:
@@ -143,21 +143,21 @@ class Snapshot(BlockingIterator):
 
 async def take_snapshot(asker: Asker, names: Sequence[str], seconds: float | None) -> AsyncSnapshot:
     """Open a snapshot of the named tables, or of all tables of the feed. Retry if their schema changes meanwhile."""
-    state = await read_state(asker, seconds)
+    state = await read_feed_state(asker, seconds)
     for _ in range(_SNAPSHOT_ATTEMPTS):
         if state is None:
-            raise no_feed(asker)
+            raise no_feed_error(asker)
         tables = _selected_tables(state.settings, names)
-        select = Statement(_SNAPSHOT, is_own=True, tables=tuple(one.name for one in tables))
+        select = Statement(_SNAPSHOT_SQL, is_own=True, tables=tuple(one.name for one in tables))
         try:
             stream = await open_stream(asker, select, seconds)
         except StatementError:
-            state = await read_state(asker, seconds)
+            state = await read_feed_state(asker, seconds)
             if state is not None and _selected_tables(state.settings, names) == tables:
                 raise
             continue
         first = await anext(stream)
-        state = _state_of(asker, first[0])
+        state = _parse_state_row(asker, first[0])
         if _selected_tables(state.settings, names) == tables:
             return AsyncSnapshot(stream, tables, state.cursor, first[1:])
         await stream.close()
@@ -169,10 +169,10 @@ async def take_snapshot(asker: Asker, names: Sequence[str], seconds: float | Non
 
 
 def _selected_tables(settings: FeedSettings, names: Sequence[str]) -> list[FeedTable]:
-    tables = {folded(one.name): one for one in settings.tables}
+    tables = {fold_table_name(one.name): one for one in settings.tables}
     for name in names:
-        if folded(name) not in tables:
+        if fold_table_name(name) not in tables:
             raise ParameterError(
                 f"the table {name!r} is not in the change feed", "Call `enable_changes()` for it first."
             )
-    return [tables[key] for key in dict.fromkeys(map(folded, names)) or tables]
+    return [tables[key] for key in dict.fromkeys(map(fold_table_name, names)) or tables]

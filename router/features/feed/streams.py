@@ -10,12 +10,12 @@ from typing import NoReturn
 from raylite.policies.errors import NotAllowed, ParameterError
 from raylite.router.execution.askers import Asker
 from raylite.router.execution.background import run_read_only
-from raylite.router.execution.iterators import AsyncioIterator, BlockingIterator, SingleWaiter
+from raylite.router.execution.iterators import AsyncioIterator, BlockingIterator, SingleConsumerWait
 from raylite.router.execution.parameters import timeout_seconds
 from raylite.router.features.feed.reader import Change, FeedReader
 
 
-class _Changes:
+class _ChangeIteratorBase:
     """The state that `Changes` and `AsyncChanges` share. See `Database.changes` for the arguments."""
 
     def __init__(
@@ -35,7 +35,7 @@ class _Changes:
         self._database = asker.router.name
         self._idle_seconds = math.inf if idle_timeout is None else idle_timeout
         self._unread: deque[Change] = deque()
-        self._waiter = SingleWaiter(
+        self._waiter = SingleConsumerWait(
             "another thread or task is already waiting for this iterator's next change",
             "Call `changes()` once for each consumer.",
         )
@@ -70,7 +70,7 @@ class _Changes:
         return self._unread.popleft()
 
 
-class Changes(_Changes, BlockingIterator):
+class Changes(_ChangeIteratorBase, BlockingIterator):
     """An iterator over `Change` objects, created by `Database.changes`. Use it from one thread at a time.
 
     After an error or an `idle_timeout`, another loop over the same iterator continues where the last one stopped. The
@@ -92,7 +92,7 @@ class Changes(_Changes, BlockingIterator):
         self._waiter.close()
 
 
-class AsyncChanges(_Changes, AsyncioIterator):
+class AsyncChanges(_ChangeIteratorBase, AsyncioIterator):
     """The asyncio version of `Changes`, for use with `async for`. Cancelling a wait loses no change.
 
     Attributes:

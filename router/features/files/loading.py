@@ -12,7 +12,7 @@ from pathlib import Path
 from raylite.actors.platform.stop import Stop
 from raylite.policies.errors import ParameterError
 from raylite.policies.features.table_load import ColumnType, TableLoad
-from raylite.policies.features.transfer import ImportCommitted, Kind
+from raylite.policies.features.transfer import ImportCommitted, TransferFormat
 from raylite.policies.query import Mode, OwnSql
 from raylite.policies.session import FIRST_PRIMARY, begin
 from raylite.policies.sql.tokens import quoted
@@ -26,9 +26,9 @@ from raylite.router.features.files.tables.options import Loaded, ReadOptions
 from raylite.router.features.files.tables.output import TableOutput
 from raylite.router.features.files.tables.target import COLUMNS_SQL, TargetTable, check_table_name
 from raylite.router.features.files.tables.upload import write_chunks, write_trailer
-from raylite.router.features.files.transfer.common import Exported, ProgressCallback, Step, on_thread
+from raylite.router.features.files.transfer.common import Exported, ProgressCallback, Step, run_on_thread
 from raylite.router.features.files.transfer.importing import Importer
-from raylite.router.features.files.transfer.local_files import regular_input, temporary_folder
+from raylite.router.features.files.transfer.local_files import ensure_regular_file, temporary_folder
 
 
 async def load(
@@ -43,19 +43,21 @@ async def load(
     require_extra("loading a table")
     stop = _deadline(asker, timeout)
     target = await describe_table(asker, table, stop.seconds_left)
-    encoder, report = RowEncoder(target, options), partial(_report, stop, progress)
+    encoder, report = RowEncoder(target, options), partial(_report_progress, stop, progress)
     with temporary_folder() as folder:
         upload = folder / "rows"
-        notes = await on_thread(partial(_convert, source, options, encoder, upload, stop, report), stop)
+        notes = await run_on_thread(
+            partial(_write_upload_file, source, options, encoder, upload, stop, report), stop
+        )
         columns = encoder.column_types()
-        imported = await _apply(asker, upload, TableLoad(table, columns), stop, progress)
-    return load_result(target, columns, encoder.rows, notes, imported)
+        imported = await _send_upload_file(asker, upload, TableLoad(table, columns), stop, progress)
+    return build_load_result(target, columns, encoder.rows, notes, imported)
 
 
 async def load_staged(asker: PrimaryAsker, staged: TableLoad, timeout: float | None) -> ImportCommitted:
     """Move the rows of a staging table to their table. Repeating the call changes nothing."""
     with temporary_folder() as folder:
-        return await _apply(asker, folder / "rows", staged, _deadline(asker, timeout), None)
+        return await _send_upload_file(asker, folder / "rows", staged, _deadline(asker, timeout), None)
 
 
 async def describe_table(asker: PrimaryAsker, table: str, seconds: float) -> TargetTable:
@@ -65,7 +67,7 @@ async def describe_table(asker: PrimaryAsker, table: str, seconds: float) -> Tar
     return TargetTable(table, await select(asker, COLUMNS_SQL, (table,), timeout))
 
 
-def load_result(
+def build_load_result(
     target: TargetTable,
     columns: dict[str, ColumnType],
     rows: int,
@@ -105,15 +107,15 @@ async def export_table(
     statement = checked_statement(Mode.RUN, OwnSql(f"SELECT * FROM {quoted(target.table)}"))
     with TableOutput(path, table_format, stop) as output:
         async with await open_stream(session, statement, max(stop.seconds_left, 0.001)) as rows:
-            await on_thread(partial(output.start, target, rows.columns, escape_formulas), stop)
+            await run_on_thread(partial(output.start, target, rows.columns, escape_formulas), stop)
             async for batch in rows:
-                size = await on_thread(partial(output.write, batch), stop)
-                _report(stop, progress, Step("writing rows", size, 0))
-        size = await on_thread(output.finish, stop)
+                size = await run_on_thread(partial(output.write, batch), stop)
+                _report_progress(stop, progress, Step("writing rows", size, 0))
+        size = await run_on_thread(output.finish, stop)
     return Exported(str(path), size, session.bookmark, rows.meta.served_by)
 
 
-def _convert(
+def _write_upload_file(
     source: object,
     options: ReadOptions,
     encoder: RowEncoder,
@@ -130,7 +132,7 @@ def _convert(
     reading = SourceReader(encoder.target, options, report)
     if isinstance(source, str | os.PathLike):
         name = os.fsdecode(source)
-        path = regular_input(Path(name), upload.parent, stop, report)
+        path = ensure_regular_file(Path(name), upload.parent, stop, report)
         batches = reading.from_file(path, name, upload.with_name("cells"))
     else:
         batches = reading.from_object(source)
@@ -138,12 +140,12 @@ def _convert(
     return [*reading.notes, *encoder.notes.values()]
 
 
-async def _apply(
+async def _send_upload_file(
     asker: PrimaryAsker, upload: Path, trailer: TableLoad, stop: Stop, progress: ProgressCallback | None
 ) -> ImportCommitted:
-    await on_thread(partial(write_trailer, upload, trailer), stop)
+    await run_on_thread(partial(write_trailer, upload, trailer), stop)
     importer = Importer(asker.router, asker.database_id, stop, progress or (lambda step: None))
-    return await importer.send(upload, Kind.ROWS)
+    return await importer.send(upload, TransferFormat.ROWS)
 
 
 def _deadline(asker: PrimaryAsker, timeout: float | None) -> Stop:
@@ -151,7 +153,7 @@ def _deadline(asker: PrimaryAsker, timeout: float | None) -> Stop:
     return Stop(timeout_seconds(timeout, config.max_query_seconds, config))
 
 
-def _report(stop: Stop, progress: ProgressCallback | None, step: Step) -> None:
+def _report_progress(stop: Stop, progress: ProgressCallback | None, step: Step) -> None:
     stop.check()
     if progress is not None:
         progress(step)

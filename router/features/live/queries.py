@@ -19,17 +19,17 @@ from raylite.policies import limits
 from raylite.policies.errors import NotAllowed, ParameterError
 from raylite.policies.features.watch import results_digest
 from raylite.policies.query import Statement, Watch
-from raylite.policies.session import PRIMARY_ONLY
+from raylite.policies.session import PRIMARY_ONLY_STATE
 from raylite.router.execution.askers import Asker, PrimaryAsker
 from raylite.router.execution.background import run_read_only
-from raylite.router.execution.iterators import AsyncioIterator, BlockingIterator, SingleWaiter
+from raylite.router.execution.iterators import AsyncioIterator, BlockingIterator, SingleConsumerWait
 from raylite.router.execution.json_encoding import encodes_as_object
 from raylite.router.execution.parameters import timeout_seconds
 from raylite.router.execution.results import Result, TimedAnswer, results_of
 from raylite.router.execution.session_order import SessionAsker, session_of
 from raylite.router.query.watch import poll
 
-_SESSION_FUNCTION: Final = re.compile(r"last_insert_rowid|changes\W*\(", re.IGNORECASE)
+_SESSION_FUNCTION_PATTERN: Final = re.compile(r"last_insert_rowid|changes\W*\(", re.IGNORECASE)
 
 
 @encodes_as_object
@@ -75,9 +75,9 @@ class ResultPoller:
         self, session: SessionAsker, statement: Statement, seconds: float, digest: bytes = b""
     ) -> None:
         self.session, self.digest = session, digest
-        self._seconds, self._after = seconds, ""
+        self._seconds, self._last_seen_bookmark = seconds, ""
         self._query = session.read_query(statement, seconds)
-        if not _SESSION_FUNCTION.search(
+        if not _SESSION_FUNCTION_PATTERN.search(
             statement.sql
         ):  # different counters would keep sessions from sharing runs
             self._query = replace(self._query, recalls=None)
@@ -93,7 +93,7 @@ class ResultPoller:
                 await session.resolve_in_doubt(self._seconds)
             state, began = session.state, boottime()
             # If only the session's next read must use the primary, force a new run. A long poll may reuse an old one.
-            after = "" if state.needs_primary and not state.always_primary else self._after
+            after = "" if state.needs_primary and not state.always_primary else self._last_seen_bookmark
             wait = max(0.0, min(until - began, limits.WATCH_POLL_SECONDS)) if after else 0.0
             query = replace(
                 self._query,
@@ -105,34 +105,36 @@ class ResultPoller:
             answer, attempts = await poll(session.router, query)
             if answer.results:
                 return TimedAnswer(answer, attempts, 1000 * (boottime() - began))
-            self._after = answer.seen
+            self._last_seen_bookmark = answer.seen
             if not after:
                 session.advance(answer.bookmark)
             if boottime() >= until:
                 if not after or max(answer.bookmark, query.bookmark) <= answer.seen:
                     return None
-                self._after = ""  # no run has seen the latest commit yet, so one last run decides
+                self._last_seen_bookmark = (
+                    ""  # no run has seen the latest commit yet, so one last run decides
+                )
 
     def accept(self, asked: TimedAnswer) -> str:
         """Record that the consumer has a result, and return the result's bookmark. Any thread may call this."""
         answer = asked.answer
         self.session.advance(answer.bookmark)
-        self.digest, self._after = results_digest(answer.results), answer.seen
+        self.digest, self._last_seen_bookmark = results_digest(answer.results), answer.seen
         return answer.bookmark
 
 
-class _LiveQuery:
+class _LiveQueryBase:
     """The state that `LiveQuery` and `AsyncLiveQuery` share."""
 
     def __init__(
         self, asker: Asker, statement: Statement, seconds: float | None, idle_seconds: float | None
     ) -> None:
-        session = _watching_session(asker)
+        session = _session_for_watch(asker)
         self._poller = ResultPoller(
             session, statement, timeout_seconds(seconds, session.seconds, asker.config)
         )
-        self._sql, self._idle_seconds = statement.sql, _checked_idle(idle_seconds)
-        self._waiter = SingleWaiter(
+        self._sql, self._idle_seconds = statement.sql, _validate_idle_timeout(idle_seconds)
+        self._waiter = SingleConsumerWait(
             "another thread or task is already waiting for this live query",
             "Call `watch()` once for each consumer.",
         )
@@ -149,14 +151,14 @@ class _LiveQuery:
         """Return the next result, or None if the iterator was closed or the idle timeout has passed."""
         return await self._waiter.wait(partial(self._poller.wait, self._idle_seconds))
 
-    def _accept(self, asked: TimedAnswer | None) -> LiveResult | None:
+    def _accept_result(self, asked: TimedAnswer | None) -> LiveResult | None:
         if asked is None:
             return None
         result = results_of(asked.answer, asked.round_trip_ms, asked.attempts)[0]
         return _live_result(result, self._poller.accept(asked))
 
 
-class LiveQuery(_LiveQuery, BlockingIterator):
+class LiveQuery(_LiveQueryBase, BlockingIterator):
     """An iterator over the changing results of a statement, created by `Statement.watch`.
 
     Each item is a `LiveResult`. After an error, an interrupt or an `idle_timeout`, another loop continues where the
@@ -165,7 +167,7 @@ class LiveQuery(_LiveQuery, BlockingIterator):
     """
 
     def __next__(self) -> LiveResult:
-        if (result := self._accept(run_read_only(self._wait()))) is None:
+        if (result := self._accept_result(run_read_only(self._wait()))) is None:
             raise StopIteration
         return result
 
@@ -174,11 +176,11 @@ class LiveQuery(_LiveQuery, BlockingIterator):
         self._waiter.close()
 
 
-class AsyncLiveQuery(_LiveQuery, AsyncioIterator):
+class AsyncLiveQuery(_LiveQueryBase, AsyncioIterator):
     """The asyncio version of `LiveQuery`, for use with `async for` and `async with`."""
 
     async def __anext__(self) -> LiveResult:
-        if (result := self._accept(await self._wait())) is None:
+        if (result := self._accept_result(await self._wait())) is None:
             raise StopAsyncIteration
         return result
 
@@ -187,18 +189,18 @@ class AsyncLiveQuery(_LiveQuery, AsyncioIterator):
         self._waiter.close()
 
 
-def _watching_session(asker: Asker) -> SessionAsker:
+def _session_for_watch(asker: Asker) -> SessionAsker:
     if isinstance(asker, SessionAsker):
         return asker
     if isinstance(asker, PrimaryAsker) and not asker.is_past:
-        return session_of(asker, PRIMARY_ONLY)
+        return session_of(asker, PRIMARY_ONLY_STATE)
     raise NotAllowed(
         "watching a statement of a transaction or of a past state",
         "Prepare the statement on a database or a session.",
     )
 
 
-def _checked_idle(seconds: object) -> float:
+def _validate_idle_timeout(seconds: object) -> float:
     if seconds is None:
         return math.inf
     if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not seconds > 0:

@@ -22,12 +22,12 @@ from raylite.policies.errors import (
     ParameterError,
     Unavailable,
 )
-from raylite.policies.features.feed import folded
+from raylite.policies.features.feed import fold_table_name
 from raylite.policies.features.vector_guard import check_table
 from raylite.policies.features.vectors import (
-    CREATE_REQUESTS,
+    CREATE_REQUESTS_TABLE_SQL,
     ELEMENT_BYTES,
-    REQUESTS,
+    REQUESTS_TABLE,
     IndexRequest,
     VectorIndex,
     describe_mismatch,
@@ -40,11 +40,11 @@ from raylite.policies.sql.tokens import quoted
 from raylite.router.execution.askers import PrimaryAsker, select
 from raylite.router.execution.parameters import bound_statement, checked_statement, timeout_seconds
 from raylite.router.execution.session_order import session_of
-from raylite.router.features.files.transfer.common import on_thread
+from raylite.router.features.files.transfer.common import run_on_thread
 from raylite.router.features.vectors.search import check_metric, check_names
 
-_POLL: Final = Backoff(0.005, 0.25)
-_LEAST_SECONDS: Final = 0.001
+_POLL_BACKOFF: Final = Backoff(0.005, 0.25)
+_MIN_TIMEOUT_SECONDS: Final = 0.001
 _SAMPLE_BATCH_BYTES: Final = 1 << 20
 _COLUMN_CHECK_SQL: Final = """SELECT t.name, t.type = 'table' AND NOT t.wr AND t.name NOT LIKE 'sqlite~_%' ESCAPE '~',
     (SELECT name FROM pragma_table_xinfo(?1) WHERE name = ?2 COLLATE NOCASE),
@@ -74,12 +74,12 @@ async def create_index(
     # Programs without vector indexes import neither NumPy nor SQLite.
     from raylite.router.features.vectors import training  # noqa: PLC0415
 
-    training.check_available()
+    training.check_vec1_available()
     vectors = _VectorColumn(asker, table, column, timeout)
     await vectors.check_column()
     existing = await vectors.wait_until_built()
     if dimensions is None:
-        dimensions = existing.dimensions if existing else await vectors.first_dimensions()
+        dimensions = existing.dimensions if existing else await vectors.first_vector_dimensions()
     _check_dimensions(dimensions)
     metric = metric or (existing.metric if existing else "cosine")
     rows = await vectors.count()
@@ -128,7 +128,7 @@ class _VectorColumn:
         self._primary, self._session = asker, session_of(asker, begin(FIRST_PRIMARY))
         self._table, self._column = table, column
         self._value = f"t.{quoted(column)}"
-        self._from = f"FROM {quoted(table)} AS t WHERE {self._value} IS NOT NULL"
+        self._from_clause = f"FROM {quoted(table)} AS t WHERE {self._value} IS NOT NULL"
 
     async def check_column(self) -> None:
         """Raise unless the column can have an index."""
@@ -143,9 +143,9 @@ class _VectorColumn:
                     "Use an ordinary table that is not WITHOUT ROWID and has no column named _rowid_.",
                 )
 
-    async def first_dimensions(self) -> int:
+    async def first_vector_dimensions(self) -> int:
         """Return the number of dimensions of the column's first vector."""
-        first = f"SELECT length({self._value}) {self._from} AND typeof({self._value}) = 'blob' LIMIT 1"
+        first = f"SELECT length({self._value}) {self._from_clause} AND typeof({self._value}) = 'blob' LIMIT 1"
         for (size,) in await self._select(first):
             return max(1, int(size) // ELEMENT_BYTES)
         raise ParameterError(
@@ -155,12 +155,14 @@ class _VectorColumn:
 
     async def count(self) -> int:
         """Return the number of rows that have a vector."""
-        return int((await self._select(f"SELECT count(*) {self._from}"))[0][0])
+        return int((await self._select(f"SELECT count(*) {self._from_clause}"))[0][0])
 
     async def check_vectors(self, dimensions: int) -> None:
         """Raise for the first value that is neither NULL nor a valid vector."""
         described = f"t._rowid_, typeof({self._value}), length({self._value})"
-        invalid = f"SELECT {described} {self._from} AND NOT {is_vector_sql(self._value, dimensions)} LIMIT 1"
+        invalid = (
+            f"SELECT {described} {self._from_clause} AND NOT {is_vector_sql(self._value, dimensions)} LIMIT 1"
+        )
         for rowid, kind, size in await self._select(invalid):
             problem = describe_mismatch(kind, size, dimensions)
             raise ParameterError(
@@ -176,7 +178,7 @@ class _VectorColumn:
 
         vector_bytes = ELEMENT_BYTES * request.dimensions
         size = min(limits.VECTOR_SAMPLE_ROWS, limits.VECTOR_SAMPLE_BYTES // vector_bytes)
-        chosen = await self._select(f"SELECT t._rowid_ {self._from} ORDER BY random() LIMIT ?", size)
+        chosen = await self._select(f"SELECT t._rowid_ {self._from_clause} ORDER BY random() LIMIT ?", size)
         rowids, step = [rowid for (rowid,) in chosen], _SAMPLE_BATCH_BYTES // vector_bytes
         fetch = (
             f"SELECT {self._value} FROM json_each(?) AS j CROSS JOIN {quoted(self._table)} AS t "
@@ -189,16 +191,16 @@ class _VectorColumn:
         sample = np.frombuffer(packed, np.float32).reshape(-1, request.dimensions)
         if len(sample) < min(size, rows) // 2:  # most rows were deleted meanwhile
             return request
-        return await on_thread(partial(train, request, sample, rows, self._check_deadline), self._stop)
+        return await run_on_thread(partial(train, request, sample, rows, self._check_deadline), self._stop)
 
     async def submit(self, request: IndexRequest) -> VectorIndex | None:
         """Store a request to build or drop the index, wait until the primary has run it, and return the index."""
         values = msgspec.structs.astuple(request)
         insert = bound_statement(
-            f"INSERT OR REPLACE INTO {REQUESTS} VALUES ({', '.join('?' * len(values))})", values
+            f"INSERT OR REPLACE INTO {REQUESTS_TABLE} VALUES ({', '.join('?' * len(values))})", values
         )
         await self._primary.ask(
-            Mode.BATCH, (checked_statement(Mode.RUN, CREATE_REQUESTS), insert), self._seconds_left()
+            Mode.BATCH, (checked_statement(Mode.RUN, CREATE_REQUESTS_TABLE_SQL), insert), self._seconds_left()
         )
         try:
             return await self.wait_until_built()
@@ -212,21 +214,23 @@ class _VectorColumn:
             index = await self.index()
             if index is None or not index.building:
                 break
-            await asyncio.sleep(_POLL.delay(attempt, machine.here.random()))
+            await asyncio.sleep(_POLL_BACKOFF.delay(attempt, machine.here.random()))
         return index
 
     async def index(self) -> VectorIndex | None:
         """Return the column's vector index, or None if it has none."""
-        key = folded(self._table), folded(self._column)
+        key = fold_table_name(self._table), fold_table_name(self._column)
         found = await list_indexes(self._primary, self._seconds_left())
-        return next((one for one in found if (folded(one.table), folded(one.column)) == key), None)
+        return next(
+            (one for one in found if (fold_table_name(one.table), fold_table_name(one.column)) == key), None
+        )
 
     async def _select(self, sql: str, *params: Value) -> list[tuple[Any, ...]]:
         return await select(self._session, sql, params, self._seconds_left())
 
     def _seconds_left(self) -> float:
         self._check_deadline()
-        return min(max(self._stop.seconds_left, _LEAST_SECONDS), self._timeout)
+        return min(max(self._stop.seconds_left, _MIN_TIMEOUT_SECONDS), self._timeout)
 
     def _check_deadline(self) -> None:
         if self._stop.is_due:

@@ -15,16 +15,16 @@ from raylite.policies.features.vectors import (
     ELEMENT_BYTES,
     MAX_SQUARED_NORM,
     MIN_OVERSAMPLING,
-    TUNED_K,
+    TUNED_NEIGHBOUR_COUNT,
 )
 from raylite.policies.query import Statement, Value
-from raylite.policies.sql.tokens import TokenKind, quoted, tokens_of
+from raylite.policies.sql.tokens import TokenKind, quoted, tokens_of_kinds
 from raylite.router.execution.conversion import type_name
 from raylite.router.execution.parameters import Parameters, bound_statement
 
-_FILTERED_FACTOR: Final = 10
+_FILTER_OVERFETCH_FACTOR: Final = 10
 """A search with a filter asks the index for this many times as many neighbours."""
-_MATCHES_PER_ROW: Final = 5
+_MIN_MATCHES_PER_RESULT_ROW: Final = 5
 """The number of index candidates that must pass the filter for each result row. With fewer, the candidates may miss
 the nearest rows, so the search compares all matching rows instead."""
 
@@ -51,9 +51,9 @@ def search_statement(
     names = None if columns is None else tuple(columns)
     if isinstance(columns, str) or not all(isinstance(one, str) for one in names or ()):
         raise ParameterError(f"`columns` must be a list of column names, not {columns!r}")
-    k, given = operator.index(k), _filter_values(where, params)
-    tuned = max(k, TUNED_K)
-    neighbours = tuned if where is None else _FILTERED_FACTOR * tuned
+    k, given = operator.index(k), _bind_filter_parameters(where, params)
+    tuned = max(k, TUNED_NEIGHBOUR_COUNT)
+    neighbours = tuned if where is None else _FILTER_OVERFETCH_FACTOR * tuned
     own = (
         table,
         column,
@@ -61,14 +61,14 @@ def search_statement(
         neighbours,
         metric,
         0 if exact else effort,
-        _MATCHES_PER_ROW * tuned,
+        _MIN_MATCHES_PER_RESULT_ROW * tuned,
         k,
     )
-    return bound_statement(_sql(table, column, where, names), (*given, *own))
+    return bound_statement(_search_sql(table, column, where, names), (*given, *own))
 
 
 @lru_cache(64)
-def _sql(table: str, column: str, where: str | None, columns: tuple[str, ...] | None) -> str:
+def _search_sql(table: str, column: str, where: str | None, columns: tuple[str, ...] | None) -> str:
     """Return the SQL of a search.
 
     SQLite numbers named parameters in the order of their first use, which `search_statement` follows.
@@ -101,12 +101,12 @@ SELECT {selected}b.distance AS distance FROM _best AS b CROSS JOIN {source} AS t
 WHERE b.distance IS NOT NULL ORDER BY b.distance, b.id"""
 
 
-def _filter_values(where: str | None, params: Parameters) -> tuple[Value, ...]:
+def _bind_filter_parameters(where: str | None, params: Parameters) -> tuple[Value, ...]:
     if where is not None and not (isinstance(where, str) and where.strip()):
         raise ParameterError(f"`where` must be an SQL condition, not {where!r}")
     given = bound_statement(where or "1", params).params
     count, names = 0, set()
-    for _, marker, _ in tokens_of(where or "", TokenKind.PARAMETER):
+    for _, marker, _ in tokens_of_kinds(where or "", TokenKind.PARAMETER):
         if marker[1:].isdigit() and marker[0] == "?":
             count = max(count, int(marker[1:]))
         elif marker == "?" or marker not in names:

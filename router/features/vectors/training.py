@@ -15,24 +15,24 @@ import numpy as np
 from numpy.typing import NDArray
 
 from raylite.actors.features.vectors import vec1
-from raylite.actors.sqlite.errors import translate
+from raylite.actors.sqlite.errors import translate_error
 from raylite.policies import limits
 from raylite.policies.errors import NotAllowed
-from raylite.policies.features.vectors import MIN_OVERSAMPLING, TUNED_K, IndexRequest
+from raylite.policies.features.vectors import MIN_OVERSAMPLING, TUNED_NEIGHBOUR_COUNT, IndexRequest
 
 _TARGET_RECALL: Final = 0.98
 """The recall that training aims for on the sample. It leaves a margin for the error of the estimate."""
 _QUANTIZER_RECALL: Final = 0.992
 """The recall to reach if all buckets are scanned. The rest of the permitted loss is left to the choice of buckets."""
-_OVERSAMPLINGS: Final = [round(MIN_OVERSAMPLING * 2 ** (one / 2)) for one in range(11)]
-_QUERIES: Final = 500
-_QUERIES_AT_ONCE: Final = 50
-_ELEMENTS_PER_CODE: Final = 8
+_OVERSAMPLING_CHOICES: Final = [round(MIN_OVERSAMPLING * 2 ** (one / 2)) for one in range(11)]
+_MAX_HELD_OUT_QUERIES: Final = 500
+_QUERIES_PER_BATCH: Final = 50
+_DIMENSIONS_PER_CODE_BYTE: Final = 8
 _MIN_ROWS_PER_BUCKET: Final = 32
 _MAX_THREADS: Final = 8
 
 
-def check_available() -> None:
+def check_vec1_available() -> None:
     """Raise `NotAllowed` if this installation of APSW lacks the vec1 extension."""
     if vec1.PATH is None:
         raise NotAllowed("creating a vector index without vec1", "Install a wheel of APSW from PyPI.")
@@ -49,14 +49,14 @@ def train(
         rows: The number of vectors in the table.
         check: Polled during the work. It raises to stop the training.
     """
-    held_out = min(_QUERIES, len(sample) // 8)
+    held_out = min(_MAX_HELD_OUT_QUERIES, len(sample) // 8)
     queries, vectors = sample[:held_out], sample[held_out:]
     buckets = min(round(1.6 * math.sqrt(rows)), len(vectors) // _MIN_ROWS_PER_BUCKET, limits.VECTOR_BUCKETS)
     options = {
         "distance": "cos" if request.metric == "cosine" else "l2",
         "nbucket": buckets,
         "quantizer": "pq",
-        "codesize": _code_bytes(request.dimensions),
+        "codesize": _compressed_vector_bytes(request.dimensions),
         "residual": False,  # a search then builds one lookup table rather than one for each bucket
         "nthread": min(os.cpu_count() or 1, _MAX_THREADS),
         "progress": "progress",
@@ -73,12 +73,12 @@ def train(
             model: bytes = connection.execute("SELECT vec1_train(vector, ?) FROM sample", (settings,)).get
             connection.execute("INSERT INTO sample (cmd, arg) VALUES ('rebuild', ?)", (model,))
             # The ten nearest rows of the table are as far away as fewer rows of the sample.
-            k = max(1, round(TUNED_K * len(sample) / rows))
+            k = max(1, round(TUNED_NEIGHBOUR_COUNT * len(sample) / rows))
             trial = _RecallTrial(
                 connection, queries, _exact_neighbours(queries, vectors, k, request.metric), k, check
             )
             oversampling = _smallest_sufficient(
-                _OVERSAMPLINGS, lambda one: trial.recall(buckets, one) >= _QUANTIZER_RECALL
+                _OVERSAMPLING_CHOICES, lambda one: trial.recall(buckets, one) >= _QUANTIZER_RECALL
             )
             probes = _smallest_sufficient(
                 range(1, buckets + 1), lambda one: trial.recall(one, oversampling) >= _TARGET_RECALL
@@ -86,16 +86,17 @@ def train(
             recall = round(trial.recall(probes, oversampling), 3)
     except (apsw.Error, MemoryError) as error:
         check()
-        raise translate(error, "the training sample") from error
+        raise translate_error(error, "the training sample") from error
     return msgspec.structs.replace(
         request, trained_rows=rows, probes=probes, oversampling=oversampling, recall=recall, model=model
     )
 
 
-def _code_bytes(dimensions: int) -> int:
+def _compressed_vector_bytes(dimensions: int) -> int:
     """Return the size of a compressed vector. Every byte must encode at least one element."""
     codes = range(
-        max(limits.VECTOR_TRAINED_DIMENSIONS, min(dimensions // _ELEMENTS_PER_CODE, 256)), dimensions + 1
+        max(limits.VECTOR_TRAINED_DIMENSIONS, min(dimensions // _DIMENSIONS_PER_CODE_BYTE, 256)),
+        dimensions + 1,
     )
     return next(one for one in codes if (one - 1) * -(-dimensions // one) < dimensions)
 
@@ -118,8 +119,8 @@ def _exact_neighbours(
         queries, vectors = queries - centre, vectors - centre
         offsets = np.einsum("ij,ij->i", vectors, vectors) / 2
     found: list[set[int]] = []
-    for start in range(0, len(queries), _QUERIES_AT_ONCE):
-        for scores in offsets - queries[start : start + _QUERIES_AT_ONCE] @ vectors.T:
+    for start in range(0, len(queries), _QUERIES_PER_BATCH):
+        for scores in offsets - queries[start : start + _QUERIES_PER_BATCH] @ vectors.T:
             found.append(
                 set(np.flatnonzero(scores <= np.partition(scores, k - 1)[k - 1])[: 100 * k].tolist())
             )
@@ -138,15 +139,17 @@ class _RecallTrial:
         check: Callable[[], None],
     ) -> None:
         self._connection, self._k, self._check = connection, k, check
-        self._cases = [(query.tobytes(), rowids) for query, rowids in zip(queries, nearest, strict=True)]
+        self._queries_with_neighbours = [
+            (query.tobytes(), rowids) for query, rowids in zip(queries, nearest, strict=True)
+        ]
 
     def recall(self, probes: int, oversampling: int) -> float:
         """Return the fraction of true nearest neighbours among the index's candidates. Reranking loses none of them."""
         self._check()
         settings, found = f"{{k:{oversampling * self._k},nprobe:{probes}}}", 0
-        for query, nearest in self._cases:
+        for query, nearest in self._queries_with_neighbours:
             candidates = self._connection.execute(
                 "SELECT json_group_array(rowid) FROM sample(?, ?)", (query, settings)
             )
             found += min(self._k, len(nearest.intersection(msgspec.json.decode(candidates.get))))
-        return found / (self._k * len(self._cases))
+        return found / (self._k * len(self._queries_with_neighbours))

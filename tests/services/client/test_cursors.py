@@ -186,7 +186,7 @@ def test_unread_cursor_holds_no_snapshot_and_no_connection(served: PythonSystem,
 
     async def checkpoint() -> int:
         primary = service(served)
-        size: int = await primary._dispatcher.writer.maintain(
+        size: int = await primary._dispatcher.writer.run_maintenance(
             partial(primary._file.checkpoint, primary.position)
         )
         return size
@@ -318,9 +318,9 @@ def test_fetching_keeps_a_transaction_from_going_idle(
     connection.execute("BEGIN")
     cursor = connection.execute(ALL)
     transaction = service(served)._dispatcher.writer.open_transaction
-    before = transaction.idle_until
+    before = transaction.idle_deadline
     assert [*cursor.fetchmany(15), cursor.fetchone(), *cursor.fetchmany(40)] == EXPECTED[:56]
-    assert transaction.idle_until > before
+    assert transaction.idle_deadline > before
     assert cursor.fetchall() == EXPECTED[56:]
     assert cursor.fetchone() is None
 
@@ -365,7 +365,7 @@ def test_async_sqlalchemy_never_waits_on_its_loop(database: Database) -> None:
 def test_later_batches_are_counted(served: PythonSystem, database: Database) -> None:
     sql = "SELECT i AS counted FROM t"
     [*database.prepare(sql).stream()]
-    tally = service(served).responder.tallies[sql]
+    tally = service(served).responder.statement_totals[sql]
     assert (tally.runs, tally.returned) == (1, ROWS)
     assert tally.rows_read >= ROWS
 

@@ -123,7 +123,7 @@ def test_host_has_memory_for_a_batch_that_ends_with_the_largest_row():
     results = SimpleNamespace(rows=2, bytes=limits.CURSOR_BATCH_BYTES + limits.ROW_BYTES)
     with (
         closing(SharedMemoryBudget(raylite.Config(**LOWEST))) as memory,
-        memory.metered(SimpleNamespace(deadline=deadline, result_limits=results)),
+        memory.track_usage(SimpleNamespace(deadline=deadline, result_limits=results)),
     ):
         memory.check()
         assert not stopped

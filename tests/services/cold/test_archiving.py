@@ -14,16 +14,16 @@ from tests.services.local_system import LocalSystem
 from raylite.actors.cold import marker
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.folder_store import open_store
-from raylite.actors.cold.marker import Marker
+from raylite.actors.cold.marker import OwnerMarker
 from raylite.actors.cold.restore import restore
 from raylite.actors.core import messages as m
-from raylite.actors.core.chunk import describe_all
-from raylite.actors.primary.archiving import Archiving
+from raylite.actors.core.chunk import parse_chunks_metadata
+from raylite.actors.primary.archiving import ArchiveManager
 from raylite.actors.primary.committed_log import CommittedLog
 from raylite.actors.primary.primary import Primary
 from raylite.actors.replica.replica import Replica
 from raylite.actors.sqlite.engine import Engine
-from raylite.actors.storage.files import RealFiles
+from raylite.actors.storage.files import RealFileSystem
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.errors import (
@@ -52,7 +52,7 @@ class ColdSystem(LocalSystem):
         self.settings = msgspec.structs.replace(self.settings, cold=self.address or str(self.cold))
 
     def claim(self) -> None:
-        marker.claim(open_store(self.settings.cold), Marker(self.settings.system_id, self.database_id))
+        marker.claim(open_store(self.settings.cold), OwnerMarker(self.settings.system_id, self.database_id))
 
     def archive(self) -> Archive:
         return Archive(open_store(self.settings.cold), self.database_id)
@@ -60,8 +60,8 @@ class ColdSystem(LocalSystem):
     def rows(self, bookmark: str, sql: str) -> list[object]:
         """What a query finds in the database that cold storage alone gives."""
         path = self.directory / "restored"
-        restore(self.archive(), Bookmark.parse(bookmark), RealFiles(), path)
-        with closing(Engine.past_reader(path)) as engine:
+        restore(self.archive(), Bookmark.parse(bookmark), RealFileSystem(), path)
+        with closing(Engine.past_state_reader(path)) as engine:
             ran = engine.execute(Query("", Mode.RUN, (Statement(sql),), "", 10.0), 10.0)
             assert ran.error is None
             return [row[0] for row in ran.results[0].rows]
@@ -85,9 +85,9 @@ def run(
     asyncio.run(main())
 
 
-def archiving_of(primary: Primary) -> Archiving:
-    assert primary.archiving is not None
-    return primary.archiving
+def archiving_of(primary: Primary) -> ArchiveManager:
+    assert primary.archive_manager is not None
+    return primary.archive_manager
 
 
 async def until(condition: Callable[[], Awaitable[bool]]) -> None:
@@ -158,7 +158,7 @@ def test_what_cold_storage_loses_meanwhile_is_made_good(
         await write("INSERT INTO t VALUES (1)")
         await write("INSERT INTO t VALUES (2)")
         await asyncio.sleep(0.5)
-        names = [str(name) for name, _ in system.archive().segments()]
+        names = [str(name) for name, _ in system.archive().list_segments()]
         system.archive().store.delete(names[-2])
         last = await write("INSERT INTO t VALUES (3)")
 
@@ -254,7 +254,7 @@ def test_what_a_follower_holds_and_nobody_has_committed_is_not_uploaded(tmp_path
         log = CommittedLog(replicator)
         start = origin(system.database_id)
         committed = await log.read(start, 1 << 20)
-        assert describe_all(start, committed)[-1].position == Bookmark.parse(first.bookmark)
+        assert parse_chunks_metadata(start, committed)[-1].position == Bookmark.parse(first.bookmark)
         for index in (2, 3, 4):
             await system.end(f"follower:{index}")
         with pytest.raises((NoQuorum, OutcomeUnknown)):
@@ -402,6 +402,6 @@ def test_request_to_a_stopped_archiver_raises_unreachable(tmp_path):
         await primary.flush()
         await primary.stop()
         with pytest.raises(Unreachable, match="the primary stopped before it could send"):
-            await primary.archiving.span()
+            await primary.archive_manager.span()
 
     run(tmp_path, case)

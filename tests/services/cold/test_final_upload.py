@@ -8,7 +8,7 @@ from tests.cluster.cold_reading import cold_rows
 import raylite
 from raylite.actors.cluster import final_upload
 from raylite.actors.cluster.backend import RayConnection
-from raylite.actors.cluster.final_upload import Outcome, Report
+from raylite.actors.cluster.final_upload import UploadOutcome, UploadReport
 from raylite.actors.cluster.system import ClusterFile
 from raylite.actors.startup.data_directory import DataDirectory
 from raylite.policies import limits
@@ -35,12 +35,12 @@ def upload(path, before=None, *, closing=False):
             await before(*(arguments[:2] if method == "call_guest" else (actor, method)))
         return await process.peers.call(actor, method, *arguments, **options)
 
-    registry_id = DataDirectory(path).contents().record.registry_id
+    registry_id = DataDirectory(path).read_contents().record.registry_id
     return background.run(final_upload.upload(call, registry_id, ["primary:a", "primary:b"], closing=closing))
 
 
 def test_upload_covers_the_catalogue_and_every_database(tmp_path):
-    assert upload(tmp_path) == Report(Outcome.COMPLETE)
+    assert upload(tmp_path) == UploadReport(UploadOutcome.COMPLETE)
     assert cold_rows(tmp_path) == {"a": [1], "b": [1]}
     raylite.connect("a").exec("INSERT INTO t VALUES (2)")
 
@@ -53,7 +53,7 @@ def test_closing_includes_writes_during_the_upload_and_accepts_none_later(tmp_pa
             await late.exec("CREATE TABLE t (n); INSERT INTO t VALUES (3)")
 
     database = raylite.connect("a")
-    assert upload(tmp_path, write, closing=True) == Report(Outcome.COMPLETE)
+    assert upload(tmp_path, write, closing=True) == UploadReport(UploadOutcome.COMPLETE)
     assert cold_rows(tmp_path) == {"a": [1, 2], "b": [1], "late": [3]}
     with pytest.raises(raylite.Error):
         database.exec("INSERT INTO t VALUES (4)", timeout=0.2)
@@ -67,7 +67,7 @@ def test_database_deleted_during_the_upload_is_no_failure(tmp_path):
         if actor == "primary:a" and calls.count(actor) == 2:
             await process.peers.call("registry", "delete", "a")
 
-    assert upload(tmp_path, delete) == Report(Outcome.COMPLETE)
+    assert upload(tmp_path, delete) == UploadReport(UploadOutcome.COMPLETE)
 
 
 @pytest.mark.parametrize("broken", [("primary:a", "flush"), ("registry", "page")])
@@ -81,7 +81,7 @@ def test_failure_is_named_and_holds_no_other_upload_back(tmp_path, monkeypatch, 
 
     monkeypatch.setattr(final_upload, "UPLOAD_SECONDS", 1.0)
     report = upload(tmp_path, fail, closing=True)
-    assert report.outcome is Outcome.FAILED
+    assert report.outcome is UploadOutcome.FAILED
     assert f"{broken[0]} (the store: it is down)" in str(report)
     assert {("primary:b", "flush"), ("registry", "flush")} <= called
 

@@ -13,15 +13,15 @@ from tests.services.cold.test_archiving import ColdSystem, archiving_of, until
 
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.folder_store import open_store
-from raylite.actors.cold.fork import fork_base
+from raylite.actors.cold.fork import fork_start_position
 from raylite.actors.cold.restore import restore
 from raylite.actors.core import messages as m
 from raylite.actors.primary import replay
 from raylite.actors.primary.primary import Primary
-from raylite.actors.registry.followers.bootstrap import base_of
+from raylite.actors.registry.followers.bootstrap import initial_log_base
 from raylite.actors.sqlite.snapshot import Snapshot
-from raylite.actors.storage.files import RealFiles
-from raylite.actors.storage.generation import Generation
+from raylite.actors.storage.files import RealFileSystem
+from raylite.actors.storage.generation import DatabaseGeneration
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.catalogue import DatabaseEntry, Fork
@@ -52,7 +52,7 @@ async def forked(
 
 async def start(system: ColdSystem, fork: Fork, fork_id: str = COPY, name: str = "copy") -> Primary:
     entry = DatabaseEntry(fork_id, name, None, "enam", (), "disabled", 1, fork)
-    return await system.start_another(entry, base_of)
+    return await system.start_another(entry, initial_log_base)
 
 
 async def rows(system: ColdSystem, actor: str, database_id: str, bookmark: str = "") -> list[object]:
@@ -110,9 +110,9 @@ def test_a_clone_for_a_fork_is_byte_for_byte_what_cold_storage_gives(
             else:
                 await system.query("primary:shop", step)
         fork = await primary.past.fork(COPY, "")
-        base = fork_base(COPY, Bookmark.parse(fork.bookmark))
+        base = fork_start_position(COPY, Bookmark.parse(fork.bookmark))
         archive = Archive(open_store(system.settings.cold), COPY)
-        restore(archive, base, RealFiles(), tmp_path / "restored")
+        restore(archive, base, RealFileSystem(), tmp_path / "restored")
         (clone,) = (tmp_path / "databases" / COPY / "primary").glob("generation-*/database")
         assert clone.read_bytes() == (tmp_path / "restored").read_bytes()
 
@@ -134,7 +134,7 @@ async def checkpoint(system: ColdSystem, primary: Primary, monkeypatch: pytest.M
 def test_a_fork_of_now_needs_nothing_from_cold_storage_to_begin_with(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def away(*_: object) -> Generation:
+    def away(*_: object) -> DatabaseGeneration:
         raise Unreachable("cold storage", "it was not to be asked")
 
     async def case(system: ColdSystem, primary: Primary) -> None:
@@ -174,7 +174,7 @@ def test_a_clone_that_nobody_takes_goes_after_a_while(
         if taken:
             await asyncio.sleep(1.2)
             await system.end("primary:copy")
-            Generation.unseed(place)
+            DatabaseGeneration.remove_unused_seed(place)
             assert place.exists()
 
     run(tmp_path, case)

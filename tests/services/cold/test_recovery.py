@@ -16,11 +16,11 @@ from tests.unit.cluster_world import FakeCluster
 from raylite.actors.cluster import recovery
 from raylite.actors.cold import marker
 from raylite.actors.cold.folder_store import open_store
-from raylite.actors.cold.marker import Marker
+from raylite.actors.cold.marker import OwnerMarker
 from raylite.actors.cold.names import snapshot_folder
-from raylite.actors.cold.recovery import rebuilt_base
+from raylite.actors.cold.recovery import recovered_log_base
 from raylite.actors.core.log_index import LogBase
-from raylite.actors.primary.archiving import Archiving
+from raylite.actors.primary.archiving import ArchiveManager
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.registry import Registry
 from raylite.actors.startup.data_directory import DataDirectory
@@ -32,9 +32,9 @@ from raylite.policies.system import (
     RECORD_VERSION,
     REGISTRY,
     REGISTRY_DATABASE,
+    FollowerSite,
     Node,
     PrimaryConfig,
-    Site,
     SystemRecord,
     primary_name,
 )
@@ -73,11 +73,11 @@ class WholeSystem(LocalSystem):
         self.start_registry()
 
     def _base(self, members: Members) -> LogBase | None:
-        return rebuilt_base(self.record.rebuilt, members) if self.record.rebuilt else None
+        return recovered_log_base(self.record.rebuilt, members) if self.record.rebuilt else None
 
     def start_registry(self) -> Registry:
         config = PrimaryConfig(self.database_id, REGISTRY_DATABASE, self.members, "enam", "registry")
-        sites = [Site(f"follower:{node.id}", node.id, node.region) for node in NODES]
+        sites = [FollowerSite(f"follower:{node.id}", node.id, node.region) for node in NODES]
         made = Registry(config, self.settings, self.surroundings, self.cluster, sites, self.record.rebuilt)
         self.surroundings.services[REGISTRY] = made
         return made
@@ -123,7 +123,7 @@ class WholeSystem(LocalSystem):
                 await archiving.flush(place)
 
 
-async def has_begun(archiving: Archiving) -> bool:
+async def has_begun(archiving: ArchiveManager) -> bool:
     return not archiving.state().problem
 
 
@@ -131,7 +131,7 @@ def first(tmp_path: Path) -> WholeSystem:
     """A system that is founded as they are."""
     cold = tmp_path / "cold"
     record = SystemRecord(RECORD_VERSION, "first", "0123456789abcdef", "secret")
-    marker.claim(open_store(str(cold)), Marker(record.system_id, record.registry_id))
+    marker.claim(open_store(str(cold)), OwnerMarker(record.system_id, record.registry_id))
     return WholeSystem(tmp_path / "first", cold, record)
 
 
@@ -139,7 +139,7 @@ def second(tmp_path: Path, directory: str = "second") -> WholeSystem:
     """A system that goes on with what the cold storage of another one holds."""
     cold, data = tmp_path / "cold", directory_of(tmp_path / directory)
     record = recovery.begin(data, str(cold), ())
-    recovery.take_over(record, str(cold))
+    recovery.take_over_cold_storage(record, str(cold))
     return WholeSystem(data.path, cold, record)
 
 
@@ -248,7 +248,7 @@ def test_cut_after_each_step_the_next_start_goes_on_and_nothing_is_rebuilt_twice
     data, cold = directory_of(tmp_path / "second"), str(tmp_path / "cold")
     record = recovery.begin(data, cold, ())
     assert recovery.begin(data, cold, ()) == record
-    recovery.take_over(record, cold)
+    recovery.take_over_cold_storage(record, cold)
     before = len(open_store(cold).list(""))
     new = second(tmp_path)
     assert new.record == record
@@ -302,4 +302,4 @@ def test_the_system_of_old_times_is_told_that_the_store_is_not_its_own_any_more(
     again = second(tmp_path, "third")
     assert again.record.predecessor == new.record.system_id
     with pytest.raises(ForeignDirectory, match=again.record.system_id):
-        recovery.take_over(new.record, str(tmp_path / "cold"))
+        recovery.take_over_cold_storage(new.record, str(tmp_path / "cold"))

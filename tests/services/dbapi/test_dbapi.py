@@ -22,7 +22,7 @@ from raylite.policies import errors, limits
 from raylite.policies.errors import NoReply, StorageFull
 from raylite.policies.query import Mode, Statement
 from raylite.router.client.sync import Database
-from raylite.router.dbapi.errors import translated
+from raylite.router.dbapi.errors import to_dbapi_error
 from raylite.router.execution.background import background
 
 
@@ -494,7 +494,7 @@ def tree(kind: type[errors.Error]) -> Iterator[type[errors.Error]]:
 def test_every_error_has_a_class_pickles_and_says_whether_a_write_may_stay(kind: type[errors.Error]) -> None:
     fields = inspect.signature(kind).parameters.values()
     error = kind(*("x" if "str" in str(one.annotation) else 1 for one in fields))
-    found = translated(error)
+    found = to_dbapi_error(error)
     again: dbapi.Error = pickle.loads(pickle.dumps(found))
     assert (type(again), str(again)) == (type(found), str(found))
     text = error.message if isinstance(error, errors.ConstraintError) else str(error)  # as in sqlite3

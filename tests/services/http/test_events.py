@@ -205,7 +205,7 @@ def test_streams_have_their_own_limit_and_slow_clients_queue_nothing(tmp_path, m
             return Stream(gate, "watch", {"sql": "SELECT max(n) AS n FROM t"}, token=token)
 
         slow, second = await watch("a").opened(), await watch("a").opened()
-        assert gate.in_flight == 0
+        assert gate.requests_in_flight == 0
         assert (await watch("a").refusal())[0] == 429
         third = await watch("b").opened()
         assert (await watch("c").refusal())[0] == 429

@@ -19,7 +19,7 @@ import raylite
 from raylite.actors.local.system import LOCAL_NODE, LocalSystem
 from raylite.actors.ports.peers import Peers
 from raylite.actors.registry.catalogue.catalogue import Catalogue
-from raylite.actors.storage.generation import Generation
+from raylite.actors.storage.generation import DatabaseGeneration
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import (
@@ -193,7 +193,7 @@ def test_a_fork_of_now_opens_though_its_first_answer_was_lost(
             found = await fork.prepare("SELECT count(*) AS n FROM t").first("n", timeout=10.0)
             assert found == number + 1
 
-    monkeypatch.setattr(Generation, "seed", refuse)
+    monkeypatch.setattr(DatabaseGeneration, "seed", refuse)
     run(tmp_path, case)
 
 

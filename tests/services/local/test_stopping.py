@@ -15,10 +15,10 @@ from raylite.actors.core.chunk import decode_header
 from raylite.actors.core.entry_writer import EntryWriter, WalChunk
 from raylite.actors.core.sending import SendAppend
 from raylite.actors.follower.journal import Journal
-from raylite.actors.primary.outbox import Outbox
+from raylite.actors.primary.outbox import PeerOutbox
 from raylite.actors.replica.file import ReplicaFile
 from raylite.actors.storage.directory import DatabaseDirectory
-from raylite.actors.storage.generation import FileReplay, Generation
+from raylite.actors.storage.generation import DatabaseFileReplay, DatabaseGeneration
 from raylite.actors.writer.file import PrimaryFile
 from raylite.policies.bookmark import origin
 
@@ -83,7 +83,7 @@ def test_primary_stopped_during_replay_writes_into_no_other_file(tmp_path, monke
         descriptors.extend(os.open(unrelated, os.O_RDWR | os.O_CREAT) for _ in range(100))
 
     async def case(system):
-        pause = Pause(monkeypatch, FileReplay, "write")
+        pause = Pause(monkeypatch, DatabaseFileReplay, "write")
         system.start_primary()
         await pause.stop(system, "primary:shop", take_free_descriptors)
 
@@ -97,7 +97,7 @@ def test_primary_stopped_during_replay_writes_into_no_other_file(tmp_path, monke
     ("actor", "owner", "name"),
     [
         ("primary:shop", DatabaseDirectory, "claim"),
-        ("primary:shop", Generation, "begin"),
+        ("primary:shop", DatabaseGeneration, "begin"),
         ("primary:shop", PrimaryFile, "__init__"),
         ("replica:shop:weur", DatabaseDirectory, "claim"),
         ("replica:shop:weur", ReplicaFile, "__init__"),
@@ -128,8 +128,8 @@ def test_cancelled_outbox_waits_for_the_thread_that_reads_the_wal(monkeypatch):
 
     async def main():
         tasks = []
-        outbox = Outbox(window, print, print, lambda work: tasks.append(asyncio.ensure_future(work)))
-        outbox.ship(SendAppend("follower:0", 1, start, 0, 1, made.position, start))
+        outbox = PeerOutbox(window, print, print, lambda work: tasks.append(asyncio.ensure_future(work)))
+        outbox.send_or_queue(SendAppend("follower:0", 1, start, 0, 1, made.position, start))
         assert await asyncio.to_thread(pause.reached.wait, 30)
         tasks[0].cancel()
         _, pending = await asyncio.wait(tasks, timeout=0.05)

@@ -160,7 +160,7 @@ def test_every_moment_of_a_busy_hour_is_as_it_was(
         exact = [state.time for state in chance.sample(hour.states[:-1], 10)]
         await check_times(database, hour, [*times, *exact])
         assert len(system.archive().snapshots()) > 2
-        assert len(system.archive().segments()) > 20
+        assert len(system.archive().list_segments()) > 20
         assert not (await database.verify()).problems
 
     asyncio.run(main())

@@ -17,13 +17,13 @@ from msgspec.structs import replace
 from tests.services.local_system import LocalSystem
 
 from raylite.actors.features.calls.pool import FunctionPool
-from raylite.actors.hosting import Hosting
+from raylite.actors.hosting import ProcessContext
 from raylite.actors.primary.primary import Primary
 from raylite.actors.replica.database import ChangeApplier
 from raylite.actors.scheduler import memory
 from raylite.actors.scheduler import resources as shared
 from raylite.actors.scheduler.resources import Resources
-from raylite.actors.scheduler.workers import Workers
+from raylite.actors.scheduler.workers import DatabaseWorkers
 from raylite.actors.sqlite.engine import Engine
 from raylite.policies.config import DEFAULT_CONFIG, Config
 from raylite.policies.errors import LimitExceeded, NotPrimary, Overloaded, StatementError, TransactionLost
@@ -63,8 +63,10 @@ async def tenants(
     system = LocalSystem(path)
     system.settings = replace(system.settings, config=config)
     resources = Resources.shared("host", config, system.surroundings.crash)
-    patch.setattr(Hosting, "dedicated", lambda *_: Hosting(None, resources, FunctionPool(config, 1)))
-    patch.setattr(Hosting, "release", lambda hosting: hosting.functions.stop())
+    patch.setattr(
+        ProcessContext, "dedicated", lambda *_: ProcessContext(None, resources, FunctionPool(config, 1))
+    )
+    patch.setattr(ProcessContext, "release", lambda hosting: hosting.functions.stop())
     try:
         async with asyncio.timeout(120):
             await system.start()
@@ -315,7 +317,10 @@ def test_stop_waits_for_the_jobs_of_its_own_guest_without_a_limit(monkeypatch: p
     async def main() -> None:
         crashes: list[BaseException] = []
         resources, release = Resources.shared("host", DEFAULT_CONFIG, pytest.fail), threading.Event()
-        stuck, other = Workers("stuck", pytest.fail, resources), Workers("other", crashes.append, resources)
+        stuck, other = (
+            DatabaseWorkers("stuck", pytest.fail, resources),
+            DatabaseWorkers("other", crashes.append, resources),
+        )
         job = stuck.run(lambda: release.wait(60))
         stopping = asyncio.create_task(stuck.stop())
         other.start(lambda: None, fail)

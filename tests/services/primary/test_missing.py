@@ -12,7 +12,7 @@ from tests.services.primary.test_system import PRIMARY, run, until
 
 from raylite.actors.core import messages as m
 from raylite.actors.follower.journal import Journal
-from raylite.actors.follower.ownership import OWNER, JournalOwner
+from raylite.actors.follower.ownership import OWNER_FILE, JournalOwner
 from raylite.actors.platform.machine import boottime
 from raylite.actors.service.service import Service
 from raylite.policies import limits
@@ -95,13 +95,13 @@ def test_a_follower_whose_directory_does_not_say_whose_it_is_answers_nothing_and
 ) -> None:
     async def case(system: LocalSystem) -> None:
         await system.end("follower:4")
-        (tmp_path / "follower-4" / OWNER).write_bytes(b"damaged")
+        (tmp_path / "follower-4" / OWNER_FILE).write_bytes(b"damaged")
         wrong = system.start_follower(4)
         connection = await wrong.dial("follower:4")
         with pytest.raises(Corrupt):
             await connection.call(m.InspectLog(system.database_id), 5)
         connection.close()
-        assert OWNER in (await wrong.status()).problems[0]
+        assert OWNER_FILE in (await wrong.status()).problems[0]
         await system.query(PRIMARY, "INSERT INTO t VALUES (1, 'without it')")
 
     run(tmp_path, case)

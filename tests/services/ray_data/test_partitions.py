@@ -13,7 +13,7 @@ from raylite.policies.errors import NotAllowed, ParameterError
 from raylite.policies.query import Value
 from raylite.router.client.sync import Database
 from raylite.router.ray_data.dataset import table
-from raylite.router.ray_data.partitions import Column, Kind, Plan, plan, read
+from raylite.router.ray_data.partitions import Column, ColumnKind, ReadPlan, plan, read
 
 REGIONS = ("weur", "apac")
 
@@ -33,7 +33,7 @@ def shop(kept: PythonSystem) -> Iterator[Database]:
     kept.empty()
 
 
-def rows_of(made: Plan, system: PythonSystem) -> list[list[Value]]:
+def rows_of(made: ReadPlan, system: PythonSystem) -> list[list[Value]]:
     return [
         row for part in made.parts for row in read(made, part, system.database(part.region))[1:]
     ]  # fmt: skip
@@ -46,9 +46,9 @@ def test_parts_are_read_by_different_replicas_and_together_are_all_rows(
     made = plan(shop, "SELECT * FROM t WHERE b >= ? -- all;\n;", [10], 8, "", REGIONS)
     assert [one.region for one in made.parts] == [*REGIONS] * 4
     assert made.columns == (
-        Column("a", Kind.INTEGER, 100, 99 * 99),
-        Column("b", Kind.INTEGER, 10, 99),
-        Column("c", Kind.TEXT),
+        Column("a", ColumnKind.INTEGER, 100, 99 * 99),
+        Column("b", ColumnKind.INTEGER, 10, 99),
+        Column("c", ColumnKind.TEXT),
     )
     assert sorted(rows_of(made, kept)) == [[n * n, n, "x"] for n in range(10, 100)]
     served = {
@@ -96,7 +96,7 @@ def test_columns_of_one_name_are_told_apart_as_sqlite_does(shop: Database, kept:
 def test_rows_without_a_number_belong_to_the_first_part(shop: Database, kept: PythonSystem) -> None:
     shop.exec("INSERT INTO t VALUES (1, NULL, NULL), (2, 1.5, 'x'), (3, 2, NULL), (4, NULL, 'y')")
     made = plan(shop, "SELECT b, c FROM t", [], 3, "b", REGIONS)
-    assert made.columns == (Column("b", Kind.REAL, 1.5, 2), Column("c", Kind.TEXT))
+    assert made.columns == (Column("b", ColumnKind.REAL, 1.5, 2), Column("c", ColumnKind.TEXT))
     parts = [read(made, part, kept.database())[1:] for part in made.parts]
     assert sorted(map(repr, parts[0])) == ["[1.5, 'x']", "[None, 'y']", "[None, None]"]
     assert sum(map(len, parts)) == 4

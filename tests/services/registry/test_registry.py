@@ -13,16 +13,16 @@ from tests.services.local_system import LocalSystem
 from tests.services.primary.test_system import until
 from tests.unit.cluster_world import FakeCluster
 
-from raylite.actors.ports.cluster import Whereabouts
+from raylite.actors.ports.cluster import ActorProcessState
 from raylite.actors.registry.followers.bootstrap import LogBootstrapper
-from raylite.actors.registry.overview import log_holders
+from raylite.actors.registry.overview import find_log_holders
 from raylite.actors.registry.registry import Registry
 from raylite.policies import limits
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.config import Config
 from raylite.policies.errors import DatabaseExists, DatabaseNotFound, InvalidName, Unreachable
 from raylite.policies.quorum import Member, Members
-from raylite.policies.system import REGISTRY, Node, PrimaryConfig, Site
+from raylite.policies.system import REGISTRY, FollowerSite, Node, PrimaryConfig
 
 NODES = [Node(str(number), ("enam", "weur", "apac")[number % 3]) for number in range(6)]
 
@@ -40,7 +40,7 @@ class EventfulCluster(FakeCluster):
     on_look: Event = staticmethod(nothing)
     on_kill: Event = staticmethod(nothing)
 
-    async def whereabouts(self, actor: str) -> Whereabouts:
+    async def whereabouts(self, actor: str) -> ActorProcessState:
         await self.on_look(actor)
         return await super().whereabouts(actor)
 
@@ -57,7 +57,7 @@ class World:
         self.system.settings = msgspec.structs.replace(
             self.system.settings, config=Config(placement="dedicated")
         )
-        self.sites = [Site(f"follower:{node.id}", node.id, node.region) for node in NODES]
+        self.sites = [FollowerSite(f"follower:{node.id}", node.id, node.region) for node in NODES]
 
     async def start(self) -> None:
         await self.system.start()
@@ -222,7 +222,7 @@ def test_who_the_members_are_is_what_the_log_says_whatever_was_noted(tmp_path: P
         first, *others = members.current
         noted = Members((Member(first.follower, "another"), *others))
         everybody = {one.follower for one in members.current}
-        assert await log_holders(world.now.primary.dial, {database: noted}) == {database: everybody}
+        assert await find_log_holders(world.now.primary.dial, {database: noted}) == {database: everybody}
 
     run(tmp_path, case)
 
@@ -329,7 +329,7 @@ def test_a_region_whose_first_node_comes_later_gets_a_replica_of_what_wants_one_
             await world.now.create(name, "", "enam", replication)
         assert (await world.now.lookup("a")).replicas == ("apac", "enam", "weur")
         world.cluster.alive.append(Node("late", "oc"))
-        world.now._upkeep._survey_due.set()  # pyright: ignore[reportPrivateUsage]
+        world.now._periodic_checks._survey_wakeup.set()  # pyright: ignore[reportPrivateUsage]
 
         async def routed() -> bool:
             return "oc" in [one.region for one in world.cluster.table.routes["a"].replicas]
@@ -355,7 +355,7 @@ def test_followers_of_what_began_on_one_node_move_to_those_that_came_later(tmp_p
         for number in (6, 7):
             world.system.start_follower(number)
         world.cluster.alive += [Node(str(number), "weur") for number in (5, 6, 7)]
-        world.now._upkeep._survey_due.set()  # pyright: ignore[reportPrivateUsage]
+        world.now._periodic_checks._survey_wakeup.set()  # pyright: ignore[reportPrivateUsage]
 
         async def has_room() -> bool:
             return (await world.now.overview()).crowded

@@ -134,7 +134,7 @@ class Checkers:
     def _judge(self, position: Bookmark) -> None:
         voters = self._voters.get(position, set())
         if len(voters) >= 3 and not self.is_safe(position) and position in self.entries:
-            sets = self.entries[position].members.sets
+            sets = self.entries[position].members.voting_sets
             if all(sum(one.incarnation in voters for one in part) >= majority(len(part)) for part in sets):
                 self._become_safe(position)
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from tests.simulation.core.copies import DatabaseFile
 
 from raylite.actors.core import messages as m
-from raylite.actors.core.chunk import Chunk, decode_header, outcomes_of
+from raylite.actors.core.chunk import Chunk, decode_header, encoded_outcomes_of
 from raylite.policies.bookmark import Bookmark
 
 if TYPE_CHECKING:
@@ -48,7 +48,7 @@ class Cold:
             if until is not None and chunk.position.sequence > until.sequence:
                 break
             file.write(encoded)
-            keys.add(chunk.position.sequence, outcomes_of(decode_header(encoded)[0]))
+            keys.add(chunk.position.sequence, encoded_outcomes_of(decode_header(encoded)[0]))
             if chunk.last:
                 file.reach(chunk.position, keys)
 
@@ -88,5 +88,5 @@ class Archiving:
 
     def _compact(self, held: Bookmark) -> None:
         self._cold.compacted = max(held, self._cold.compacted, key=lambda position: position.sequence)
-        for member in self._primary.core.contacts:
+        for member in self._primary.core.followers_to_connect:
             self._primary.outgoing.compact(member, held)

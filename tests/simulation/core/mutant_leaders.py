@@ -9,9 +9,9 @@ from tests.simulation.core import primaries, sessions
 from tests.simulation.core.history import Kind, Operation
 
 from raylite.actors.core import leader, messages, primary, progress, takeover
-from raylite.actors.core.catch_up import CatchUp
+from raylite.actors.core.catch_up import PeerCatchUp
 from raylite.actors.core.gate import HeldResponse, QueryGate, Respond
-from raylite.actors.core.history import History
+from raylite.actors.core.history import LogHistory
 from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.actors.core.progress import PeerProgress
 from raylite.actors.core.quorum import Voters
@@ -25,7 +25,7 @@ def led_by(kind: type[leader.Leader]) -> type[primary.PrimaryCore]:
 
     class Led(primary.PrimaryCore):
         def _make_leader(self, adopted: takeover.AdoptedLog, now: float) -> leader.Leader:
-            return kind(self.database, adopted, now, self._bounds)
+            return kind(self.database, adopted, now, self._flow_limits)
 
     return Led
 
@@ -36,33 +36,37 @@ def led_by(kind: type[leader.Leader]) -> type[primary.PrimaryCore]:
 class CountsSequences(leader.Leader):
     """Believes a sequence, whatever the digest."""
 
-    def _appended(self, peer: PeerProgress, reply: messages.Appended, now: float) -> Sequence[leader.Effect]:
+    def _on_appended(
+        self, peer: PeerProgress, reply: messages.Appended, now: float
+    ) -> Sequence[leader.Effect]:
         window, sequence = self.window, reply.position.sequence
         if window.find(reply.position) is None and sequence >= window.start.sequence:
             positions = [window.position(ordinal) for ordinal in range(window.first, window.end + 1)]
             reached = [position for position in positions if position.sequence <= sequence][-1]
             reply = msgspec.structs.replace(reply, position=reached)
-        return super()._appended(peer, reply, now)
+        return super()._on_appended(peer, reply, now)
 
 
 class CountsOldEntries(leader.Leader):
     """Counts the adopted entries as committed once a quorum has them, and sends them alone to lagging peers."""
 
-    def _make_catch_up(self) -> CatchUp:
+    def _make_catch_up(self) -> PeerCatchUp:
         return SendsWhatWasAdopted(self.window, self.peers, self.commit_index, self._sender)
 
-    def _appended(self, peer: PeerProgress, reply: messages.Appended, now: float) -> Sequence[leader.Effect]:
-        effects = super()._appended(peer, reply, now)
+    def _on_appended(
+        self, peer: PeerProgress, reply: messages.Appended, now: float
+    ) -> Sequence[leader.Effect]:
+        effects = super()._on_appended(peer, reply, now)
         adopted, committed = self.window.start, self.commit_index.position
-        held = agreed(self.voters.members, self.voters.acked) >= 0 and not self.window.first
+        held = agreed(self.voters.members, self.voters.acked_ordinal) >= 0 and not self.window.first
         if not held or committed.sequence >= adopted.sequence:
             return effects
         self.commit_index.position = adopted
         return [leader.Committed(adopted), *effects]
 
 
-class SendsWhatWasAdopted(CatchUp):
-    def is_in_own_log(self, position: Bookmark, agreed: Bookmark) -> bool:
+class SendsWhatWasAdopted(PeerCatchUp):
+    def is_in_leader_log(self, position: Bookmark, agreed: Bookmark) -> bool:
         return position.sequence <= self._window.start.sequence
 
 
@@ -77,11 +81,11 @@ class VotersLeasedFromTheAnswer(Voters):
 
 
 class PeerLeasedFromTheAnswer(PeerProgress):
-    def acknowledge(
+    def record_ack(
         self, number: int, now: float, *, leased: bool, has_space: bool = True, wall_us: int = 0
     ) -> None:
-        super().acknowledge(number, now, leased=leased, has_space=has_space, wall_us=wall_us)
-        self.lease_start = now
+        super().record_ack(number, now, leased=leased, has_space=has_space, wall_us=wall_us)
+        self.lease_started_at = now
 
 
 class AsksOneSetOnly(leader.Leader):
@@ -99,13 +103,15 @@ class VotersOfOneSet(Voters):
 class EndsChangesEarly(leader.Leader):
     """Lets the new members alone count before the entry that names both sets is committed."""
 
-    def _make_membership(self) -> leader.MembershipChange:
+    def _make_membership_change(self) -> leader.MembershipChange:
         return HastyMembership(self.voters, self.commit_index)
 
 
 class HastyMembership(leader.MembershipChange):
     def committed(self) -> list[leader.ProposeMembers]:
-        self._uncommitted_ordinal = 0 if self._voters.members.following else self._uncommitted_ordinal
+        self._uncommitted_entry_ordinal = (
+            0 if self._voters.members.following else self._uncommitted_entry_ordinal
+        )
         return super().committed()
 
 
@@ -113,7 +119,7 @@ class TalksMuch(leader.Leader):
     """A correct leader that sends a heartbeat before chunks, and an uncapped commit position to every peer."""
 
     def _make_sender(self) -> AppendSender:
-        return TalkativeSender(self.window, self.commit_index, self._bounds)
+        return TalkativeSender(self.window, self.commit_index, self._flow_limits)
 
 
 class TalkativeSender(AppendSender):
@@ -121,7 +127,7 @@ class TalkativeSender(AppendSender):
         return self._commit_index.position
 
     def send_pending(self, peer: PeerProgress, now: float) -> list[SendAppend]:
-        behind = peer.can_send(self._bounds.inflight_bytes) and peer.next < self._window.end
+        behind = peer.can_send(self._flow_limits.inflight_bytes) and peer.next < self._window.end
         return [*([self.heartbeat(peer, now)] if behind else []), *super().send_pending(peer, now)]
 
 
@@ -134,7 +140,7 @@ class WritesAdoptedTailIntoFile(primary.PrimaryCore):
 
 
 class SkipsGateForReads(primary.PrimaryCore):
-    def _make_queries(self, leader: leader.Leader, history: History) -> QueryGate:
+    def _make_query_gate(self, leader: leader.Leader, history: LogHistory) -> QueryGate:
         return QueriesWithoutGateForReads(self.name, leader, history)
 
 
@@ -154,7 +160,7 @@ class SkipsGateForErrors(primaries.Primary):
 
 
 class ChecksNoLease(primary.PrimaryCore):
-    def _make_queries(self, leader: leader.Leader, history: History) -> QueryGate:
+    def _make_query_gate(self, leader: leader.Leader, history: LogHistory) -> QueryGate:
         return QueriesWithoutLease(self.name, leader, history)
 
 
@@ -200,7 +206,7 @@ class AsksTwoAtOnce(sessions.Session):
 class ForgetsWithoutKnowing(IdempotencyKeys):
     """Runs whatever it does not know."""
 
-    def may_have_forgotten(self, since: int) -> bool:
+    def may_have_evicted_since(self, since: int) -> bool:
         return False
 
 

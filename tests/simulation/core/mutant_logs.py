@@ -53,17 +53,17 @@ class AcknowledgesItsTail(follower.FollowerLog):
 
 
 class TruncatesWhatFollows(store.StoredLog):
-    def _chunks_to_keep(self, start: int, chunks: Sequence[Chunk]) -> int:
+    def _count_chunks_to_keep(self, start: int, chunks: Sequence[Chunk]) -> int:
         return start
 
 
 class CommitsAsSent(store.StoredLog):
-    def _committed_after(self, message: messages.Append) -> Bookmark:
+    def _capped_commit_position(self, message: messages.Append) -> Bookmark:
         return message.committed
 
 
 class CommitsUpToItsTail(store.StoredLog):
-    def _committed_after(self, message: messages.Append) -> Bookmark:
+    def _capped_commit_position(self, message: messages.Append) -> Bookmark:
         return min(message.committed, self.index.tail, key=lambda position: position.sequence)
 
 
@@ -80,7 +80,7 @@ class CompactsAllItHolds(store.StoredLog):
 
 
 class PromisesTheNewEpochAsItsTail(follower.FollowerLog):
-    def _promised_tail(self) -> Bookmark:
+    def _tail_for_promise_reply(self) -> Bookmark:
         return msgspec.structs.replace(self.index.tail, epoch=self.promised)
 
 
@@ -141,10 +141,10 @@ class ReplicaWithoutEpoch(replica.ReplicaLog):
 
 
 class PublishesByNumber(replica.ReplicaLog):
-    def _committed_count(self, committed: Bookmark) -> int:
+    def _count_committed_chunks(self, committed: Bookmark) -> int:
         held = [
             count
-            for count, chunk in enumerate(self.unpublished, 1)
+            for count, chunk in enumerate(self.unpublished_chunks, 1)
             if chunk.last and chunk.position.sequence <= committed.sequence
         ]
         return held[-1] if held else 0

@@ -172,7 +172,7 @@ class Outgoing:
             return
         del self._held_up[effect.peer]
         primary = self._primary
-        primary.carry_out(primary.core.chunks_unavailable(effect.peer, effect.first, primary.now()))
+        primary.carry_out(primary.core.on_chunks_unavailable(effect.peer, effect.first, primary.now()))
 
     def _append(self, effect: SendAppend | ForwardChunks, chunks: list[bytes]) -> None:
         leader = self._primary.core.leader

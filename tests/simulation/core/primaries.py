@@ -88,7 +88,9 @@ class Primary(Process):
     def _check_followers(self) -> None:
         """Resume for a silent follower, as a host does once that follower responds to its heartbeat."""
         leader = self.core.leader
-        if leader is not None and leader.voters.responsive_count(self.now()) < len(leader.members.everyone):
+        if leader is not None and leader.voters.responsive_count(self.now()) < len(
+            leader.members.all_members
+        ):
             self.carry_out(self.core.resume(self.now()))
 
     def resume(self) -> None:
@@ -108,7 +110,7 @@ class Primary(Process):
             self.carry_out(self.core.resume(self.now()))
             request.reply(error)
             return
-        full = queries_of(self.core).write_rejection(self.now())
+        full = queries_of(self.core).write_rejection_error(self.now())
         if full is not None and request.operation.kind is Kind.WRITE:
             queries_of(self.core).release_slot()
             request.reply(full)
@@ -137,7 +139,7 @@ class Primary(Process):
     def _is_forgotten(self, request: Request) -> bool:
         """Whether nobody can say if another attempt was run."""
         known = self.keys.outcome(key(request.operation.write)) is not None
-        return not known and self.keys.may_have_forgotten(request.since)
+        return not known and self.keys.may_have_evicted_since(request.since)
 
     def finish(self, waiting: HeldResponse, operation: Operation) -> None:
         """A query has run; its response leaves when the core says so."""
@@ -217,8 +219,8 @@ class Primary(Process):
     # Effects
 
     def _tick(self) -> None:
-        self.outgoing.link(self.core.contacts)
-        if self.core.has_work(self.now()):
+        self.outgoing.link(self.core.followers_to_connect)
+        if self.core.needs_tick(self.now()):
             self.carry_out(self.core.tick(self.now()))
         self._check_deadlines()
         self.after(DEFAULT_CONFIG.lease_seconds / 20, self._tick)
@@ -282,7 +284,7 @@ class Primary(Process):
         self.around.committed(self)
         self.outgoing.shrink(self.world)
         idle = leader.commit_index.uncommitted == 0 and not self._checkpointing
-        if idle and self.core.phase is core.Phase.OPEN and self.world.chance(0.05):
+        if idle and self.core.phase is core.PrimaryPhase.OPEN and self.world.chance(0.05):
             self._checkpointing = True
             self._do(partial(self._begin_checkpoint, position))
 
@@ -306,7 +308,7 @@ class Primary(Process):
 
     def stop(self) -> None:
         """Stops the primary and releases the lease, so that a successor need not wait it out."""
-        members = self.core.members.everyone
+        members = self.core.members.all_members
         self.carry_out(self.core.stop())
         for member in members:
             self.outgoing.release(member)

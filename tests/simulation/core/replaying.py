@@ -6,7 +6,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from raylite.actors.core import messages as m
-from raylite.actors.core.chunk import decode_header, outcomes_of
+from raylite.actors.core.chunk import decode_header, encoded_outcomes_of
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.limits import RETRY_SECONDS
 
@@ -88,7 +88,7 @@ class Replaying:
             self._primary.around.cores.describe(self._reached, reply.chunks), reply.chunks, strict=True
         ):
             self._file.write(data)
-            self._keys.add(chunk.position.sequence, outcomes_of(decode_header(data)[0]))
+            self._keys.add(chunk.position.sequence, encoded_outcomes_of(decode_header(data)[0]))
             self._reached = chunk.position
             if self._old_goal is not None and chunk.last and chunk.position == self._old_goal:
                 self._old_goal = None

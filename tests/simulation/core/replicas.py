@@ -128,7 +128,9 @@ class Replica(Process):
     def stream(self, message: m.Append | m.Diverged, answer: Callable[[m.FromFollower], None]) -> None:
         """One message of a leader."""
         self._heard_at = self.now()
-        effects = self.log.receive(message) if isinstance(message, m.Append) else self.log.diverged(message)
+        effects = (
+            self.log.receive(message) if isinstance(message, m.Append) else self.log.on_diverged(message)
+        )
         for effect in effects:
             match effect:
                 case core.Rebuild():

@@ -16,7 +16,13 @@ from tests.simulation.core.world import Process, World
 
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import Error, OutcomeUnknown, Unavailable
-from raylite.policies.session import FIRST_PRIMARY, FIRST_UNCONSTRAINED, PRIMARY_ONLY, SessionState, begin
+from raylite.policies.session import (
+    FIRST_PRIMARY,
+    FIRST_UNCONSTRAINED,
+    PRIMARY_ONLY_STATE,
+    SessionState,
+    begin,
+)
 
 RETRY_SECONDS = (0.02, 0.3)
 GRACE_SECONDS = 0.5
@@ -102,7 +108,7 @@ class Session(Process):
             other = self.around.somebody().state.bookmark
             self.start(str(other) if other else FIRST_UNCONSTRAINED)
         elif self.world.chance(0.01):
-            self.count, self.state, self.floor = self.count + 1, PRIMARY_ONLY, 0
+            self.count, self.state, self.floor = self.count + 1, PRIMARY_ONLY_STATE, 0
         self.ask()
 
     def ask(self) -> None:

@@ -17,7 +17,7 @@ from tests.simulation.core.sessions import Session
 from tests.simulation.core.world import Process, World
 
 from raylite.actors.core import messages as m
-from raylite.actors.core.sending import FlowBounds
+from raylite.actors.core.sending import FlowLimits
 from raylite.actors.core.takeover import AdoptedLog
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.config import DEFAULT_CONFIG
@@ -47,7 +47,7 @@ class System:
         random = self.world.random
         self.network = Network(self.world)
         self.bounds = random.choice(
-            (FlowBounds(), FlowBounds(4000, 1000, 2000, 0), FlowBounds(12_000, 3000, 3000, 2))
+            (FlowLimits(), FlowLimits(4000, 1000, 2000, 0), FlowLimits(12_000, 3000, 3000, 2))
         )
         self.on_demand = seed % 5 == 4 and cores == Cores()  # mutants replace the ordinary leader
         self.wall_clocks = self.world.chance(0.9)
@@ -234,7 +234,7 @@ class System:
 
     def _is_leased(self) -> bool:
         leased: list[Member] = []
-        for member in self.members.everyone:
+        for member in self.members.all_members:
             process = self.follower(member.follower)
             answers = process.alive and not process.paused
             if answers and process.log is not None and process.log.lease_seconds(process.now()) > 0:

@@ -51,7 +51,7 @@ def increment(tx, number, ending="return"):
         with contextlib.suppress(ConstraintError):
             tx.execute("INSERT OR ROLLBACK INTO counter VALUES (1, 0)")
     if ending == "slow":
-        machine.here.sleep(1.5 * limits.CALL_SHARE_SECONDS)
+        machine.here.sleep(1.5 * limits.CALL_GROUP_WAIT_SECONDS)
     if ending == "hang":
         machine.here.event().wait()
     return n
@@ -119,7 +119,7 @@ class Callers:
         if chance.random() >= (LATE_SHARE if is_idle else LATE_SHARE / 10):
             return 0.0
         if not self._calm and chance.random() < 0.03:
-            return limits.CALL_SHARE_SECONDS * chance.uniform(0.8, 1.2)
+            return limits.CALL_GROUP_WAIT_SECONDS * chance.uniform(0.8, 1.2)
         return limits.SLOW_SECONDS * (1 + chance.choice((-1, 1)) * 10 ** chance.uniform(-4, 0))
 
     async def _kill_process(self) -> None:

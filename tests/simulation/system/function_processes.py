@@ -1,4 +1,4 @@
-"""Simulated processes for functions. The real `Runner` runs on a simulated thread, behind a pipe in memory."""
+"""Simulated processes for functions. The real `FunctionRunner` runs on a simulated thread, behind a pipe in memory."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ import pickle
 import signal
 from collections import Counter
 
-from raylite.actors.features.calls.protocol import TO_PROCESS, Ready
+from raylite.actors.features.calls.protocol import TO_PROCESS_CODEC, Ready
 from raylite.actors.platform import machine
-from raylite.actors.platform.child import POLL_SECONDS, Channel
-from raylite.router.function_process.runner import Runner
+from raylite.actors.platform.child import POLL_SECONDS, MessageChannel
+from raylite.router.function_process.runner import FunctionRunner
 
 START_SECONDS = 0.3
 started: list[SimulatedChild] = []
@@ -66,8 +66,8 @@ class SimulatedChild:
 
     def _main(self, config):
         machine.here.sleep(START_SECONDS * machine.here.random())
-        channel = Channel(_Inside(self), TO_PROCESS)
-        runner = Runner(channel, config)
+        channel = MessageChannel(_Inside(self), TO_PROCESS_CODEC)
+        runner = FunctionRunner(channel, config)
         channel.send(Ready())
 
         def run(invoke):

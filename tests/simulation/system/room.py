@@ -26,14 +26,14 @@ from tests.simulation.system.network import Connected
 from tests.simulation.system.store import ADDRESS
 from tests.simulation.system.system import System
 
-from raylite.actors.cold.object_store import OPENERS
+from raylite.actors.cold.object_store import STORE_OPENERS_BY_SCHEME
 from raylite.actors.features.calls import process as function_process
 from raylite.actors.platform import log as event_log
 from raylite.actors.platform import machine
 from raylite.actors.replica import in_process
 from raylite.actors.replica.in_process import InProcessReplica
 from raylite.actors.sqlite.execution import Execution
-from raylite.actors.sqlite.trace import Tracer
+from raylite.actors.sqlite.trace import QueryTracer
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.config import Config
@@ -138,7 +138,7 @@ def _play(seed: int, scenario: Scenario, log: Path | None, options: dict[str, An
         vfs = Vfs(system.machine)
         apsw.connection_hooks.append(closed_with_its_process)
         bucket = system.bucket
-        OPENERS[ADDRESS.partition(":")[0]] = lambda _address, _seconds: bucket
+        STORE_OPENERS_BY_SCHEME[ADDRESS.partition(":")[0]] = lambda _address, _seconds: bucket
         await system.start()
         try:
             return await scenario(system)
@@ -168,9 +168,9 @@ def _slow_down_queries(seed: int) -> None:
     concurrent reads are enough to use the express lane.
     """
     limits.READ_CONNECTIONS = 1
-    chance, start = Random(f"slow queries {seed}"), Tracer.start
+    chance, start = Random(f"slow queries {seed}"), QueryTracer.start
 
-    def start_slowly(self: Tracer, *args: Any, **kwargs: Any) -> None:
+    def start_slowly(self: QueryTracer, *args: Any, **kwargs: Any) -> None:
         start(self, *args, **kwargs)
         process = running.get()
         if (
@@ -180,7 +180,7 @@ def _slow_down_queries(seed: int) -> None:
         ):
             machine.here.sleep(1.2 * limits.SLOW_SECONDS)
 
-    Tracer.start = start_slowly  # type: ignore[method-assign]
+    QueryTracer.start = start_slowly  # type: ignore[method-assign]
 
 
 _find, _read = InProcessReplica.find, InProcessReplica.read

@@ -255,9 +255,9 @@ def _check_quiet(system: System, faults: Mapping[str, int]) -> None:
             and actor.service is not None
             and not faults["journal damaged"]
             and actor.service._logs
-            and actor.service._logs.corrupt_logs
+            and actor.service._logs.corrupt_database_ids
         ):
-            raise Violation(f"{name} gave up {actor.service._logs.corrupt_logs} on a sound disk")
+            raise Violation(f"{name} gave up {actor.service._logs.corrupt_database_ids} on a sound disk")
     rate = system.loop.events / (system.loop.now - 1000)
     if rate > EVENTS_A_SECOND:
         raise Violation(f"{rate:.0f} events a second")

@@ -26,9 +26,9 @@ from raylite.actors.follower.follower import Follower
 from raylite.actors.follower.ownership import SEGMENT_SUFFIX
 from raylite.actors.host.host import Host
 from raylite.actors.platform import machine
-from raylite.actors.ports.cluster import Survey, Whereabouts
+from raylite.actors.ports.cluster import ActorProcessState, DiskSurvey
 from raylite.actors.ports.peers import Peers
-from raylite.actors.ports.rpc import NOT_RUNNING, remote, through_host
+from raylite.actors.ports.rpc import NOT_RUNNING_REASON, remote, through_host
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry.registry import Registry
 from raylite.actors.replica.replica import Replica
@@ -40,15 +40,15 @@ from raylite.policies.catalogue import DatabaseEntry, RoutingTable
 from raylite.policies.config import DEFAULT_CONFIG, Config
 from raylite.policies.errors import DatabaseExists, Error, Unreachable
 from raylite.policies.hosting import HOST_PREFIX
-from raylite.policies.placement.storage_nodes import HELD_NODES, SurveyScope
+from raylite.policies.placement.storage_nodes import HELD_NODES_SCOPE, SurveyScope
 from raylite.policies.quorum import Member, Members
 from raylite.policies.regions import Regions
 from raylite.policies.system import (
     REGISTRY,
     ROUTING,
+    FollowerSite,
     PrimaryConfig,
     Settings,
-    Site,
     follower_name,
     primary_name,
     replica_name,
@@ -125,7 +125,7 @@ class System:
         self.machine = Simulated(loop, self.nodes, seed)
         self.actors: dict[str, Actor] = {}
         self.disks: dict[str, SyncedDisk] = {}
-        self.bucket = Bucket(loop, machine.wall)
+        self.bucket = Bucket(loop, machine.wall_seconds)
         self.settings = Settings(
             SYSTEM,
             str(directory),
@@ -148,7 +148,7 @@ class System:
 
     async def start(self) -> None:
         """Founds a system: five followers have the registry's log, then the registry starts."""
-        marker.claim(self.bucket, marker.Marker(SYSTEM, REGISTRY_ID))
+        marker.claim(self.bucket, marker.OwnerMarker(SYSTEM, REGISTRY_ID))
         for node in self.nodes:
             self.start_follower(node)
         peers = self.driver("founder", "enam").peers
@@ -204,16 +204,16 @@ class System:
         self.begin(ROUTING, lambda node, surroundings: Routing(surroundings), self.somewhere("", avoid))
 
     @property
-    def sites(self) -> list[Site]:
+    def sites(self) -> list[FollowerSite]:
         """Where followers run."""
         return [
-            Site(name, actor.node.name, actor.node.region)
+            FollowerSite(name, actor.node.name, actor.node.region)
             for name, actor in (self.actors | self.stopped).items()
             if name.startswith("follower:")
         ]
 
     @property
-    def staying_sites(self) -> list[Site]:
+    def staying_sites(self) -> list[FollowerSite]:
         """The sites on nodes that do not drain."""
         return [site for site in self.sites if site.node not in self.drains]
 
@@ -376,7 +376,7 @@ class System:
         await asyncio.sleep(2 * self.network.latency())
         actor = self.actors.get(name)
         if actor is None:
-            raise Unreachable(name, NOT_RUNNING)
+            raise Unreachable(name, NOT_RUNNING_REASON)
         await actor.up.wait()
         process = actor.process
         assert process is not None, "it is up"
@@ -405,7 +405,7 @@ async def _answered(service: Any, method: str, arguments: Sequence[object]) -> A
 
 
 class SimulatedSurroundings:
-    """Implements `Surroundings` and `RoutingSurroundings` for one simulated process."""
+    """Implements `Surroundings` and `RoutingEnvironment` for one simulated process."""
 
     def __init__(self, system: System, process: Process) -> None:
         self._system, self._process = system, process
@@ -414,13 +414,13 @@ class SimulatedSurroundings:
     def host(self) -> str:
         return self._process.node
 
-    async def keep_spare(self, mark: Path) -> None:
+    async def ensure_spare_worker(self, mark: Path) -> None:
         """Processes start fast enough."""
 
-    def keep_log(self, folder: Path, actor: str) -> None:
+    def start_log_file(self, folder: Path, actor: str) -> None:
         """Nobody reads it."""
 
-    def gauge(self, name: str, value: float, **tags: str) -> None:
+    def set_gauge(self, name: str, value: float, **tags: str) -> None:
         """Nobody looks."""
 
     def leave(self) -> None:
@@ -507,20 +507,20 @@ class SimulatedCluster:
         await asyncio.sleep(self._system.network.latency())
         return [name for name in self._system.actors if name.startswith(("primary:", "replica:"))]
 
-    async def whereabouts(self, actor: str) -> Whereabouts:
+    async def whereabouts(self, actor: str) -> ActorProcessState:
         await asyncio.sleep(self._system.network.latency())
         found = self._system.actors.get(actor)
         if found is None:
-            return Whereabouts()
+            return ActorProcessState()
         is_up = found.up.is_set()
-        return Whereabouts(found.node.name, not is_up, found.process.pid if is_up else 0)
+        return ActorProcessState(found.node.name, not is_up, found.process.pid if is_up else 0)
 
     async def publish(self, table: RoutingTable) -> None:
         self._system.start_routing()
         await self.actor(Routing, ROUTING).publish(table)
 
     async def published(self) -> int:
-        return await self.actor(Routing, ROUTING, seconds=limits.REGISTRY_SECONDS).published()
+        return await self.actor(Routing, ROUTING, seconds=limits.LIVENESS_CHECK_SECONDS).published()
 
     async def replace_routing(self) -> None:
         await self.kill(ROUTING)
@@ -547,19 +547,21 @@ class SimulatedCluster:
     async def move_gateway(self, name, node):
         raise AssertionError("the simulation has no gateway")
 
-    async def start_followers(self, sites: Sequence[Site]) -> None:
+    async def start_followers(self, sites: Sequence[FollowerSite]) -> None:
         """Start those that the registry has stopped. Killed ones begin again by themselves."""
         for site in sites:
             if actor := self._system.stopped.pop(site.follower, None):
                 self._system.begin(actor.name, actor.make, actor.node)
 
-    async def survey(self, sites: Sequence[Site], *, spare: bool, scope: SurveyScope = HELD_NODES) -> Survey:
+    async def survey(
+        self, sites: Sequence[FollowerSite], *, spare: bool, scope: SurveyScope = HELD_NODES_SCOPE
+    ) -> DiskSurvey:
         """Start extra followers only for those that drain, because a simulated node that is down returns."""
         system = self._system
         while spare and system.drains and len(staying := system.staying_sites) < limits.FOLLOWERS:
             used = Counter(site.node for site in staying)
             system.start_follower(min(used, key=used.__getitem__), follower_name(len(system.sites)))
-        return Survey(tuple(system.sites))
+        return DiskSurvey(tuple(system.sites))
 
     async def note_registry_members(self, members: Members) -> None:
         self._system.members = members

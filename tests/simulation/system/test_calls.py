@@ -31,7 +31,7 @@ from raylite.policies.errors import (
     Unreachable,
     UnsupportedVersion,
 )
-from raylite.policies.features.calls import PYTHON, Call, call_label
+from raylite.policies.features.calls import PYTHON_VERSION, Call, call_label
 from raylite.policies.query import Answer, Dialect, Failure, Mode, Statement, from_failure
 from raylite.policies.system import primary_name
 from raylite.router.features.calls.pickling import dump_request
@@ -61,7 +61,7 @@ def raw_call(database, function, *arguments, **fields):
     code = dump_request(function, with_own_code=True)
     call = Call(
         database.asker.database_id, Mode.RUN, (Statement(call_label("f")),), "", 5.0, True, code=code, digest=code,
-        arguments=pickle.dumps(arguments), python=PYTHON,
+        arguments=pickle.dumps(arguments), python=PYTHON_VERSION,
     )  # fmt: skip
     return msgspec.structs.replace(call, **fields)
 
@@ -165,7 +165,7 @@ def test_slow_function_lets_the_earlier_calls_of_its_group_commit():
             for arguments, seconds in (((1,), 30), ((2, "hang"), 6), ((3,), 3))
         ]
         assert await first == 1
-        assert machine.boottime() - began < 2 * limits.CALL_SHARE_SECONDS
+        assert machine.boottime() - began < 2 * limits.CALL_GROUP_WAIT_SECONDS
         assert [type(one) for one in await together(*rest)] == [LimitExceeded, Overloaded]
         assert (runs[(1,)], runs[2, "hang"], runs[(3,)], await counter(database)) == (1, 2, 0, 1)
 
@@ -271,7 +271,8 @@ def test_only_a_call_of_a_python_client_runs_code():
             with pytest.raises(NotAllowed):
                 await send(system, msgspec.structs.replace(call, **fields))
         with pytest.raises(
-            UnsupportedVersion, match=f"bytecode for cpython 2.7, but the primary's node runs {PYTHON}"
+            UnsupportedVersion,
+            match=f"bytecode for cpython 2.7, but the primary's node runs {PYTHON_VERSION}",
         ):
             await send(system, msgspec.structs.replace(call, python="cpython 2.7"))
         assert not started

@@ -32,16 +32,16 @@ from raylite.actors.core.leader import MembershipChange
 from raylite.actors.core.log import StoredLog
 from raylite.actors.core.log_effects import StoreBootstrap
 from raylite.actors.core.log_index import LogIndex
-from raylite.actors.core.primary import Phase, PrimaryCore
+from raylite.actors.core.primary import PrimaryCore, PrimaryPhase
 from raylite.actors.core.takeover import Takeover
 from raylite.actors.features.calls.group import CallGroup
-from raylite.actors.features.calls.recording import Recording
-from raylite.actors.features.feed.recorder import Recorder
+from raylite.actors.features.calls.recording import QueryRecording
+from raylite.actors.features.feed.recorder import ChangeRecorder
 from raylite.actors.platform.machine import boottime, wall_us
-from raylite.actors.primary.archiving import Archiving
-from raylite.actors.primary.dispatcher import Dispatcher
+from raylite.actors.primary.archiving import ArchiveManager
+from raylite.actors.primary.dispatcher import QueryDispatcher
 from raylite.actors.primary.primary import Primary
-from raylite.actors.registry.followers.bootstrap import LogBootstrapper, base_of
+from raylite.actors.registry.followers.bootstrap import LogBootstrapper, initial_log_base
 from raylite.actors.registry.repair.audit import FollowerAudit
 from raylite.actors.replica import database as replica_copy
 from raylite.actors.scheduler.read_pool import ReadPool
@@ -49,7 +49,7 @@ from raylite.actors.writer.checkpointer import Checkpointer
 from raylite.actors.writer.file import PrimaryFile
 from raylite.actors.writer.handoff import ChunkHandoff
 from raylite.actors.writer.jobs import WriteJob
-from raylite.actors.writer.transactions import Transactions
+from raylite.actors.writer.transactions import TransactionManager
 from raylite.actors.writer.writer import Writer
 from raylite.policies import limits
 from raylite.policies.errors import Overloaded, Unreachable
@@ -94,8 +94,8 @@ def _founded_anew(patch: Patch) -> None:
 
 def _forgets_proposals(patch: Patch) -> None:
     def replayed(self: PrimaryCore) -> Any:
-        if self.phase is Phase.REPLAYING:
-            self.phase = Phase.OPEN
+        if self.phase is PrimaryPhase.REPLAYING:
+            self.phase = PrimaryPhase.OPEN
         return []
 
     patch.setattr(PrimaryCore, "replayed", replayed)
@@ -153,13 +153,13 @@ def _opens_the_file_once_more() -> None:
 
 def _holds_snapshots_for_long(patch: Patch) -> None:
     """While one is held the WAL cannot start anew, and its bound is the usual one."""
-    verify = Archiving.verify
+    verify = ArchiveManager.verify
 
-    async def flushed_first(self: Archiving, snapshot: Any, goal: Any) -> Any:
+    async def flushed_first(self: ArchiveManager, snapshot: Any, goal: Any) -> Any:
         await self.flush(goal)
         return await verify(self, snapshot, goal)
 
-    patch.setattr(Archiving, "verify", flushed_first)
+    patch.setattr(ArchiveManager, "verify", flushed_first)
     patch.setattr(PrimaryFile, "wal_limit_bytes", property(lambda _: limits.WAL_PAUSE_BYTES))
 
 
@@ -169,7 +169,7 @@ def _needs_cold_storage(patch: Patch) -> None:
 
 def _waits_for_all_followers(patch: Patch) -> None:
     async def found(self: LogBootstrapper, entry: Any) -> None:
-        base = base_of(entry, entry.members)
+        base = initial_log_base(entry, entry.members)
         for one in entry.members.current:
             message = m.Bootstrap(entry.database_id, one.incarnation, entry.members, base)
             await self._bootstrap_member(one, message)  # pyright: ignore[reportPrivateUsage]
@@ -188,14 +188,14 @@ def _lets_others_in(patch: Patch) -> None:
         if self.open_transaction is None:
             submit(self, request)
         else:
-            self._overtaking.push(request)  # pyright: ignore[reportPrivateUsage]
+            self._priority_queue.push(request)  # pyright: ignore[reportPrivateUsage]
             self._schedule()  # pyright: ignore[reportPrivateUsage]
 
     patch.setattr(Writer, "submit", overtake)
 
 
 def _keeps_what_was_left(patch: Patch) -> None:
-    patch.setattr(Transactions, "_disconnected", _nothing)
+    patch.setattr(TransactionManager, "_disconnected", _nothing)
 
 
 def _forgets_commits(patch: Patch) -> None:
@@ -228,7 +228,7 @@ def _never_pauses_writes(patch: Patch) -> None:
 
 
 def _never_pauses_reads(patch: Patch) -> None:
-    patch.setattr(Dispatcher, "needs_wal_restart", _nothing)
+    patch.setattr(QueryDispatcher, "needs_wal_restart", _nothing)
 
 
 def _has_no_express_lane(patch: Patch) -> None:
@@ -236,7 +236,7 @@ def _has_no_express_lane(patch: Patch) -> None:
 
     def without_lane(self: ReadPool, *args: Any, **kwargs: Any) -> None:
         create(self, *args, **kwargs)
-        self._express.clear()  # pyright: ignore[reportPrivateUsage]
+        self._free_express_connections.clear()  # pyright: ignore[reportPrivateUsage]
 
     patch.setattr(ReadPool, "__init__", without_lane)
 
@@ -246,7 +246,7 @@ def _counts_on_the_loop(patch: Patch) -> None:
 
 
 def _records_rolled_back_changes(patch: Patch) -> None:
-    patch.setattr(Recorder, "after_rollback", _nothing)
+    patch.setattr(ChangeRecorder, "after_rollback", _nothing)
 
 
 def _nothing(*_: Any) -> Any:
@@ -254,19 +254,19 @@ def _nothing(*_: Any) -> Any:
 
 
 def _records_calls_only_at_first(patch: Patch) -> None:
-    run, add, groups = CallGroup.run, Recording.add, list[Any]()
+    run, add, groups = CallGroup.run, QueryRecording.add, list[Any]()
 
-    def add_while_open(self: Recording, *step: Any) -> None:
-        if boottime() < groups[-1]._open_until:
+    def add_while_open(self: QueryRecording, *step: Any) -> None:
+        if boottime() < groups[-1]._accepts_calls_until:
             add(self, *step)
 
     patch.setattr(CallGroup, "run", lambda self: groups.append(self) or run(self))
-    patch.setattr(Recording, "add", add_while_open)
+    patch.setattr(QueryRecording, "add", add_while_open)
 
 
 def _replays_discarded_recordings(patch: Patch) -> None:
-    replay = Recording.replay
-    patch.setattr(Recording, "replay", lambda self, file: self._steps is None or replay(self, file))
+    replay = QueryRecording.replay
+    patch.setattr(QueryRecording, "replay", lambda self, file: self._steps is None or replay(self, file))
 
 
 DEFECTS: list[Defect] = [

@@ -17,9 +17,9 @@ from raylite.actors.platform.machine import boottime
 from raylite.actors.registry.repair.audit import followers_of
 from raylite.policies import limits
 from raylite.policies.errors import DrainIncomplete, NotAllowed, TransactionLost, Unreachable
-from raylite.policies.status import BLOCKED, DrainStatus
+from raylite.policies.status import BLOCKED_STATE, DrainStatus
 from raylite.policies.system import REGISTRY, ROUTING
-from raylite.router.admin.draining import next_status
+from raylite.router.admin.draining import poll_drain_status
 
 NODE, FOLLOWER = "node-0", "follower:0"
 
@@ -62,7 +62,7 @@ def on_node(system, node=NODE):
 async def drained(driver, node=NODE, seconds=60.0):
     status, deadline = DrainStatus(node, problem="not checked"), boottime() + seconds
     while not status.done:
-        status = await next_status(driver.peers.call, status, deadline)
+        status = await poll_drain_status(driver.peers.call, status, deadline)
     return status
 
 
@@ -139,7 +139,9 @@ def test_notice_uploads_at_once_and_followers_are_replaced_after_the_node_has_en
         primary = system.service("primary:guest")
         written = str(primary.position)
         system.drains[NODE] = True
-        await until(lambda: primary.archiving.state().archived == written, 2 * limits.DRAIN_CHECK_SECONDS)
+        await until(
+            lambda: primary.archive_manager.state().archived == written, 2 * limits.DRAIN_CHECK_SECONDS
+        )
         system.power_off(NODE)
         await until(lambda: not system.drains, 20.0)
         assert FOLLOWER not in await members(driver, "guest")
@@ -270,7 +272,9 @@ def test_blocked_primary_stays_on_its_node():
     async def use(system, driver):
         await populated(system, driver, own="dedicated")
         primary = system.service("primary:own")
-        blocked = msgspec.structs.replace(await driver.peers.call("primary:own", "status"), state=BLOCKED)
+        blocked = msgspec.structs.replace(
+            await driver.peers.call("primary:own", "status"), state=BLOCKED_STATE
+        )
         primary.status = partial(asyncio.sleep, 0, blocked)
         await ask(driver, "drain", NODE)
         with pytest.raises(DrainIncomplete, match="evidence of a lost write"):

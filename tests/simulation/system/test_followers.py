@@ -20,7 +20,7 @@ from tests.simulation.system.loop import running
 from tests.simulation.system.system import Driver, System
 from tests.simulation.system.workload import prepared
 
-from raylite.actors.core.primary import Phase
+from raylite.actors.core.primary import PrimaryPhase
 from raylite.actors.follower.follower import Follower
 from raylite.actors.follower.log_store import LogStore
 from raylite.actors.platform import machine
@@ -139,7 +139,7 @@ def test_follower_with_lost_disk_rejoins_an_idle_database() -> None:
         lost = elsewhere(system)[0]
         system.lose_disk(system.actors[lost.follower].node.name)
         soon = 11.0  # before it is taken for gone, and replaced
-        await until(lambda: lost not in core_of(system).members.everyone, soon)
+        await until(lambda: lost not in core_of(system).members.all_members, soon)
 
     used(use)
 
@@ -154,7 +154,7 @@ def test_returned_follower_is_replaced_again() -> None:
         await driver.peers.call(primary, "replace_follower", one, "", seconds=60.0)
         await driver.peers.call(primary, "replace_follower", another, one, seconds=60.0)
         system.power_off(system.actors[one].node.name)
-        await until(lambda: one not in {member.follower for member in core_of(system).members.everyone})
+        await until(lambda: one not in {member.follower for member in core_of(system).members.all_members})
 
     used(use)
 
@@ -170,7 +170,7 @@ def test_returned_follower_keeps_no_untrimmed_log(meanwhile: str) -> None:
         node = system.actors[away].node.name
         system.power_off(node)
         while "replaced" in meanwhile and away in {
-            member.follower for member in core_of(system).members.everyone
+            member.follower for member in core_of(system).members.all_members
         }:
             assert await rows(database) == [1]
             await asyncio.sleep(1.0)
@@ -261,7 +261,7 @@ def test_database_opens_when_its_unreplicated_tail_is_lost() -> None:
         for process in paused[:2]:
             assert process is not None
             process.resume()
-        await until(lambda: core_of(system) and core_of(system).phase is Phase.COMMITTING)
+        await until(lambda: core_of(system) and core_of(system).phase is PrimaryPhase.COMMITTING)
         system.power_off(system.actors[alone.follower].node.name)
         for process in paused[2:]:
             assert process is not None

@@ -26,7 +26,7 @@ from raylite.policies.errors import Unreachable
 from raylite.policies.hosting import Assignments
 from raylite.policies.query import Answer, Failure, Mode, Query, Statement
 from raylite.policies.quorum import Member, Members
-from raylite.policies.system import PrimaryConfig, ReplicaConfig, copy_directory, follower_name
+from raylite.policies.system import PrimaryConfig, ReplicaConfig, follower_name, primary_or_replica_directory
 
 HOST, OTHER = "unlisted:0", "unlisted:1"
 """The registry does not take these names for hosts, so it leaves their guests alone."""
@@ -72,7 +72,7 @@ class World:
             await self.system.told(
                 self.peers, one.follower, m.Bootstrap(database_id, one.incarnation, founded)
             )
-        directory = copy_directory(database_id, "primary")
+        directory = primary_or_replica_directory(database_id, "primary")
         self.configs[name] = PrimaryConfig(database_id, name, founded, "enam", directory)
         await self.open(name)
         await self.rows(name, "CREATE TABLE t (n)")
@@ -208,7 +208,9 @@ def test_follower_that_lost_its_disk_rejoins_an_idle_primary() -> None:
         await world.rest(3.0)
         world.system.lose_disk("node-4")
         core = world.primary("shop").replicator.core
-        await until(lambda: core.members != world.configs["shop"].members and not core.leader.is_repairing)
+        await until(
+            lambda: core.members != world.configs["shop"].members and not core.leader.is_repairing_follower
+        )
         assert world.log(4, "shop").incarnation == core.members.current[4].incarnation
 
     hosted(use)
@@ -220,7 +222,7 @@ def test_idle_primary_replaces_a_follower_that_is_gone() -> None:
         async def substitute(*_: object) -> str:
             return "follower:5"
 
-        limits.FOLLOWER_GONE_SECONDS, followers.CHECK_SECONDS = 8.0, 5.0
+        limits.FOLLOWER_GONE_SECONDS, followers.LOG_CHECK_INTERVAL_SECONDS = 8.0, 5.0
         type(world.primary("shop").registrar()).substitute = substitute
         await world.rest(3.0)
         world.system.power_off("node-4")
@@ -358,7 +360,7 @@ def test_primary_keeps_working_until_it_owes_nothing(losing: int) -> None:
 
 def test_superseded_idle_primary_stops_without_a_query_and_drops_its_replica() -> None:
     async def use(world: World) -> None:
-        followers.CHECK_SECONDS = 4.0
+        followers.LOG_CHECK_INTERVAL_SECONDS = 4.0
         endpoint, hosts = Peers.endpoint, [HOST]
 
         async def locate(surroundings: Peers, actor: str) -> Any:

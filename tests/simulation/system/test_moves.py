@@ -193,14 +193,14 @@ def test_request_outlasts_a_move_that_is_abandoned(request_, tmp_path):
 def test_move_waits_for_the_checksum_of_an_import(tmp_path):
     async def use(system, driver):
         database = await created(driver, "shop", placement="dedicated")
-        compare, comparing = imports.Import.compare, asyncio.Event()
+        compare, comparing = imports.Import.verify_digest, asyncio.Event()
 
         async def slowly(self, digest):
             comparing.set()
             await asyncio.sleep(1)
             await compare(self, digest)
 
-        imports.Import.compare = slowly
+        imports.Import.verify_digest = slowly
         running = asyncio.create_task(import_file(database, 1, tmp_path))
         await comparing.wait()
         await move(system, driver)

@@ -10,13 +10,13 @@ from tests.simulation.system.helpers import give_up, insert, rows, until, used
 from tests.simulation.system.workload import prepared
 
 from raylite.actors.host import load
-from raylite.actors.host.host import BUFFER_BYTES
+from raylite.actors.host.host import GUEST_BUFFER_BUDGET_BYTES
 from raylite.actors.primary.primary import Primary
 from raylite.actors.registry import overview
 from raylite.actors.registry.followers.bootstrap import LogBootstrapper
 from raylite.actors.registry.lifecycle import hibernation
 from raylite.actors.registry.placement import balancer
-from raylite.actors.registry.placement.moves import Moves
+from raylite.actors.registry.placement.moves import DatabaseMover
 from raylite.actors.registry.placement.reconciler import Reconciler
 from raylite.actors.registry.repair import audit
 from raylite.actors.storage.directory import DatabaseDirectory
@@ -265,7 +265,7 @@ def test_promotion_is_undone_and_retried_if_the_guest_does_not_drain():
 
 
 @pytest.mark.parametrize("target", ["dedicated", "shared"])
-@pytest.mark.parametrize(("owner", "step"), [(Moves, "_drain"), (Reconciler, "_stop")])
+@pytest.mark.parametrize(("owner", "step"), [(DatabaseMover, "_drain"), (Reconciler, "_stop")])
 def test_move_converges_if_the_registry_dies_before_or_after_the_commit(target, owner, step):
     async def use(system, driver):
         database = await created(driver, "a", placement="shared" if target == "dedicated" else "dedicated")
@@ -292,7 +292,7 @@ def test_move_converges_if_the_registry_dies_before_or_after_the_commit(target, 
 def test_database_that_stays_busy_displaces_an_idle_one():
     async def use(system, driver):
         one_slot()
-        promotion.BUSY_QUERIES_PER_SECOND, promotion.SUSTAINED_SECONDS = 1.0, 5.0
+        promotion.BUSY_QUERIES_PER_SECOND, promotion.BUSY_SECONDS_BEFORE_PROMOTION = 1.0, 5.0
         idle, busy = await created(driver, "idle"), await created(driver, "busy")
         async with writing(system, busy, 0.3):
             await asyncio.sleep(4)
@@ -324,7 +324,7 @@ def test_concurrent_callers_get_one_new_database_and_its_log_is_created_once():
 
 def test_overview_of_a_large_system_relies_on_the_audit():
     async def use(system, driver):
-        overview.CHECKED_DATABASES, audit.PAGE_DATABASES = 1, 2
+        overview.MAX_CHECKED_DATABASES, audit.PAGE_DATABASES = 1, 2
         entries = [await driver.entry(f"db{number}") for number in range(5)]
         found = await ask(driver, "overview")
         assert (found.asleep, found.tolerated_nodes) == (5, 2)
@@ -371,7 +371,7 @@ def test_hung_host_does_not_delay_other_databases():
 
 def test_database_wakes_on_the_node_that_has_its_file():
     async def use(system, driver):
-        host_placement.SPREAD_GUESTS = 1
+        host_placement.GUESTS_BEFORE_NEW_HOST = 1
         await created(driver, "a")
         await created(driver, "b")
         await until(lambda: len(hosts(system)) == 2)
@@ -386,7 +386,7 @@ def test_database_wakes_on_the_node_that_has_its_file():
 
 def test_idle_primary_with_a_busy_replica_does_not_hide_other_idle_guests():
     async def use(system, driver):
-        load.IDLE_GUESTS = 1
+        load.MAX_REPORTED_IDLE_GUESTS = 1
         await created(driver, "read", "weur")
         await until(lambda: "replica:read:weur" in guests(system))
         idleness = guests(system)["replica:read:weur"].idleness
@@ -440,7 +440,7 @@ def test_host_over_its_buffer_budget_evicts_idle_guests():
         await created(driver, "c")
         service = system.service("host:enam:0")
         assert (await service.report(0.0)).capacity > 3
-        Primary.memory_bytes = BUFFER_BYTES // 3 + 1
+        Primary.memory_bytes = GUEST_BUFFER_BUDGET_BYTES // 3 + 1
         assert (await service.report(0.0)).capacity == 2
         await until(lambda: "primary:a" not in guests(system), 10)
         await asyncio.sleep(3)

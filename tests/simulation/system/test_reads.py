@@ -19,7 +19,7 @@ from tests.simulation.system.system import Driver, System
 from tests.simulation.system.workload import prepared
 
 from raylite.actors.platform import machine
-from raylite.actors.sqlite.trace import Tracer
+from raylite.actors.sqlite.trace import QueryTracer
 from raylite.policies import limits
 from raylite.policies.errors import Error
 from raylite.policies.query import Statement
@@ -30,15 +30,15 @@ SLOW_SQL = "SELECT max(n) FROM t"
 
 def delay_reads(sql: str, seconds: float) -> list[float]:
     """Make every run of `sql` take `seconds`. Return a list that collects the start time of each run."""
-    repeat, starts = Tracer.repeat, list[float]()
+    repeat, starts = QueryTracer.repeat, list[float]()
 
-    def slow(self: Tracer, cursor: Any, statement: Statement) -> bool:
+    def slow(self: QueryTracer, cursor: Any, statement: Statement) -> bool:
         if statement.sql == sql:
             starts.append(machine.boottime())
             machine.here.sleep(seconds)
         return repeat(self, cursor, statement)
 
-    Tracer.repeat = slow  # type: ignore[method-assign]
+    QueryTracer.repeat = slow  # type: ignore[method-assign]
     return starts
 
 
@@ -50,18 +50,18 @@ def test_read_that_blocks_the_event_loop_is_answered_by_the_next_primary() -> No
         await insert(database, 0)
         for _ in range(3):
             await rows(database)
-        finish, epoch = Tracer.finish, core_of(system).epoch
+        finish, epoch = QueryTracer.finish, core_of(system).epoch
 
-        def late(self: Tracer) -> None:
-            if self.on_loop:
-                Tracer.finish = finish  # type: ignore[method-assign]
+        def late(self: QueryTracer) -> None:
+            if self.is_on_event_loop:
+                QueryTracer.finish = finish  # type: ignore[method-assign]
                 machine.here.sleep(60)
             finish(self)
 
-        Tracer.finish = late  # type: ignore[method-assign]
+        QueryTracer.finish = late  # type: ignore[method-assign]
         began = system.loop.now
         assert await rows(database) == [0]
-        assert Tracer.finish is finish, "the read ran on the loop"
+        assert QueryTracer.finish is finish, "the read ran on the loop"
         assert system.loop.now - began < 20
         assert core_of(system).epoch > epoch
         await insert(database, 1)
@@ -75,15 +75,15 @@ def test_only_fast_reads_without_count_run_on_the_event_loop() -> None:
     """SQLite counts a table in one step that cannot be interrupted, and the table may have grown."""
 
     async def use(system: System, driver: Driver) -> None:
-        database, finish, on_loop = await prepared(driver, "shop"), Tracer.finish, list[bool]()
+        database, finish, on_loop = await prepared(driver, "shop"), QueryTracer.finish, list[bool]()
 
-        def watched(self: Tracer) -> None:
+        def watched(self: QueryTracer) -> None:
             process = running.get()
             if process and process.name == primary_name("shop"):
                 on_loop.append(process.is_on_loop)
             finish(self)
 
-        Tracer.finish = watched  # type: ignore[method-assign]
+        QueryTracer.finish = watched  # type: ignore[method-assign]
         for sql, expected in (
             ("SELECT n FROM t", True),
             ("SELECT count(*) FROM t", False),

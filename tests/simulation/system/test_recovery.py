@@ -149,7 +149,7 @@ def test_gap_in_cold_storage_is_reported() -> None:
             middle = sorted(name for name in system.bucket.objects if f"{one}/log/" in name)[3]
             missing[middle] = system.bucket.objects.pop(middle)
         await asyncio.sleep(5)
-        just_now = datetime.fromtimestamp(machine.wall() - 2, UTC)
+        just_now = datetime.fromtimestamp(machine.wall_seconds() - 2, UTC)
         for one in core_of(system, "lost").members.current[:3]:
             give_up(system, one.follower, ids["lost"])
         for work in (

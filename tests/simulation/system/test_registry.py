@@ -213,7 +213,7 @@ def test_handle_of_deleted_database_cannot_restore_its_successor() -> None:
         database = await prepared(driver, "shop")
         await insert(database, 0)
         await asyncio.sleep(5)
-        between = datetime.fromtimestamp(machine.wall(), UTC)
+        between = datetime.fromtimestamp(machine.wall_seconds(), UTC)
         await asyncio.sleep(5)
         await insert(database, 1)
         for change in (former.restore(between), former.fork("copy"), former.span(), former.verify()):

@@ -11,7 +11,7 @@ from tests.simulation.system.helpers import core_of, give_up, insert, insert_man
 from tests.simulation.system.workload import prepared
 
 from raylite.actors.cold.archive import Archive
-from raylite.actors.cold.retention import Retention
+from raylite.actors.cold.retention import RetentionPass
 from raylite.actors.core import messages as m
 from raylite.actors.core.entry_writer import EntryWriter
 from raylite.actors.registry.lifecycle import removal
@@ -279,14 +279,14 @@ def test_clone_leaves_the_cold_storage_of_the_original_alone():
         await shop.driver.peers.call(REGISTRY, "flush")
         original, objects = shop.snapshot(shop.nodes), shop.objects()
 
-        sweep, swept = Retention.delete_expired, []
-        Retention.delete_expired = lambda self: swept.append(self) or sweep(self)
-        removal.trusted_time = lambda store, now: now
+        sweep, swept = RetentionPass.delete_expired, []
+        RetentionPass.delete_expired = lambda self: swept.append(self) or sweep(self)
+        removal.update_trusted_time = lambda store, now: now
         for disks in (clone, {}):  # at its second start, the clone has the same epochs and a longer log
             shop.restart(disks)
             await insert_many(shop.db, range(100, 103))
-            await until(lambda: shop.system.actors[PRIMARY].service.archiving._uploader)
-            shop.system.actors[PRIMARY].service.archiving._uploader.gap.set()  # asks for a snapshot
+            await until(lambda: shop.system.actors[PRIMARY].service.archive_manager._uploader)
+            shop.system.actors[PRIMARY].service.archive_manager._uploader.gap.set()  # asks for a snapshot
             await asyncio.sleep(12)
             assert "is not in this database's history" in await shop.problems()
             assert "conflicting history of the catalogue" in await shop.problems(REGISTRY)

@@ -185,7 +185,7 @@ def test_failed_checkpoint_is_retried_without_writes() -> None:
             await insert(database, number)
             if sizes:
                 break
-        await asyncio.sleep(2 * limits.FULL_RETRY_SECONDS)
+        await asyncio.sleep(2 * limits.DISK_FULL_RETRY_SECONDS)
         assert sizes == [-1, 0]
 
     used(use)

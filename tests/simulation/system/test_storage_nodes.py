@@ -9,7 +9,7 @@ from tests.simulation.system.system import SimulatedCluster, System
 from tests.simulation.system.workload import prepared
 
 from raylite.actors.cluster.survey import choose_sites
-from raylite.actors.ports.cluster import Survey
+from raylite.actors.ports.cluster import DiskSurvey
 from raylite.actors.startup.data_directory import DirectoryContents
 from raylite.policies.system import REGISTRY, NodeGoal
 
@@ -25,7 +25,7 @@ def test_sixth_node_is_taken_only_after_a_storage_node_is_lost(monkeypatch):
         for site in choose_sites(alive, disks, sites, (), goal=NodeGoal(5), growth=scope.growth):
             if site.follower not in self._system.actors:
                 start_follower(self._system, site.node)
-        return Survey(tuple(self._system.sites))
+        return DiskSurvey(tuple(self._system.sites))
 
     monkeypatch.setattr(
         System, "start_follower", lambda self, node: node == UNHELD or start_follower(self, node)

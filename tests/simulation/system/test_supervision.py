@@ -12,7 +12,7 @@ from raylite.actors.registry.placement import reconciler
 from raylite.actors.registry.supervision import restarts
 from raylite.policies import limits
 from raylite.policies.config import DEFAULT_CONFIG, Config
-from raylite.policies.restarts import Cause
+from raylite.policies.restarts import RestartCause
 from raylite.policies.system import REGISTRY, ROUTING
 
 ACTORS = ["primary:a", "replica:a:weur", "host:enam:0", ROUTING]
@@ -63,7 +63,7 @@ def test_stopped_actor_is_replaced(name, seconds, reported):
     async def case(system, actor):
         actor.process.pause()
         await seconds_until_replaced(system, name, seconds)
-        assert reported == [(name, Cause.HUNG)]
+        assert reported == [(name, RestartCause.HUNG)]
 
     with_actor(name, case)
 
@@ -93,7 +93,7 @@ def test_silent_node_is_lost_only_if_another_node_responds(is_everywhere, report
         await asyncio.sleep(20)
         for process in starved:
             process.resume()
-        assert reported == ([] if is_everywhere else [(actor.name, Cause.NODE_LOST)])
+        assert reported == ([] if is_everywhere else [(actor.name, RestartCause.NODE_LOST)])
         assert (system.actors[actor.name].node is actor.node) == is_everywhere
 
     with_actor("host:enam:0", case)

@@ -9,11 +9,11 @@ from tests.simulation.system.helpers import insert, rows, until, used
 from tests.simulation.system.test_reads import delay_reads
 from tests.simulation.system.workload import prepared
 
-from raylite.actors.features.live.watchers import Watchers
+from raylite.actors.features.live.watchers import LongPolls
 from raylite.actors.platform import machine
 from raylite.actors.platform.cancellation import cancelled_queries
 from raylite.actors.sqlite.statement_run import StatementRun
-from raylite.actors.sqlite.trace import Tracer
+from raylite.actors.sqlite.trace import QueryTracer
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.config import Config
@@ -125,7 +125,7 @@ def test_live_query_leaves_a_replica_that_gets_no_commits_and_never_returns_to_i
         result = await consumer.reaches([1], 20)
         assert result.meta.served_by != REPLICA
 
-        ReadRequest._first_actor = lambda self, route: REPLICA
+        ReadRequest._choose_first_actor = lambda self, route: REPLICA
         await until(lambda: system.service(REPLICA).watchers, 5)
         assert system.service(REPLICA).position < Bookmark.parse(result.bookmark)
         await asyncio.sleep(4)
@@ -161,7 +161,7 @@ def test_commit_during_a_run_is_not_missed():
 def test_identical_queries_share_runs_and_unchanged_results_are_not_sent():
     async def use(system, driver):
         db = await prepared(driver, "shop")
-        sql, respond, sent = "SELECT n FROM t WHERE n < ?", Watchers._respond, []
+        sql, respond, sent = "SELECT n FROM t WHERE n < ?", LongPolls._respond, []
         consumers = [Consumer(db.prepare(sql).bind(10)) for _ in range(20)]
         typed = [Consumer(db.prepare("SELECT typeof(?) FROM t LIMIT 1").bind(one)) for one in (1, 1.0)]
         await until(lambda: len(system.service(PRIMARY).watchers or ()) == 22)
@@ -177,7 +177,7 @@ def test_identical_queries_share_runs_and_unchanged_results_are_not_sent():
             sent.append(answer.results)
             respond(self, group, waiter, answer)
 
-        Watchers._respond = record
+        LongPolls._respond = record
         await insert(db, 99)
         await asyncio.sleep(7)
         assert len(starts) == 2
@@ -375,10 +375,10 @@ def test_query_that_was_slow_once_does_not_wait_for_slow_runs():
         await slow_consumers(system, db, limits.WATCH_CONNECTIONS, 25.0)
         await insert(db, 1)
         await asyncio.sleep(2)
-        repeat, starts = Tracer.repeat, delay_reads(ALL, 1.5)
+        repeat, starts = QueryTracer.repeat, delay_reads(ALL, 1.5)
         await insert(db, 2)
         await until(lambda: starts)
-        Tracer.repeat = repeat
+        QueryTracer.repeat = repeat
         await fast.reaches([1, 2], 15)
 
     used(use)
@@ -421,12 +421,12 @@ def test_run_is_cancelled_when_its_client_has_left(has_successor):
         await insert(db, 2)
         first.task.cancel()
         if has_successor:
-            Tracer.repeat = repeat
+            QueryTracer.repeat = repeat
             second = Consumer(db.prepare(SLOW).bind(0))
             await second.reaches([2])
             await insert(db, 3)
             await second.reaches([3], 10)
         await until(lambda: query.number in cancelled_queries, 8)
 
-    repeat = Tracer.repeat
+    repeat = QueryTracer.repeat
     used(use)

@@ -21,10 +21,10 @@ from tests.simulation.system.system import Driver, System
 from tests.simulation.system.workload import prepared
 
 from raylite.actors.platform import machine
-from raylite.actors.primary.dispatcher import Dispatcher
+from raylite.actors.primary.dispatcher import QueryDispatcher
 from raylite.actors.primary.replicator import Replicator
 from raylite.actors.sqlite.execution import GroupRolledBack
-from raylite.actors.sqlite.trace import Tracer
+from raylite.actors.sqlite.trace import QueryTracer
 from raylite.actors.writer.file import JobResult, PrimaryFile
 from raylite.actors.writer.wal_reader import WalCommit, WalReader
 from raylite.policies import limits
@@ -42,15 +42,15 @@ from raylite.policies.system import primary_name
 
 def delay_next_write(seconds: float) -> None:
     """Block the next statement that writes at its very end, where it cannot be interrupted."""
-    finish = Tracer.finish
+    finish = QueryTracer.finish
 
-    def late(self: Tracer) -> None:
+    def late(self: QueryTracer) -> None:
         if self.wrote:
-            Tracer.finish = finish  # type: ignore[method-assign]
+            QueryTracer.finish = finish  # type: ignore[method-assign]
             machine.here.sleep(seconds)
         finish(self)
 
-    Tracer.finish = late  # type: ignore[method-assign]
+    QueryTracer.finish = late  # type: ignore[method-assign]
 
 
 @pytest.mark.parametrize("callers", [1, 6])
@@ -88,15 +88,15 @@ def test_uninterruptible_write_within_its_timeout_succeeds(callers: int) -> None
         database = await prepared(driver, "shop")
         await insert_many(database, range(3))
         epoch = core_of(system).epoch
-        repeat = Tracer.repeat
+        repeat = QueryTracer.repeat
 
-        def slow(self: Tracer, cursor: Any, statement: Statement) -> bool:
+        def slow(self: QueryTracer, cursor: Any, statement: Statement) -> bool:
             if statement.params == (3,):
-                Tracer.repeat = repeat  # type: ignore[method-assign]
+                QueryTracer.repeat = repeat  # type: ignore[method-assign]
                 machine.here.sleep(15)
             return repeat(self, cursor, statement)
 
-        Tracer.repeat = slow  # type: ignore[method-assign]
+        QueryTracer.repeat = slow  # type: ignore[method-assign]
         writes = asyncio.gather(*(insert(database, 3 + one) for one in range(callers)))
         await asyncio.sleep(5)
         async with asyncio.timeout(0.5):
@@ -112,10 +112,10 @@ def test_slow_write_leaves_its_group_and_the_others_regroup() -> None:
     async def use(system: System, driver: Driver) -> None:
         database = await prepared(driver, "shop")
         await insert(database, 0)
-        slow_sql, repeat, groups = "INSERT INTO t VALUES (5)", Tracer.repeat, list[int]()
+        slow_sql, repeat, groups = "INSERT INTO t VALUES (5)", QueryTracer.repeat, list[int]()
         together = PrimaryFile.commit_group
 
-        def slow(self: Tracer, cursor: Any, statement: Statement) -> bool:
+        def slow(self: QueryTracer, cursor: Any, statement: Statement) -> bool:
             if statement.sql == slow_sql:
                 machine.here.sleep(2 * limits.SLOW_SECONDS)
             return repeat(self, cursor, statement)
@@ -124,7 +124,7 @@ def test_slow_write_leaves_its_group_and_the_others_regroup() -> None:
             groups.append(len(queries))
             return together(self, queries, seconds)
 
-        Tracer.repeat = slow  # type: ignore[method-assign]
+        QueryTracer.repeat = slow  # type: ignore[method-assign]
         PrimaryFile.commit_group = watched  # type: ignore[method-assign]
         await asyncio.gather(
             *(database.prepare(slow_sql).run() if n == 5 else insert(database, n) for n in range(1, 11))
@@ -270,21 +270,21 @@ def test_late_write_is_rejected_after_a_read_that_did_not_see_it() -> None:
     """The write reaches the primary after the session's next query, as it can on another connection."""
 
     async def use(system: System, driver: Driver) -> None:
-        database, submit = await prepared(driver, "shop"), Dispatcher.submit
+        database, submit = await prepared(driver, "shop"), QueryDispatcher.submit
         session, arrived = database.with_session(), asyncio.Event()
 
-        async def arrive_late(self: Dispatcher, query: Query) -> Any:
+        async def arrive_late(self: QueryDispatcher, query: Query) -> Any:
             await asyncio.sleep(5)
             response = submit(self, query)
             arrived.set()
             return await response
 
-        def delayed(self: Dispatcher, query: Query, *args: Any, **kwargs: Any) -> Any:
+        def delayed(self: QueryDispatcher, query: Query, *args: Any, **kwargs: Any) -> Any:
             if query.statements[0].sql.startswith("INSERT INTO t "):
                 return asyncio.ensure_future(arrive_late(self, query))
             return submit(self, query, *args, **kwargs)
 
-        Dispatcher.submit = delayed  # type: ignore[method-assign]
+        QueryDispatcher.submit = delayed  # type: ignore[method-assign]
         with pytest.raises(OutcomeUnknown):
             await session.prepare("INSERT INTO t VALUES (7)").run(timeout=1.0)
         assert await session.prepare("SELECT n FROM t").raw() == []

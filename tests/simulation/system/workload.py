@@ -230,7 +230,7 @@ class Traveller:
                 time = 0.0
                 if self._chance.random() < 0.15:  # clocks are set by messages, which travel
                     await asyncio.sleep(1.0)
-                    time = machine.wall()
+                    time = machine.wall_seconds()
                     await asyncio.sleep(1.0)
                 self._known.append((session.bookmark, time, found))
                 return found

@@ -89,7 +89,7 @@ def test_many_databases_are_read_in_parts(
         for name in names:
             await catalogue.insert(DatabaseEntry(f"id-{name}", name, None, "enam", (), "auto", 7))
         for name in names[:4]:
-            await catalogue.update((await catalogue.get(name)).in_state(DatabaseState.ACTIVE))
+            await catalogue.update((await catalogue.get(name)).with_state(DatabaseState.ACTIVE))
         assert [one.name for one in await catalogue.all()] == names
         assert [one.name for one in await catalogue.all(awake=True)] == names[:4]
         assert await catalogue.ids() == [f"id-{name}" for name in names]

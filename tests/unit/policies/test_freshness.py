@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raylite.policies.freshness import CommitHistory, rounded_up
+from raylite.policies.freshness import CommitHistory, round_up_to_step
 from raylite.policies.limits import HEALTH_SAMPLES
 
 
@@ -42,7 +42,7 @@ def test_less_than_a_second_is_nothing() -> None:
     ("seconds", "rounded"), [(1, 1), (1.1, 2), (2.1, 5), (5, 5), (5.1, 10), (31, 50), (99, 100), (101, 200)]
 )
 def test_ages_are_rounded_up_so_that_they_change_seldom(seconds: float, rounded: float) -> None:
-    assert rounded_up(seconds) == rounded
+    assert round_up_to_step(seconds) == rounded
 
 
 @given(st.lists(st.floats(0, 50), min_size=1, max_size=5 * HEALTH_SAMPLES), st.data())
@@ -57,5 +57,5 @@ def test_an_age_is_never_too_high_and_who_is_behind_is_never_taken_for_fresh(
     shown = data.draw(st.integers(0, len(moments) - 1))
     age = now + 1000 - moments[shown + 1] if shown + 1 < len(moments) else 0.0
     told = trail.lag_ms(f"{shown:04}", now + 1000) / 1000
-    assert told <= (rounded_up(age) if age else 0)
+    assert told <= (round_up_to_step(age) if age else 0)
     assert told >= (1000 if age else 0)

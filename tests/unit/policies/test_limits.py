@@ -7,7 +7,7 @@ from pathlib import Path
 
 from raylite.policies import limits
 from raylite.policies.placement.followers import tolerated_nodes
-from raylite.policies.system import Site
+from raylite.policies.system import FollowerSite
 
 
 def test_every_bound_has_a_name_of_its_own() -> None:
@@ -28,4 +28,4 @@ def test_a_frame_holds_the_largest_value_statement_and_result() -> None:
 
 
 def test_five_followers_survive_two() -> None:
-    assert tolerated_nodes([Site(str(n), str(n), "enam") for n in range(limits.FOLLOWERS)]) == 2
+    assert tolerated_nodes([FollowerSite(str(n), str(n), "enam") for n in range(limits.FOLLOWERS)]) == 2

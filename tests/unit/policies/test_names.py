@@ -9,7 +9,7 @@ from ray._private.label_utils import validate_node_label_syntax
 
 from raylite.policies.errors import InvalidName
 from raylite.policies.limits import NAME_CHARACTERS
-from raylite.policies.names import REGION_CHARACTERS, database_name, region_name
+from raylite.policies.names import REGION_CHARACTERS, checked_region_name, database_name
 
 _TEXTS = st.one_of(st.text(max_size=70), st.text("aZ09-_.:/ é\n", max_size=70))
 
@@ -58,14 +58,14 @@ def test_region_names_are_what_ray_accepts_as_the_value_of_a_node_label(text: st
         right = text != ""
     except ValueError:
         right = False
-    assert _accepted(region_name, text) == right
+    assert _accepted(checked_region_name, text) == right
 
 
 def test_a_long_region_name_is_refused_in_short() -> None:
     with pytest.raises(InvalidName) as caught:
-        region_name("x" * 100_000)
+        checked_region_name("x" * 100_000)
     assert len(str(caught.value)) < 200
-    assert region_name("x" * REGION_CHARACTERS)
+    assert checked_region_name("x" * REGION_CHARACTERS)
 
 
 def _accepted(check: object, text: str) -> bool:

@@ -52,7 +52,7 @@ def test_a_majority_is_the_least_of_which_two_always_overlap(size: int) -> None:
 
 @given(_MEMBERS)
 def test_any_two_quorums_of_the_same_members_share_one(members: Members) -> None:
-    quorums = [set(chosen) for chosen in _subsets(members.everyone) if is_quorum(members, chosen)]
+    quorums = [set(chosen) for chosen in _subsets(members.all_members) if is_quorum(members, chosen)]
     assert quorums
     assert all(a & b for a, b in combinations(quorums, 2))
 
@@ -62,9 +62,9 @@ def test_a_quorum_during_a_change_overlaps_every_quorum_before_and_after_it(
     current: tuple[Member, ...], following: tuple[Member, ...]
 ) -> None:
     joint = Members(current, following)
-    during = [set(chosen) for chosen in _subsets(joint.everyone) if is_quorum(joint, chosen)]
+    during = [set(chosen) for chosen in _subsets(joint.all_members) if is_quorum(joint, chosen)]
     for alone in (Members(current), Members(following)):
-        outside = [set(chosen) for chosen in _subsets(alone.everyone) if is_quorum(alone, chosen)]
+        outside = [set(chosen) for chosen in _subsets(alone.all_members) if is_quorum(alone, chosen)]
         assert all(a & b for a in during for b in outside)
 
 
@@ -74,13 +74,13 @@ def test_what_is_agreed_is_the_highest_that_a_quorum_has_reached(members: Member
     slow = max(
         value
         for value in {-1, *values}
-        if is_quorum(members, [one for one in members.everyone if reached[one] >= value])
+        if is_quorum(members, [one for one in members.all_members if reached[one] >= value])
     )
     assert agreed(members, reached.__getitem__) == slow
 
 
 def test_everyone_is_named_once_in_order() -> None:
-    assert Members(_POOL[:3], _POOL[1:4]).everyone == _POOL[:4]
+    assert Members(_POOL[:3], _POOL[1:4]).all_members == _POOL[:4]
 
 
 @given(_MEMBERS, st.sets(st.sampled_from(_POOL)))

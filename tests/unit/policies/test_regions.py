@@ -11,10 +11,10 @@ from hypothesis import strategies as st
 
 from raylite.policies.errors import InvalidName
 from raylite.policies.regions import (
-    BUILT_IN,
+    BASE_ROUND_TRIP_MS,
+    BUILT_IN_REGIONS,
     DEFAULT,
     EARTH_RADIUS_KM,
-    HOP_MS,
     MS_PER_KM,
     Coordinates,
     Regions,
@@ -24,7 +24,7 @@ from raylite.policies.regions import (
 )
 
 _PLAIN = Regions()
-_PAIRS = list(itertools.combinations(BUILT_IN, 2))
+_PAIRS = list(itertools.combinations(BUILT_IN_REGIONS, 2))
 _PLACES = st.tuples(st.floats(-90, 90), st.floats(-180, 180))
 
 
@@ -42,8 +42,8 @@ def _chord_km(a: Coordinates, b: Coordinates) -> float:
 
 
 def test_the_built_in_regions_are_those_of_d1() -> None:
-    assert set(BUILT_IN) == {"wnam", "enam", "sam", "weur", "eeur", "apac", "oc", "afr", "me"}
-    assert set(DEFAULT) <= set(BUILT_IN)
+    assert set(BUILT_IN_REGIONS) == {"wnam", "enam", "sam", "weur", "eeur", "apac", "oc", "afr", "me"}
+    assert set(DEFAULT) <= set(BUILT_IN_REGIONS)
 
 
 @given(_PLACES, _PLACES)
@@ -64,7 +64,7 @@ def test_a_typical_round_trip_is_possible_and_near_what_distance_suggests(a: str
     assert typical == _PLAIN.round_trip_ms(b, a)
     assert typical > distance * 0.01, "faster than light in glass"
     # The most is from South America to Africa: traffic goes by way of Europe.
-    assert 0.7 < typical / (HOP_MS + MS_PER_KM * distance) < 3.1
+    assert 0.7 < typical / (BASE_ROUND_TRIP_MS + MS_PER_KM * distance) < 3.1
 
 
 def test_the_round_trips_of_the_default_regions_are_realistic() -> None:
@@ -85,8 +85,8 @@ def test_an_unknown_label_has_no_distance_and_no_round_trip() -> None:
 
 def test_a_region_of_ones_own_gets_its_round_trip_from_its_distance() -> None:
     regions = Regions({"berlin": (52.52, 13.40)})
-    distance = great_circle_km((52.52, 13.40), BUILT_IN["weur"])
-    assert regions.round_trip_ms("berlin", "weur") == pytest.approx(HOP_MS + MS_PER_KM * distance)
+    distance = great_circle_km((52.52, 13.40), BUILT_IN_REGIONS["weur"])
+    assert regions.round_trip_ms("berlin", "weur") == pytest.approx(BASE_ROUND_TRIP_MS + MS_PER_KM * distance)
     assert regions.round_trip_ms("enam", "weur") == 80.0
 
 
@@ -95,7 +95,7 @@ def test_a_built_in_region_that_was_moved_is_where_it_was_moved_to() -> None:
     assert regions.coordinates("weur") == (-33.9, 18.4)
     distance = regions.distance_km("weur", "enam")
     assert distance is not None
-    assert regions.round_trip_ms("weur", "enam") == pytest.approx(HOP_MS + MS_PER_KM * distance)
+    assert regions.round_trip_ms("weur", "enam") == pytest.approx(BASE_ROUND_TRIP_MS + MS_PER_KM * distance)
 
 
 def test_nearest_goes_by_distance_and_passes_over_what_has_none() -> None:

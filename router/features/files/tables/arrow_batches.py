@@ -13,10 +13,15 @@ import pyarrow as pa
 import pyarrow.compute
 
 from raylite.policies.errors import ParameterError
-from raylite.router.features.files.tables.arrow_sizes import VIEW_TYPES, leaves, rows_at_a_time, slices
+from raylite.router.features.files.tables.arrow_sizes import (
+    VIEW_TYPE_EQUIVALENTS,
+    bounded_slices,
+    leaves,
+    rows_per_batch,
+)
 from raylite.router.features.files.tables.batches import (
-    EXACT_INTEGER,
-    INTEGERS,
+    INT64_RANGE,
+    MAX_EXACT_INTEGER,
     PLAIN_TYPES,
     ColumnBatch,
     ColumnValues,
@@ -26,9 +31,9 @@ from raylite.router.features.files.tables.options import (
     ReadOptions,
     TargetType,
     excerpt,
-    type_option,
+    format_type_option,
 )
-from raylite.router.features.files.tables.saved_index import SavedIndex
+from raylite.router.features.files.tables.saved_index import SavedPandasIndex
 from raylite.router.features.files.tables.target import TargetTable, check_column_names
 
 if TYPE_CHECKING:
@@ -38,11 +43,11 @@ compute: Any = (
     pyarrow.compute
 )  # its functions are generated, and their stubs accept few of the types that they do
 
-_REAL_DIGITS: Final = 15
-_INTEGER_DIGITS: Final = 18
-_PER_SECOND: Final = {"s": 1.0, "ms": 1e3, "us": 1e6, "ns": 1e9}
-_TRAILING_ZEROS: Final = r"(\.\d*[1-9])0+$|\.0+$"
-_FLOAT_LIST: Final = re.compile(r"\[[-+.,\denul]+\]")
+_MAX_EXACT_REAL_DIGITS: Final = 15
+_MAX_EXACT_INTEGER_DIGITS: Final = 18
+_TICKS_PER_SECOND: Final = {"s": 1.0, "ms": 1e3, "us": 1e6, "ns": 1e9}
+_TRAILING_ZEROS_PATTERN: Final = r"(\.\d*[1-9])0+$|\.0+$"
+_FLOAT_LIST_PATTERN: Final = re.compile(r"\[[-+.,\denul]+\]")
 
 
 class ArrowSource:
@@ -61,7 +66,7 @@ class ArrowSource:
     ) -> Iterator[ColumnBatch]:
         """Yield batches of bounded size, and at least one. `rows` is the length of the whole source, if known."""
         check_column_names(schema.names)
-        index = SavedIndex(schema, rows, self._target)
+        index = SavedPandasIndex(schema, rows, self._target)
         self.notes |= {one: one for one in index.notes}
         # `Schema.empty_table` would import pandas, which takes tens of megabytes.
         empty = pa.RecordBatch.from_arrays([pa.nulls(0, one.type) for one in schema], schema=schema)
@@ -74,13 +79,13 @@ class ArrowSource:
         levels = [
             at for at, name in enumerate(frame.index.names) if name is not None and name not in frame.columns
         ]
-        names = [str(frame.index.names[at]) for at in levels] + [_label(one) for one in frame.columns]
+        names = [str(frame.index.names[at]) for at in levels] + [_column_name(one) for one in frame.columns]
         check_column_names(names)
         if len(frame) and None in frame.index.names and frame.index.dtype.kind not in "iu":
             note = "The data frame's index has no name, so it was skipped. Call `reset_index()` to load it."
             self.notes[note] = note
         sample = frame.iloc[:100]
-        step = rows_at_a_time(len(sample), len(names), sum(_decoded_bytes(one) for _, one in sample.items()))
+        step = rows_per_batch(len(sample), len(names), sum(_decoded_bytes(one) for _, one in sample.items()))
         for start in range(0, max(1, len(frame)), step):
             part = frame.iloc[start : start + step]
             columns = [part.index.get_level_values(at).to_series() for at in levels]
@@ -98,7 +103,7 @@ class ArrowSource:
         ):  # Arrow refuses a mix of types, or converts it silently; SQLite can keep it
             values = series.where(series.notna(), None).tolist()
             types = set(map(type, values))
-            if types <= PLAIN_TYPES and all(one in INTEGERS for one in values if type(one) is int):
+            if types <= PLAIN_TYPES and all(one in INT64_RANGE for one in values if type(one) is int):
                 return ColumnValues.of(values)
             if types <= {dict, list, type(None)}:
                 return self._as_json(name, values)
@@ -114,16 +119,18 @@ class ArrowSource:
         try:
             return self.convert(name, pa.array(series, from_pandas=True))
         except (pa.ArrowException, OverflowError, TypeError) as error:
-            raise _unconvertible(name, error) from error
+            raise _unconvertible_error(name, error) from error
 
     def convert(self, name: str, column: Any) -> ColumnValues:
         """Convert one array. Raise `ParameterError` if SQLite cannot store its values."""
         try:
             return self._convert(name, column)
         except (pa.ArrowException, ValueError, OverflowError) as error:
-            raise _unconvertible(name, error) from error
+            raise _unconvertible_error(name, error) from error
         except KeyError as error:
-            raise _unconvertible(name, "a map has the same key twice, which JSON cannot hold") from error
+            raise _unconvertible_error(
+                name, "a map has the same key twice, which JSON cannot hold"
+            ) from error
 
     def _convert(self, name: str, column: Any) -> ColumnValues:  # noqa: PLR0912 - one branch for each family of types
         kind = column.type
@@ -139,13 +146,13 @@ class ArrowSource:
             if kind.extension_name.startswith("arrow."):
                 return self._convert(name, column.cast(kind.storage_type))
         elif pa.types.is_dictionary(kind):
-            return self._convert(name, _from_dictionary(column))
+            return self._convert(name, _decode_dictionary(column))
         elif pa.types.is_run_end_encoded(kind):
             return self._convert(name, compute.run_end_decode(column))
         elif pa.types.is_null(kind):
             return ColumnValues(ValueKinds.NONE, [None] * len(column))
         elif pa.types.is_integer(kind) or pa.types.is_boolean(kind):
-            return integers(column.cast(pa.int64()))
+            return convert_integers(column.cast(pa.int64()))
         elif pa.types.is_floating(kind):
             reals = column.cast(pa.float64())
             if compute.any(is_nan := compute.is_nan(reals)).as_py():
@@ -163,33 +170,33 @@ class ArrowSource:
         elif pa.types.is_duration(kind):
             self.note(name, "has durations, which were stored in seconds.")
             ticks = column.cast(pa.int64()).cast(pa.float64(), safe=False)
-            return self._convert(name, compute.divide(ticks, _PER_SECOND[kind.unit]))
+            return self._convert(name, compute.divide(ticks, _TICKS_PER_SECOND[kind.unit]))
         elif pa.types.is_date(kind) or pa.types.is_time(kind) or pa.types.is_timestamp(kind):
             if (zone := getattr(kind, "tz", None)) not in (None, "UTC", "Etc/UTC", "+00:00"):
                 self.note(name, f"has times in the zone {excerpt(str(zone))}, which were stored in UTC.")
-            return self._convert(name, _from_time(name, column))
+            return self._convert(name, _times_to_text(name, column))
         elif _is_vector(kind) and self._target.wanted(name, self._options) is not TargetType.TEXT:
             if any(one.null_count for one in leaves(column)):
                 self.note(name, "has vectors with missing elements, which were stored as NaN.")
-            return ColumnValues(ValueKinds.BLOB, [_packed(one.values) for one in column])
+            return ColumnValues(ValueKinds.BLOB, [_pack_vector(one.values) for one in column])
         elif pa.types.is_nested(kind):
             return self._as_json(name, column.to_pylist(maps_as_pydicts="strict"))
-        raise _unconvertible(name, f"SQLite has no equivalent of {kind}")
+        raise _unconvertible_error(name, f"SQLite has no equivalent of {kind}")
 
     def _from_decimal(self, name: str, column: Any) -> ColumnValues:
         """Convert a decimal column to numbers if SQLite can keep its full precision, and otherwise to text."""
         kind, wanted = column.type, self._target.wanted(name, self._options)
         text = column.cast(pa.string())  # Arrow's direct cast to a double can be off by one bit
-        if kind.scale == 0 and kind.precision <= _INTEGER_DIGITS:
-            return integers(text.cast(pa.int64()))
-        if kind.precision <= _REAL_DIGITS and wanted is not TargetType.TEXT:
+        if kind.scale == 0 and kind.precision <= _MAX_EXACT_INTEGER_DIGITS:
+            return convert_integers(text.cast(pa.int64()))
+        if kind.precision <= _MAX_EXACT_REAL_DIGITS and wanted is not TargetType.TEXT:
             return ColumnValues(ValueKinds.REAL, text.cast(pa.float64()).to_pylist())
         plain = [f"{Decimal(one):f}" if one and "E" in one else one for one in text.to_pylist()]
         if wanted is None:
             self.note(
                 name,
                 "has decimals that can have more digits than SQLite's numbers, so they were stored as text. "
-                f"To store numbers, pass {type_option(name, 'REAL' if kind.scale > 0 else 'INTEGER')}.",
+                f"To store numbers, pass {format_type_option(name, 'REAL' if kind.scale > 0 else 'INTEGER')}.",
             )
         elif self._options.decimal == "," and wanted in (
             TargetType.INTEGER,
@@ -201,16 +208,16 @@ class ArrowSource:
 
     def _as_json(self, name: str, values: list[Any]) -> ColumnValues:
         try:
-            texts = [None if one is None else _JSON.encode(one).decode() for one in values]
+            texts = [None if one is None else _JSON_ENCODER.encode(one).decode() for one in values]
         except (TypeError, UnicodeError, RecursionError) as error:
-            raise _unconvertible(name, error) from error
+            raise _unconvertible_error(name, error) from error
         first = next((one for one in texts if one not in (None, "[]")), None)
         if first and self._target.wanted(name, self._options) is not TargetType.VECTOR:
-            if _FLOAT_LIST.fullmatch(first) and "." in first:
+            if _FLOAT_LIST_PATTERN.fullmatch(first) and "." in first:
                 self.note(
                     name,
                     "has lists of numbers other than float32, which were stored as JSON text. For vector search, "
-                    f'convert them with `astype("float32")`, or pass {type_option(name, "VECTOR")}.',
+                    f'convert them with `astype("float32")`, or pass {format_type_option(name, "VECTOR")}.',
                 )
             else:
                 self.note(name, "has nested values, which were stored as JSON text.")
@@ -220,13 +227,13 @@ class ArrowSource:
 def from_arrow(data: pa.RecordBatch | pa.Table, source: ArrowSource | None = None) -> Iterator[ColumnBatch]:
     """Yield the rows in batches of bounded size, and at least one. Without `source`, convert as for a new table."""
     source = source or ArrowSource(TargetTable("", []), ReadOptions())
-    for part in slices(data):
+    for part in bounded_slices(data):
         yield {
             name: source.convert(name, one) for name, one in zip(data.schema.names, part.columns, strict=True)
         }
 
 
-def _label(name: object) -> str:
+def _column_name(name: object) -> str:
     return "_".join(str(one) for one in name if one != "") if isinstance(name, tuple) else str(name)
 
 
@@ -244,9 +251,9 @@ def _positions_by_type(values: list[Any]) -> list[list[int]]:
     return list(groups.values())
 
 
-def _from_dictionary(column: Any) -> Any:
+def _decode_dictionary(column: Any) -> Any:
     """Decode a dictionary. Arrow's own cast refuses dictionaries of views, which Polars writes, and of lists."""
-    kind: Any = VIEW_TYPES.get(column.type.value_type, column.type.value_type)
+    kind: Any = VIEW_TYPE_EQUIVALENTS.get(column.type.value_type, column.type.value_type)
     chunks: Any = column.chunks if isinstance(column, pa.ChunkedArray) else [column]
     return pa.chunked_array([one.dictionary.cast(kind).take(one.indices) for one in chunks], kind)
 
@@ -256,36 +263,36 @@ def _is_vector(kind: Any) -> bool:
     return is_list and kind.value_type == pa.float32()
 
 
-def _packed(elements: Any) -> bytes | None:
+def _pack_vector(elements: Any) -> bytes | None:
     """Pack a float32 array into a blob, as `bind` does. A missing element becomes NaN."""
     return None if elements is None else elements.to_numpy(zero_copy_only=False).tobytes()
 
 
-def integers(column: Any) -> ColumnValues:
+def convert_integers(column: Any) -> ColumnValues:
     """Convert an Arrow array of 64-bit integers to a column of SQLite values."""
-    is_large = any(abs(one or 0) > EXACT_INTEGER for one in compute.min_max(column).as_py().values())
+    is_large = any(abs(one or 0) > MAX_EXACT_INTEGER for one in compute.min_max(column).as_py().values())
     return ColumnValues(
         ValueKinds.INTEGER | ValueKinds.LARGE if is_large else ValueKinds.INTEGER, column.to_pylist()
     )
 
 
-def _from_time(name: str, column: Any) -> Any:
+def _times_to_text(name: str, column: Any) -> Any:
     """Convert a column of dates or times to text for SQLite's date functions. Times with a zone become UTC."""
     has_zone = pa.types.is_timestamp(column.type) and column.type.tz is not None
     if has_zone:
         column = column.cast(pa.timestamp(column.type.unit))
-    text = time_text(name, column.cast(pa.string()))
+    text = normalize_time_text(name, column.cast(pa.string()))
     return compute.binary_join_element_wise(text, "+00:00", "") if has_zone else text
 
 
-def time_text(name: str, times: Any) -> Any:
+def normalize_time_text(name: str, times: Any) -> Any:
     """Strip trailing zeros from times that Arrow formatted as text. Raise `ParameterError` if one is out of range."""
     if compute.any(compute.starts_with(times, "<")).as_py():  # Arrow writes a message in place of the date
-        raise _unconvertible(name, "a date or time is out of range")
-    return compute.replace_substring_regex(times, _TRAILING_ZEROS, r"\1")
+        raise _unconvertible_error(name, "a date or time is out of range")
+    return compute.replace_substring_regex(times, _TRAILING_ZEROS_PATTERN, r"\1")
 
 
-def _plain(value: Any) -> object:
+def _to_json_compatible(value: Any) -> object:
     """Convert NumPy values and pandas timestamps, which msgspec does not know."""
     for method in ("tolist", "isoformat"):
         if hasattr(value, method):
@@ -293,10 +300,10 @@ def _plain(value: Any) -> object:
     raise TypeError(f"JSON has no equivalent of {type(value).__name__}")
 
 
-_JSON: Final = msgspec.json.Encoder(enc_hook=_plain, decimal_format="number")
+_JSON_ENCODER: Final = msgspec.json.Encoder(enc_hook=_to_json_compatible, decimal_format="number")
 
 
-def _unconvertible(name: str, reason: object) -> ParameterError:
+def _unconvertible_error(name: str, reason: object) -> ParameterError:
     return ParameterError(
         f"column {excerpt(name)} cannot be stored in SQLite: {excerpt(str(reason))}",
         "Convert the column to 64-bit integers, floats, text or bytes first.",

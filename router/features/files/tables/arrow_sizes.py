@@ -13,29 +13,29 @@ import pyarrow as pa
 
 from raylite.policies import limits
 
-VIEW_TYPES: Final = {pa.string_view(): pa.large_string(), pa.binary_view(): pa.large_binary()}
+VIEW_TYPE_EQUIVALENTS: Final = {pa.string_view(): pa.large_string(), pa.binary_view(): pa.large_binary()}
 """Maps each Arrow view type, which few compute functions support, to an equivalent type that they do support."""
-_VARIABLE_TYPES: Final = (pa.string(), pa.large_string(), pa.binary(), pa.large_binary())
+_VARIABLE_LENGTH_TYPES: Final = (pa.string(), pa.large_string(), pa.binary(), pa.large_binary())
 _WORDS_PER_VIEW: Final = 4
 
 
-def rows_at_a_time(rows: int, columns: int, size_bytes: int) -> int:
+def rows_per_batch(rows: int, columns: int, size_bytes: int) -> int:
     """Return the number of rows per batch that keeps data of this shape and size within the chunk limits."""
     by_size = limits.LOAD_CHUNK_BYTES * rows // max(1, size_bytes)
     return max(1, min(limits.LOAD_CHUNK_VALUES // max(1, columns), by_size))
 
 
-def slices(data: pa.RecordBatch | pa.Table) -> Iterator[pa.RecordBatch | pa.Table]:
+def bounded_slices(data: pa.RecordBatch | pa.Table) -> Iterator[pa.RecordBatch | pa.Table]:
     """Yield the rows in slices of bounded size, and at least one slice."""
     step = limits.LOAD_CHUNK_VALUES // max(1, data.num_columns)
     for start in range(0, max(1, data.num_rows), step):
         part = data.slice(start, step)
-        fitting = rows_at_a_time(part.num_rows, part.num_columns, sum(map(decoded_bytes, part.columns)) // 2)
+        fitting = rows_per_batch(part.num_rows, part.num_columns, sum(map(decoded_bytes, part.columns)) // 2)
         if fitting >= part.num_rows:
             yield part
         else:  # the large values may all be in one of the slices, so each is measured again
             for offset in range(0, part.num_rows, -(-fitting // 2)):
-                yield from slices(part.slice(offset, -(-fitting // 2)))
+                yield from bounded_slices(part.slice(offset, -(-fitting // 2)))
 
 
 def decoded_bytes(column: Any) -> int:
@@ -43,7 +43,7 @@ def decoded_bytes(column: Any) -> int:
     return sum(int(_value_bytes(one).sum()) for one in leaves(column))
 
 
-def widest_bytes(leaf: Any) -> int:
+def largest_value_bytes(leaf: Any) -> int:
     """Return the size of the largest value of an array without children, or of its whole dictionary."""
     return int(_value_bytes(leaf.dictionary if pa.types.is_dictionary(leaf.type) else leaf).max(initial=0))
 
@@ -78,10 +78,10 @@ def _value_bytes(array: Any) -> Any:
     if pa.types.is_run_end_encoded(kind):
         runs = np.searchsorted(array.run_ends.to_numpy(), np.arange(count) + array.offset, side="right")
         return _value_bytes(array.values[int(runs[0]) : int(runs[-1]) + 1])[runs - runs[0]]
-    if kind in VIEW_TYPES:  # a view starts with its value's length
+    if kind in VIEW_TYPE_EQUIVALENTS:  # a view starts with its value's length
         words = np.frombuffer(array.buffers()[1], np.uint32, (array.offset + count) * _WORDS_PER_VIEW)
         return words[array.offset * _WORDS_PER_VIEW :: _WORDS_PER_VIEW]
-    if kind in _VARIABLE_TYPES:
+    if kind in _VARIABLE_LENGTH_TYPES:
         word = np.int64 if kind in (pa.large_string(), pa.large_binary()) else np.int32
         return np.diff(np.frombuffer(array.buffers()[1], word, array.offset + count + 1)[array.offset :])
     return np.broadcast_to(max(1, array.nbytes // count), count)

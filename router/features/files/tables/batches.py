@@ -19,11 +19,11 @@ from raylite.router.features.files.tables.options import (
     TargetType,
     excerpt,
 )
-from raylite.router.features.files.tables.target import TargetTable, check_column_names, listed_for_message
+from raylite.router.features.files.tables.target import TargetTable, check_column_names, format_name_list
 
-EXACT_INTEGER: Final = 1 << 53
+MAX_EXACT_INTEGER: Final = 1 << 53
 """Every integer up to this magnitude converts to a REAL exactly."""
-INTEGERS: Final = range(-(1 << 63), 1 << 63)
+INT64_RANGE: Final = range(-(1 << 63), 1 << 63)
 BLOB_PREFIX: Final = "\\x"
 """Precedes the hexadecimal digits of a BLOB in text formats, as in PostgreSQL."""
 _ENCODED_BYTES: Final = 4 * limits.LOAD_CHUNK_BYTES
@@ -42,10 +42,10 @@ class ValueKinds(enum.Flag):
     @property
     def column_type(self) -> ColumnType:
         """The column type under which SQLite changes none of the values."""
-        return _COLUMN_TYPES.get(self, ColumnType.ANY)
+        return _COLUMN_TYPE_BY_KINDS.get(self, ColumnType.ANY)
 
 
-_COLUMN_TYPES: Final = {
+_COLUMN_TYPE_BY_KINDS: Final = {
     ValueKinds.INTEGER: ColumnType.INTEGER,
     ValueKinds.INTEGER | ValueKinds.LARGE: ColumnType.INTEGER,
     ValueKinds.INTEGER | ValueKinds.REAL: ColumnType.REAL,
@@ -62,13 +62,13 @@ _KINDS_WITHOUT_CONVERSION: Final = {
     TargetType.OTHER: ~ValueKinds.TEXT,
 }
 """The kinds of values that need no `ColumnConverter`, because SQLite stores them as the column's type demands."""
-_KINDS: Final = {
+_KIND_BY_PYTHON_TYPE: Final = {
     int: ValueKinds.INTEGER,
     float: ValueKinds.REAL,
     str: ValueKinds.TEXT,
     bytes: ValueKinds.BLOB,
 }
-PLAIN_TYPES: Final = frozenset({*_KINDS, type(None)})
+PLAIN_TYPES: Final = frozenset({*_KIND_BY_PYTHON_TYPE, type(None)})
 
 
 class ColumnValues(msgspec.Struct, frozen=True):
@@ -89,8 +89,8 @@ class ColumnValues(msgspec.Struct, frozen=True):
         """Build a column from SQLite values, and record which storage classes occur among them."""
         kinds, types = ValueKinds.NONE, set(map(type, values))
         for python_type in types:
-            kinds |= _KINDS.get(python_type, ValueKinds.NONE)
-        if int in types and any(type(one) is int and abs(one) > EXACT_INTEGER for one in values):
+            kinds |= _KIND_BY_PYTHON_TYPE.get(python_type, ValueKinds.NONE)
+        if int in types and any(type(one) is int and abs(one) > MAX_EXACT_INTEGER for one in values):
             kinds |= ValueKinds.LARGE
         return cls(kinds, values)
 
@@ -118,7 +118,7 @@ class RowEncoder:
         self._converters: dict[str, ColumnConverter | None] = {}
         self.rows = 0
         self.kinds: dict[str, ValueKinds] = {}
-        self._with_nul: set[str] = set()
+        self._columns_with_nul: set[str] = set()
 
     @property
     def notes(self) -> dict[str, str]:
@@ -128,7 +128,7 @@ class RowEncoder:
         for name, kinds in self.kinds.items():
             if ValueKinds.TEXT in kinds and kinds & (ValueKinds.INTEGER | ValueKinds.REAL):
                 notes[f"{name} mixed"] = f"Column {excerpt(name)} has both numbers and text."
-            if name in self._with_nul:
+            if name in self._columns_with_nul:
                 notes[f"{name} NUL"] = (
                     f"Column {excerpt(name)} has text with a NUL character, where SQLite's text functions stop."
                 )
@@ -136,9 +136,9 @@ class RowEncoder:
 
     def encode(self, batch: ColumnBatch) -> Iterator[bytes]:
         """Yield encoded `Chunk`s of bounded size. Raise `ParameterError` for a value that does not fit its column."""
-        batch = {name: self._converted(name, column) for name, column in batch.items()}
-        self.declare({name: column.kinds for name, column in batch.items()})
-        self._with_nul.update(name for name, column in batch.items() if column.has_nul())
+        batch = {name: self._convert_column(name, column) for name, column in batch.items()}
+        self.declare_columns({name: column.kinds for name, column in batch.items()})
+        self._columns_with_nul.update(name for name, column in batch.items() if column.has_nul())
         taken = {name: column for name, column in batch.items() if self.target.takes(name)}
         if batch and not taken:
             raise ParameterError(f"the source has only generated columns of {excerpt(self.target.table)}")
@@ -148,9 +148,9 @@ class RowEncoder:
             values[position :: len(taken)] = column.values
             absent += [row * len(taken) + position for row in column.absent]
         if values:
-            yield from self._split(tuple(taken), values, absent)
+            yield from self._encode_chunks(tuple(taken), values, absent)
 
-    def declare(self, kinds: Mapping[str, ValueKinds]) -> None:
+    def declare_columns(self, kinds: Mapping[str, ValueKinds]) -> None:
         """Record columns and the kinds of their values."""
         if new := [name for name in kinds if name not in self.kinds]:
             check_column_names([*self.kinds, *new])
@@ -172,7 +172,7 @@ class RowEncoder:
             if fold(name) not in known:
                 raise ParameterError(
                     f"a type was given for {excerpt(name)}, "
-                    f"but the source's columns are {listed_for_message([*self.kinds])}"
+                    f"but the source's columns are {format_name_list([*self.kinds])}"
                 )
         return {
             name: NEW_COLUMN_TYPES[chosen] if (chosen := self._options.type_of(name)) else kinds.column_type
@@ -180,7 +180,7 @@ class RowEncoder:
             if self.target.takes(name)
         }
 
-    def _converted(self, name: str, column: ColumnValues) -> ColumnValues:
+    def _convert_column(self, name: str, column: ColumnValues) -> ColumnValues:
         if name not in self._converters:
             check_column_names([name])
             wanted = self.target.wanted(name, self._options) if self.target.takes(name) else None
@@ -198,7 +198,9 @@ class RowEncoder:
             else ColumnValues(ColumnValues.of(values).kinds, values, absent=column.absent)
         )
 
-    def _split(self, columns: tuple[str, ...], values: list[Value], absent: list[int]) -> Iterator[bytes]:
+    def _encode_chunks(
+        self, columns: tuple[str, ...], values: list[Value], absent: list[int]
+    ) -> Iterator[bytes]:
         rows = len(values) // len(columns)
         try:
             encoded: bytes | None = msgspec.msgpack.encode(Chunk(columns, values, absent))
@@ -207,8 +209,10 @@ class RowEncoder:
         if rows > 1 and (encoded is None or len(encoded) > _ENCODED_BYTES):
             del encoded
             middle = rows // 2 * len(columns)
-            yield from self._split(columns, values[:middle], [at for at in absent if at < middle])
-            yield from self._split(columns, values[middle:], [at - middle for at in absent if at >= middle])
+            yield from self._encode_chunks(columns, values[:middle], [at for at in absent if at < middle])
+            yield from self._encode_chunks(
+                columns, values[middle:], [at - middle for at in absent if at >= middle]
+            )
             return
         if encoded is None:
             raise ParameterError(f"row {self.rows + 1} has text with half of a Unicode surrogate pair")

@@ -20,40 +20,42 @@ from raylite.policies.errors import ParameterError
 from raylite.policies.query import Value
 from raylite.router.features.files.tables import notation
 from raylite.router.features.files.tables.notes import date_note
-from raylite.router.features.files.tables.options import TargetType, excerpt, type_option
+from raylite.router.features.files.tables.options import TargetType, excerpt, format_type_option
 
-_BOOLEANS: Final = {
+_BOOLEAN_WORDS: Final = {
     **dict.fromkeys(("1", "1.0", "true", "t", "yes", "y", "on"), 1),
     **dict.fromkeys(("0", "0.0", "false", "f", "no", "n", "off"), 0),
 }
-_SPELLINGS: Final[dict[Value, int | None]] = {
+_COMMON_BOOLEAN_VALUES: Final[dict[Value, int | None]] = {
     **{
-        spell(word): truth for word, truth in _BOOLEANS.items() for spell in (str.lower, str.title, str.upper)
+        spell(word): truth
+        for word, truth in _BOOLEAN_WORDS.items()
+        for spell in (str.lower, str.title, str.upper)
     },
     None: None,
     0: 0,
     1: 1,
 }
 """Maps the common inputs for a BOOLEAN column to 1, 0 or NULL, so that they need no parsing."""
-_MISSING: Final = re.compile(notation.MISSING)
-_NUMBERS: Final = {
+_MISSING_NUMBER_PATTERN: Final = re.compile(notation.MISSING_NUMBER_PATTERN)
+_NUMBER_PATTERN_BY_DECIMAL: Final = {
     None: re.compile(notation.number_pattern(".", grouped=False), re.ASCII),
     ".": re.compile(notation.number_pattern("."), re.ASCII),
     ",": re.compile(notation.number_pattern(","), re.ASCII),
 }
-_TO_PYTHON: Final = {
-    ".": str.maketrans("", "", f",{notation.GROUPS}"),
-    ",": str.maketrans(",", ".", f".{notation.GROUPS}"),
+_SEPARATOR_TRANSLATIONS: Final = {
+    ".": str.maketrans("", "", f",{notation.THOUSANDS_SEPARATORS}"),
+    ",": str.maketrans(",", ".", f".{notation.THOUSANDS_SEPARATORS}"),
 }
 _LEADING_ZERO: Final = re.compile(r"[-+]?0\d")
-_SQLITE_NUMBER: Final = re.compile(r"\s*[-+]?(?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d+)?\s*", re.ASCII)
+_SQLITE_NUMBER_PATTERN: Final = re.compile(r"\s*[-+]?(?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d+)?\s*", re.ASCII)
 """Matches the text that SQLite converts to a number in a column with NUMERIC affinity."""
 _INTEGER_LIMIT: Final = 1 << 63
-_INTEGER_CHARACTERS: Final = 19
+_INT64_DIGITS: Final = 19
 _decode_vector: Final = msgspec.json.Decoder(list[float]).decode
 
 
-class _MisfitError(Exception):
+class _TypeMismatchError(Exception):
     """A value does not fit its column. The arguments are the reason and, optionally, advice."""
 
 
@@ -66,7 +68,7 @@ class ColumnConverter:
 
     def __init__(self, name: str, wanted: TargetType) -> None:
         self.name, self.wanted = name, wanted
-        self._decimal: str | None = None
+        self._decimal_separator: str | None = None
         self.notes: dict[str, str] = {}
         self._vector_bytes = 0
 
@@ -75,53 +77,53 @@ class ColumnConverter:
 
         Without a `decimal` separator, a number in a text must be written as in SQL.
         """
-        self._decimal = decimal
+        self._decimal_separator = decimal
         if self.wanted is TargetType.OTHER:  # SQLite does this conversion
-            self._note_unusual(values)
+            self._note_dates_and_numeric_text(values)
             return values
-        if self.wanted is TargetType.BOOLEAN and _SPELLINGS.keys() >= set(values):
-            return [_SPELLINGS[one] for one in values]
+        if self.wanted is TargetType.BOOLEAN and _COMMON_BOOLEAN_VALUES.keys() >= set(values):
+            return [_COMMON_BOOLEAN_VALUES[one] for one in values]
         convert, converted = _CONVERSIONS[self.wanted], list[Value]()
         for value in values:
             try:
                 is_nan = isinstance(value, float) and math.isnan(value)
                 converted.append(None if value is None or is_nan else convert(self, value))
-            except _MisfitError as misfit:
+            except _TypeMismatchError as misfit:
                 reason, *advice = misfit.args
                 found = f"row {first_row + len(converted)} has {_value_for_message(value)}, which {reason}"
-                raise misfit_error(self.name, self.wanted, found, *advice) from None
+                raise type_mismatch_error(self.name, self.wanted, found, *advice) from None
         return converted
 
-    def _integer(self, value: float | str | bytes) -> Value:
-        number = self._number(value)
+    def _to_integer(self, value: float | str | bytes) -> Value:
+        number = self._parse_number(value)
         if number is None or isinstance(number, int):
             return number
         if not -_INTEGER_LIMIT <= number < _INTEGER_LIMIT:
-            raise _MisfitError("is beyond 64 bits")
+            raise _TypeMismatchError("is beyond 64 bits")
         if number != int(number):
-            raise _MisfitError("has a fraction", self._decimal_advice(value))
+            raise _TypeMismatchError("has a fraction", self._decimal_advice(value))
         return int(number)
 
-    def _real(self, value: float | str | bytes) -> Value:
-        number = self._number(value)
-        return None if number is None else self._rounded(number, value)
+    def _to_real(self, value: float | str | bytes) -> Value:
+        number = self._parse_number(value)
+        return None if number is None else self._round_to_real(number, value)
 
-    def _numeric(self, value: float | str | bytes) -> Value:
-        number = self._number(value)
+    def _to_numeric(self, value: float | str | bytes) -> Value:
+        number = self._parse_number(value)
         if not isinstance(number, Decimal):
             return number
         is_integer = -_INTEGER_LIMIT <= number < _INTEGER_LIMIT and number == int(number)
-        return int(number) if is_integer else self._rounded(number, value)
+        return int(number) if is_integer else self._round_to_real(number, value)
 
-    def _boolean(self, value: float | str | bytes) -> Value:
+    def _to_boolean(self, value: float | str | bytes) -> Value:
         if isinstance(value, str):
-            if (truth := _BOOLEANS.get(value.strip().lower())) is not None or self._is_missing(value):
+            if (truth := _BOOLEAN_WORDS.get(value.strip().lower())) is not None or self._is_missing(value):
                 return truth
         elif not isinstance(value, bytes) and value in (0, 1):
             return int(value)
-        raise _MisfitError("is neither true nor false")
+        raise _TypeMismatchError("is neither true nor false")
 
-    def _text(self, value: float | str | bytes) -> Value:
+    def _to_text(self, value: float | str | bytes) -> Value:
         if isinstance(value, bytes):
             self._note("is TEXT, but has BLOBs such as {}, which were stored as they are.", value)
             return value
@@ -129,19 +131,19 @@ class ColumnConverter:
             self._note("is TEXT, so floating-point numbers such as {} were stored as text.", value)
         return str(value)
 
-    def _blob(self, value: float | str | bytes) -> Value:
+    def _to_blob(self, value: float | str | bytes) -> Value:
         if isinstance(value, str):
-            if (blob := notation.hex_blob(value)) is not None:
+            if (blob := notation.parse_hex_blob(value)) is not None:
                 return blob
             if _json_array_numbers(value):
-                advice = f"To store float32 vectors, pass {type_option(self.name, 'VECTOR')}."
-                raise _MisfitError("is a list of numbers", advice)
+                advice = f"To store float32 vectors, pass {format_type_option(self.name, 'VECTOR')}."
+                raise _TypeMismatchError("is a list of numbers", advice)
         if not isinstance(value, bytes):
             self._note("is BLOB, but has other values such as {}, which were stored as they are.", value)
         return value
 
-    def _vector(self, value: float | str | bytes) -> Value:
-        blob = notation.hex_blob(value) if isinstance(value, str) else value
+    def _to_vector(self, value: float | str | bytes) -> Value:
+        blob = notation.parse_hex_blob(value) if isinstance(value, str) else value
         if isinstance(value, str) and blob is None:
             if self._is_missing(value):
                 return None
@@ -149,60 +151,62 @@ class ColumnConverter:
                 try:
                     blob = struct.pack(f"<{len(elements)}f", *elements)
                 except OverflowError:
-                    raise _MisfitError("has a number that is too large for float32") from None
+                    raise _TypeMismatchError("has a number that is too large for float32") from None
                 self._note("has lists such as {}, which were stored as float32 vectors.", value)
         if not isinstance(blob, bytes) or not blob or len(blob) % 4:
-            raise _MisfitError("is not a list of numbers")
+            raise _TypeMismatchError("is not a list of numbers")
         self._vector_bytes = self._vector_bytes or len(blob)
         if len(blob) != self._vector_bytes:
-            raise _MisfitError(
+            raise _TypeMismatchError(
                 f"has {len(blob) // 4} elements, not {self._vector_bytes // 4} as earlier rows"
             )
         return blob
 
-    def _note_unusual(self, values: Sequence[Value]) -> None:
+    def _note_dates_and_numeric_text(self, values: Sequence[Value]) -> None:
         texts = dict.fromkeys([one for one in values if type(one) is str])
         if note := date_note(self.name, next(iter(texts), "")):
             self.notes.setdefault("date", note)
-        if changed := next(filterfalse(_is_plain_number, filter(_SQLITE_NUMBER.fullmatch, texts)), ""):
+        if changed := next(
+            filterfalse(_survives_numeric_conversion, filter(_SQLITE_NUMBER_PATTERN.fullmatch, texts)), ""
+        ):
             self._note("has a type for which SQLite stores text such as {} as a number.", changed)
 
-    def _number(self, value: float | str | bytes) -> int | float | Decimal | None:
+    def _parse_number(self, value: float | str | bytes) -> int | float | Decimal | None:
         """Return the exact number that a value stands for, or None for the marker of a missing number."""
         if isinstance(value, bytes):
-            raise _MisfitError("is not a number")
+            raise _TypeMismatchError("is not a number")
         if not isinstance(value, str):
             return value
         text = value.strip().replace("\N{MINUS SIGN}", "-")
-        if not _NUMBERS[self._decimal].fullmatch(text):
+        if not _NUMBER_PATTERN_BY_DECIMAL[self._decimal_separator].fullmatch(text):
             if self._is_missing(text):
                 return None
-            raise _MisfitError("is not a number", self._decimal_advice(text))
+            raise _TypeMismatchError("is not a number", self._decimal_advice(text))
         if _LEADING_ZERO.match(text):
             self._note("is numeric, so numbers such as {} lost their leading zeros.", value)
-        if self._decimal:
-            text = text.translate(_TO_PYTHON[self._decimal])
-        return int(text) if len(text) < _INTEGER_CHARACTERS and text.isdigit() else Decimal(text)
+        if self._decimal_separator:
+            text = text.translate(_SEPARATOR_TRANSLATIONS[self._decimal_separator])
+        return int(text) if len(text) < _INT64_DIGITS and text.isdigit() else Decimal(text)
 
-    def _rounded(self, number: float | Decimal, value: Value) -> float:
+    def _round_to_real(self, number: float | Decimal, value: Value) -> float:
         real = float(number)
         is_whole = not isinstance(number, Decimal) or number.as_tuple().exponent == 0
-        if real != number and (is_whole or notation.is_rounded(str(number))):
+        if real != number and (is_whole or notation.loses_digits_as_real(str(number))):
             self.notes.setdefault("rounded", rounding_note(self.name, str(value)))
         return real
 
     def _is_missing(self, text: str) -> bool:
-        if is_missing := _MISSING.fullmatch(text.strip()) is not None:
+        if is_missing := _MISSING_NUMBER_PATTERN.fullmatch(text.strip()) is not None:
             self._note("has NULL in place of {} or a similar marker.", text)
         return is_missing
 
     def _decimal_advice(self, value: Value) -> str:
         could_help = isinstance(value, str) and any(
             pattern.fullmatch(value)
-            for decimal, pattern in _NUMBERS.items()
-            if decimal not in (None, self._decimal)
+            for decimal, pattern in _NUMBER_PATTERN_BY_DECIMAL.items()
+            if decimal not in (None, self._decimal_separator)
         )
-        return notation.SET_DECIMAL if could_help else ""
+        return notation.SET_DECIMAL_ADVICE if could_help else ""
 
     def _note(self, template: str, value: Value) -> None:
         if template not in self.notes:
@@ -210,21 +214,21 @@ class ColumnConverter:
 
 
 _CONVERSIONS: Final[dict[TargetType, Callable[[ColumnConverter, float | str | bytes], Value]]] = {
-    TargetType.INTEGER: ColumnConverter._integer,
-    TargetType.REAL: ColumnConverter._real,
-    TargetType.NUMERIC: ColumnConverter._numeric,
-    TargetType.BOOLEAN: ColumnConverter._boolean,
-    TargetType.TEXT: ColumnConverter._text,
-    TargetType.BLOB: ColumnConverter._blob,
-    TargetType.VECTOR: ColumnConverter._vector,
+    TargetType.INTEGER: ColumnConverter._to_integer,
+    TargetType.REAL: ColumnConverter._to_real,
+    TargetType.NUMERIC: ColumnConverter._to_numeric,
+    TargetType.BOOLEAN: ColumnConverter._to_boolean,
+    TargetType.TEXT: ColumnConverter._to_text,
+    TargetType.BLOB: ColumnConverter._to_blob,
+    TargetType.VECTOR: ColumnConverter._to_vector,
 }
 
 
-def misfit_error(name: str, wanted: TargetType, found: str, advice: str = "") -> ParameterError:
+def type_mismatch_error(name: str, wanted: TargetType, found: str, advice: str = "") -> ParameterError:
     """Return the error for a value that does not fit its column. `found` names the row, the value and the reason."""
     return ParameterError(
         f"column {excerpt(name)} is {wanted}, but {found}",
-        advice or f"Correct the value, or load the column as text with {type_option(name, 'TEXT')}.",
+        advice or f"Correct the value, or load the column as text with {format_type_option(name, 'TEXT')}.",
     )
 
 
@@ -233,7 +237,7 @@ def rounding_note(name: str, number: str) -> str:
     return (
         f"Column {excerpt(name)} has numbers such as {excerpt(number)}, "
         "which were rounded to a REAL of about 16 digits. "
-        f"To keep all digits, use a TEXT column, which {type_option(name, 'TEXT')} creates."
+        f"To keep all digits, use a TEXT column, which {format_type_option(name, 'TEXT')} creates."
     )
 
 
@@ -245,10 +249,10 @@ def _json_array_numbers(text: str) -> list[float]:
     return []
 
 
-def _is_plain_number(text: str) -> bool:
+def _survives_numeric_conversion(text: str) -> bool:
     """Return whether numeric text stays the same when SQLite converts it to a number and it is printed again."""
     if text.removeprefix("-").isdigit():
-        return len(text) < _INTEGER_CHARACTERS and str(int(text)) == text
+        return len(text) < _INT64_DIGITS and str(int(text)) == text
     return repr(float(text)) == text
 
 

@@ -8,11 +8,11 @@ from typing import Any
 
 import pyarrow as pa
 
-from raylite.actors.platform.transfer_files import translated
+from raylite.actors.platform.transfer_files import translate_file_errors
 from raylite.policies.errors import ParameterError
 from raylite.router.features.files.tables import csv_header, csv_layout
 from raylite.router.features.files.tables.batches import ColumnBatch
-from raylite.router.features.files.tables.csv_cells import CellReader, Lines
+from raylite.router.features.files.tables.csv_cells import CellReader, LineReader
 from raylite.router.features.files.tables.csv_layout import CsvLayout
 from raylite.router.features.files.tables.csv_separators import choose_notations
 from raylite.router.features.files.tables.csv_types import ColumnProfile
@@ -21,7 +21,7 @@ from raylite.router.features.files.tables.target import (
     TargetTable,
     check_column_count,
     check_column_names,
-    listed_for_message,
+    format_name_list,
 )
 from raylite.router.features.files.tables.text_files import TextFile
 from raylite.router.features.files.transfer.common import Step
@@ -39,25 +39,25 @@ class CsvSource:
         """Yield the file's rows as batches of typed columns. `scratch` is the path for the temporary file."""
         layout = self._detect_layout(usual_delimiter)
         with self._file.open() as text:
-            reader = CellReader(Lines(text, self._file.name), layout)
+            reader = CellReader(LineReader(text, self._file.name), layout)
             if self._options.header:
                 names = self._names(reader.header(), layout)
             else:
                 names = csv_header.positional_names(layout.width, self._target, self._file.name)
             check_column_names(names)
-            columns = [ColumnProfile(name, self._wanted(name), self._options.decimal) for name in names]
-            last_row = _spool(reader, columns, scratch, self._file.report)
+            columns = [ColumnProfile(name, self._target_type(name), self._options.decimal) for name in names]
+            last_row = _profile_and_spool_cells(reader, columns, scratch, self._file.report)
         self._notes += choose_notations(columns, layout.delimiter, self._options.decimal)
         if quoted := [names[at] for at in sorted(reader.quoted_columns)]:
-            line = reader.first_joined_line
+            line = reader.first_multiline_row_line
             joined = f", and they join line {line} with the next" if line else ""
             self._notes.append(
-                f"Quotes were removed from fields of {listed_for_message(quoted)}{joined}. "
+                f"Quotes were removed from fields of {format_name_list(quoted)}{joined}. "
                 "If the file does not quote its fields, pass `quotes=False` or `--no-quotes`."
             )
-        if reader.empty_rows:
-            self._notes.append(f"Empty rows were skipped: {reader.empty_rows:,}.")
-        self._notes += csv_header.total_notes(last_row)
+        if reader.empty_row_count:
+            self._notes.append(f"Empty rows were skipped: {reader.empty_row_count:,}.")
+        self._notes += csv_header.total_row_notes(last_row)
         yield {column.name: column.convert(pa.nulls(0, pa.string())) for column in columns}
         with pa.OSFile(str(scratch), "rb") as source:
             for block in pa.ipc.open_stream(source):
@@ -70,12 +70,12 @@ class CsvSource:
     def _detect_layout(self, usual_delimiter: str) -> CsvLayout:
         skipped = self._options.skip_lines or 0
         with self._file.open() as text:
-            lines = Lines(text, self._file.name)
+            lines = LineReader(text, self._file.name)
             lines.skip(skipped)
             sample = lines.sample()
         if self._options.skip_lines is None and self._options.delimiter is None:
             csv_header.refuse_printed_table(sample, self._file.name)
-        layout = csv_layout.detect(sample, skipped, self._options, usual_delimiter, self._target)
+        layout = csv_layout.detect_layout(sample, skipped, self._options, usual_delimiter, self._target)
         if not layout.width:
             raise ParameterError(
                 f"there is nothing to load, because {self._file.name} has no header or rows"
@@ -99,26 +99,26 @@ class CsvSource:
             self._notes += csv_header.check(layout, self._file.name)
         return csv_header.column_names(header, self._target, self._notes)
 
-    def _wanted(self, name: str) -> TargetType | None:
+    def _target_type(self, name: str) -> TargetType | None:
         return self._target.wanted(name, self._options) if self._target.takes(name) else TargetType.TEXT
 
 
-def _spool(
+def _profile_and_spool_cells(
     reader: CellReader, columns: Sequence[ColumnProfile], path: Path, report: Callable[[], None]
 ) -> list[str]:
     """Pass every cell to its `ColumnProfile`, and store the cells in a temporary file. Return the last row."""
     schema = pa.schema([(str(at), pa.string()) for at in range(len(columns))])
     block: list[Any] = []
-    with translated(path):
+    with translate_file_errors(path):
         sink = pa.OSFile(str(path), "wb")
     with sink:
         writer = pa.ipc.new_stream(sink, schema)
         for block in reader.blocks():
             for column, cells in zip(columns, block, strict=True):
                 column.observe(cells)
-            with translated(path):  # an OSError of the reader is about the user's file instead
+            with translate_file_errors(path):  # an OSError of the reader is about the user's file instead
                 writer.write_batch(pa.RecordBatch.from_arrays(block, schema=schema))
             report()
-        with translated(path):
+        with translate_file_errors(path):
             writer.close()
     return [cells[-1].as_py() or "" for cells in block]

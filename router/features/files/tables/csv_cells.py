@@ -21,8 +21,8 @@ _SAMPLE_CHARACTERS: Final = 64 << 10
 _BLOCK_CHARACTERS: Final = limits.LOAD_CHUNK_BYTES // 2
 _BLOCK_COLUMNS: Final = 200
 """The number of columns for which a block grows by `_BLOCK_CHARACTERS`. Each column of a block has a fixed cost."""
-_LINE: Final = re.compile(r"[^\r\n]*(?:\r\n?|\n)|[^\r\n]+")
-_QUOTING: Final = (
+_LINE_PATTERN: Final = re.compile(r"[^\r\n]*(?:\r\n?|\n)|[^\r\n]+")
+_QUOTING_ADVICE: Final = (
     'Enclose a field that contains a quote in quotes, and double the quote: "5"" disk". '
     "If the file does not quote its fields, pass `quotes=False` or `--no-quotes`."
 )
@@ -30,7 +30,7 @@ _SINGLE_LINES: Final = 100
 """The most lines to read one by one when a quoted field continues past a block. The rest is read in blocks."""
 
 
-class Lines:
+class LineReader:
     """Reads a text file by single lines or by blocks of lines. `name` is the file's name in error messages."""
 
     def __init__(self, text: TextIO, name: str) -> None:
@@ -44,7 +44,7 @@ class Lines:
 
     def sample(self) -> list[str]:
         """Read the first lines of the text, from which its layout is detected."""
-        return _LINE.findall(self.next_block(_SAMPLE_CHARACTERS))
+        return _LINE_PATTERN.findall(self.next_block(_SAMPLE_CHARACTERS))
 
     def next_block(self, characters: int) -> str:
         """Read whole lines of about this length, or "" at the end."""
@@ -74,63 +74,65 @@ class CellReader:
     """Parses a CSV file into its header and then blocks of text cells.
 
     Attributes:
-        empty_rows: The number of rows so far that were skipped because all their cells are empty.
+        empty_row_count: The number of rows so far that were skipped because all their cells are empty.
         quoted_columns: The positions of the columns with a field in quotes, if the layout's quoting is a guess.
-        first_joined_line: The first line of the first row that has several lines, or 0.
+        first_multiline_row_line: The first line of the first row that has several lines, or 0.
     """
 
-    def __init__(self, lines: Lines, layout: CsvLayout) -> None:
+    def __init__(self, lines: LineReader, layout: CsvLayout) -> None:
         self._lines, self._layout = lines, layout
-        self._lines_before = layout.title_lines
-        self._quotes_everything = False
-        self._reads_quotes, self._watches_quotes = layout.quotes is not False, layout.quotes is None
-        self.empty_rows = self.first_joined_line = self._rows = 0
+        self._lines_consumed = layout.title_lines
+        self._is_every_field_quoted = False
+        self._parses_quotes, self._tracks_quoted_columns = layout.quotes is not False, layout.quotes is None
+        self.empty_row_count = self.first_multiline_row_line = self._rows = 0
         self.quoted_columns: set[int] = set()
         delimiter = re.escape(layout.delimiter)
-        self._empty_row = re.compile(rf"\n(?>(?:[^\S\n]|{delimiter})*)\n")
-        self._blank = str.maketrans(dict.fromkeys(f" \t\r\n{layout.delimiter}"))
+        self._empty_row_pattern = re.compile(rf"\n(?>(?:[^\S\n]|{delimiter})*)\n")
+        self._blank_deletion_table = str.maketrans(dict.fromkeys(f" \t\r\n{layout.delimiter}"))
         lines.skip(layout.title_lines)
 
     def header(self) -> list[str]:
         """Read the names of the columns."""
         for cells, text, _ in self._parse([self._lines.next_line()]):
-            quoted = self._quoted(cells, text)
-            self._quotes_everything = all(quoted[: self._layout.width])
-            self._watches_quotes = self._watches_quotes and not any(quoted)
+            quoted = self._find_quoted_cells(cells, text)
+            self._is_every_field_quoted = all(quoted[: self._layout.width])
+            self._tracks_quoted_columns = self._tracks_quoted_columns and not any(quoted)
             return cells[: self._layout.width]
         return []
 
     def blocks(self) -> Iterator[list[Any]]:
         """Yield the rows as one Arrow array of text for each column."""
         while block := self._lines.next_block(_BLOCK_CHARACTERS * (1 + self._layout.width // _BLOCK_COLUMNS)):
-            columns = [] if self._skip_blank(block) else self._split_plain(block)
+            columns = [] if self._skip_blank_block(block) else self._parse_with_arrow(block)
             if columns is None:
-                rows = [row for parsed in self._parse(_LINE.findall(block)) if (row := self._row(*parsed))]
+                rows = [
+                    row for parsed in self._parse(_LINE_PATTERN.findall(block)) if (row := self._row(*parsed))
+                ]
                 columns = [pa.array(column, pa.string()) for column in zip(*rows, strict=True)]
             if columns:
                 self._rows += len(columns[0])
                 yield columns
-            check_empty_rows(self._lines.name, self.empty_rows, self._rows)
+            check_empty_rows(self._lines.name, self.empty_row_count, self._rows)
 
-    def _skip_blank(self, block: str) -> bool:
+    def _skip_blank_block(self, block: str) -> bool:
         """Return whether a block has only empty rows. If so, add them to the count of skipped rows."""
-        if block[:100].translate(self._blank) or block.translate(self._blank):
+        if block[:100].translate(self._blank_deletion_table) or block.translate(self._blank_deletion_table):
             return False
         lines = _count_lines(block)
-        self.empty_rows += lines
-        self._lines_before += lines
+        self.empty_row_count += lines
+        self._lines_consumed += lines
         return True
 
-    def _split_plain(self, block: str) -> list[Any] | None:
+    def _parse_with_arrow(self, block: str) -> list[Any] | None:
         """Parse a block with Arrow, which is several times faster. Return None if it needs Python's parser.
 
         Blocks with quotes or errors do, because Arrow accepts an unclosed quote and reports no line numbers.
         """
-        if (self._reads_quotes and '"' in block) or block[0] == "\ufeff" or self._layout.padded:
+        if (self._parses_quotes and '"' in block) or block[0] == "\ufeff" or self._layout.padded:
             return None
         if "\r" in block:
             block = block.replace("\r\n", "\n").replace("\r", "\n")
-        if self._empty_row.search(f"\n{block}" if block[-1] == "\n" else f"\n{block}\n"):
+        if self._empty_row_pattern.search(f"\n{block}" if block[-1] == "\n" else f"\n{block}\n"):
             return None
         data, names = block.encode(), [str(at) for at in range(self._layout.width)]
         try:
@@ -144,7 +146,7 @@ class CellReader:
             )
         except pa.ArrowInvalid:
             return None
-        self._lines_before += table.num_rows
+        self._lines_consumed += table.num_rows
         return [column.combine_chunks() for column in table.columns]
 
     def _parse(self, lines: list[str]) -> Iterator[tuple[list[str], str, int]]:
@@ -158,39 +160,39 @@ class CellReader:
                 if not more:
                     return
                 if (size := size + len(more)) > limits.ROW_BYTES:
-                    raise self._too_long(size, limits.ROW_BYTES)
+                    raise self._row_too_long_error(size, limits.ROW_BYTES)
                 lines.append(more)
                 yield more
 
         reader: Any = self._layout.reader(continued())
         start = 0
         while start < len(lines):
-            line = self._lines_before + 1
+            line = self._lines_consumed + 1
             try:
                 cells = next(reader)
             except CsvError as error:
                 if "field limit" in str(error):
-                    raise self._too_long(sum(map(len, lines[start:])), limits.VALUE_BYTES) from None
+                    raise self._row_too_long_error(sum(map(len, lines[start:])), limits.VALUE_BYTES) from None
                 is_closed = "expected after" in str(error)
                 problem = "has text after its closing quote" if is_closed else "is never closed"
                 raise ParameterError(
                     f"a quoted field in line {line} of {self._lines.name} {problem}: {excerpt(lines[start])}",
-                    _QUOTING if is_closed else f"Check that the file is complete. {_QUOTING}",
+                    _QUOTING_ADVICE if is_closed else f"Check that the file is complete. {_QUOTING_ADVICE}",
                 ) from None
             end = reader.line_num
             if end == start + 1:
                 text = lines[start]
-                self._lines_before += 1
+                self._lines_consumed += 1
             else:
                 text = "".join(lines[start:end])
-                self._lines_before += _count_lines(text)
-                self.first_joined_line = self.first_joined_line or line
+                self._lines_consumed += _count_lines(text)
+                self.first_multiline_row_line = self.first_multiline_row_line or line
             yield cells, text, line
             start = end
 
-    def _too_long(self, size: int, limit: int) -> LimitExceeded:
+    def _row_too_long_error(self, size: int, limit: int) -> LimitExceeded:
         return LimitExceeded(
-            f"the row that starts in line {self._lines_before + 1} of {self._lines.name}",
+            f"the row that starts in line {self._lines_consumed + 1} of {self._lines.name}",
             size,
             limit,
             "characters",
@@ -200,14 +202,14 @@ class CellReader:
     def _row(self, cells: list[str], text: str, line: int) -> Sequence[str | None] | None:
         """Return the values of a row, or None for an empty row."""
         width = self._layout.width
-        has_quotes = self._reads_quotes and '"' in text
-        has_empty_text = has_quotes and '""' in text and "" in cells and not self._quotes_everything
+        has_quotes = self._parses_quotes and '"' in text
+        has_empty_text = has_quotes and '""' in text and "" in cells and not self._is_every_field_quoted
         if (
             not has_empty_text
             and not any(map(str.strip, cells))
-            and (not has_quotes or self._quotes_everything)
+            and (not has_quotes or self._is_every_field_quoted)
         ):
-            self.empty_rows += 1
+            self.empty_row_count += 1
             return None
         if len(cells) != width and (len(cells) < width or any(map(str.strip, cells[width:]))):
             raise ParameterError(
@@ -217,21 +219,21 @@ class CellReader:
                 "Correct or remove that line. If the header or the delimiter is wrong, "
                 "set `skip_lines=` or `delimiter=` (`--skip-lines`, `--delimiter`).",
             )
-        if has_quotes and self._watches_quotes:
-            quoted = self._quoted(cells, text)
+        if has_quotes and self._tracks_quoted_columns:
+            quoted = self._find_quoted_cells(cells, text)
             self.quoted_columns.update(at for at in range(width) if quoted[at] and cells[at])
         if has_empty_text:
-            quoted = self._quoted(cells, text)
+            quoted = self._find_quoted_cells(cells, text)
             return [cell if cell or quoted[at] else None for at, cell in enumerate(cells[:width])]
         return [cell or None for cell in cells[:width]] if "" in cells else cells[:width]
 
-    def _quoted(self, cells: Sequence[str], text: str) -> list[bool]:
+    def _find_quoted_cells(self, cells: Sequence[str], text: str) -> list[bool]:
         """Return which cells were in quotes. Python's parser does not tell."""
         found, at = [], 0
         for cell in cells:
             while self._layout.padded and text.startswith(" ", at):
                 at += 1
-            found.append(self._reads_quotes and text.startswith('"', at))
+            found.append(self._parses_quotes and text.startswith('"', at))
             at += len(cell) + (cell.count('"') + 2 if found[-1] else 0) + 1
         return found
 

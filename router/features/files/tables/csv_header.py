@@ -13,40 +13,49 @@ from raylite.router.features.files.tables.csv_layout import CsvLayout, is_number
 from raylite.router.features.files.tables.options import excerpt
 from raylite.router.features.files.tables.target import TargetTable
 
-_FRACTION: Final = re.compile(r"-?\d+[.,]\d+")
-_YEAR: Final = re.compile(r"(?:1[89]|2[01])\d\d")
-_DIGITS: Final = re.compile(r"[-+]?\d+(?:[.,]\d+)*")
-_KINDS: Final = re.compile(
+_FRACTION_PATTERN: Final = re.compile(r"-?\d+[.,]\d+")
+_YEAR_PATTERN: Final = re.compile(r"(?:1[89]|2[01])\d\d")
+_NUMBER_PATTERN: Final = re.compile(r"[-+]?\d+(?:[.,]\d+)*")
+_VALUE_KIND_PATTERN: Final = re.compile(
     r"(?P<email>\S+@\S+\.\w+)|(?P<url>https?://\S+)|(?P<boolean>true|false)"
     r"|(?P<uuid>[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12})",
     re.IGNORECASE,
 )
-_CELL_CHARACTERS: Final = 200
-_RULE: Final = re.compile(r"-{2,}|-+(?:\+-+)+|\|(?: *:?-{3,}:? *\|)+")
-_ASSIGNMENT: Final = re.compile(r" *[^,;\t|=]+ = ")
-_TOTAL: Final = re.compile(r"\s*(?:(?:grand |sub)?totals?|sum|summe|gesamt)\s*:?\s*", re.IGNORECASE)
-_NO_HEADER: Final = "If the file has no header, pass `header=False` or `--no-header`."
+_MAX_CELL_CHARACTERS: Final = 200
+_HORIZONTAL_RULE_PATTERN: Final = re.compile(r"-{2,}|-+(?:\+-+)+|\|(?: *:?-{3,}:? *\|)+")
+_LINE_MODE_PATTERN: Final = re.compile(r" *[^,;\t|=]+ = ")
+_TOTAL_LABEL_PATTERN: Final = re.compile(
+    r"\s*(?:(?:grand |sub)?totals?|sum|summe|gesamt)\s*:?\s*", re.IGNORECASE
+)
+_NO_HEADER_ADVICE: Final = "If the file has no header, pass `header=False` or `--no-header`."
 
 
 def check(layout: CsvLayout, file: str) -> list[str]:
     """Raise `ParameterError` if the header row looks like data. In doubtful cases, return a note for the user."""
     header, *rows = (
-        [cell.strip()[:_CELL_CHARACTERS] for cell in row[: layout.width]] for row in layout.sample
+        [cell.strip()[:_MAX_CELL_CHARACTERS] for cell in row[: layout.width]] for row in layout.sample
     )
     columns = [[row[at] for row in rows if at < len(row) and row[at]] for at in range(len(header))]
-    alike = [name for name, cells in zip(header, columns, strict=True) if _is_alike(name, cells)]
+    alike = [
+        name for name, cells in zip(header, columns, strict=True) if _looks_like_column_value(name, cells)
+    ]
     line, text = layout.title_lines + 1, excerpt(layout.delimiter.join(header))
-    if is_number(header[0]) or any(map(_FRACTION.fullmatch, header)) or not _could_be_labels(alike):
+    if (
+        is_number(header[0])
+        or any(map(_FRACTION_PATTERN.fullmatch, header))
+        or not _are_years_or_ascending(alike)
+    ):
         raise ParameterError(
             f"line {line} of {file} looks like data, not like column names: {text}",
-            f"{_NO_HEADER} If that line is the header, "
+            f"{_NO_HEADER_ADVICE} If that line is the header, "
             f"pass `skip_lines={layout.title_lines}` or `--skip-lines {layout.title_lines}`.",
         )
     if header in rows:
         return [f"Row {rows.index(header) + 1} repeats the header, and was loaded like any row."]
     if doubtful := alike or [name for name, cells in zip(header, columns, strict=True) if name in cells]:
         return [
-            f"Line {line} was read as the header, although {excerpt(doubtful[0])} looks like a value. {_NO_HEADER}"
+            f"Line {line} was read as the header, although {excerpt(doubtful[0])} "
+            f"looks like a value. {_NO_HEADER_ADVICE}"
         ]
     return []
 
@@ -81,9 +90,9 @@ def positional_names(width: int, target: TargetTable, file: str) -> list[str]:
     return names
 
 
-def total_notes(last_row: Sequence[str]) -> list[str]:
+def total_row_notes(last_row: Sequence[str]) -> list[str]:
     """Return a note if the last row is labelled as a total."""
-    if total := next(filter(_TOTAL.fullmatch, last_row[:2]), ""):
+    if total := next(filter(_TOTAL_LABEL_PATTERN.fullmatch, last_row[:2]), ""):
         return [f"The last row has {excerpt(total)}, so it may be a total. It was loaded like any row."]
     return []
 
@@ -92,17 +101,19 @@ def refuse_printed_table(lines: Sequence[str], file: str) -> None:
     """Raise `ParameterError` if the file is CLI output in the mode `table`, `markdown` or `line`, rather than CSV."""
     filled = [line for line in lines[:4] if line.strip()]
     is_ruled = (
-        len(lines) > 1 and _RULE.fullmatch(lines[1].strip()) and lines[0].count("|") >= lines[1].count("+")
+        len(lines) > 1
+        and _HORIZONTAL_RULE_PATTERN.fullmatch(lines[1].strip())
+        and lines[0].count("|") >= lines[1].count("+")
     )
     is_title = is_ruled and "|" not in lines[0] and any(set(",;\t") & set(line) for line in lines[2:3])
-    if (is_ruled and not is_title) or (filled and all(map(_ASSIGNMENT.match, filled))):
+    if (is_ruled and not is_title) or (filled and all(map(_LINE_MODE_PATTERN.match, filled))):
         raise ParameterError(
             f"cannot load {file}, because it is a table that was printed for reading",
             "Print it with `--mode csv` or `--mode json`. If it is CSV, set `delimiter=` or `--delimiter`.",
         )
 
 
-def _is_alike(name: str, cells: Sequence[str]) -> bool:
+def _looks_like_column_value(name: str, cells: Sequence[str]) -> bool:
     """Return whether a header cell looks like data: it has the same pattern as most cells below it."""
     form = _value_pattern(name)
     return bool(form) and 2 * sum(_value_pattern(cell) == form for cell in cells) > len(cells)
@@ -110,15 +121,15 @@ def _is_alike(name: str, cells: Sequence[str]) -> bool:
 
 def _value_pattern(cell: str) -> str:
     """Return a cell's pattern, such as "email", or "0/0/0" for a date with slashes. Return "" for plain words."""
-    if kind := _KINDS.fullmatch(cell):
+    if kind := _VALUE_KIND_PATTERN.fullmatch(cell):
         return kind.lastgroup or ""
-    form, numbers = _DIGITS.subn("0", cell)
+    form, numbers = _NUMBER_PATTERN.subn("0", cell)
     return form if numbers else ""
 
 
-def _could_be_labels(names: Sequence[str]) -> bool:
+def _are_years_or_ascending(names: Sequence[str]) -> bool:
     """Return whether the names are years or ascending numbers, as in a table with a column for each."""
-    if all(map(_YEAR.fullmatch, names)):
+    if all(map(_YEAR_PATTERN.fullmatch, names)):
         return True
     is_series = len(names) > 2 and all(map(str.isdecimal, names))
     return is_series and all(int(one) < int(other) for one, other in pairwise(names))

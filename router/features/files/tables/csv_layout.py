@@ -12,18 +12,18 @@ from typing import Any, Final, NamedTuple
 
 from raylite.policies import limits
 from raylite.policies.errors import ParameterError
-from raylite.router.features.files.tables.notation import MISSING
+from raylite.router.features.files.tables.notation import MISSING_NUMBER_PATTERN
 from raylite.router.features.files.tables.options import ReadOptions
 from raylite.router.features.files.tables.target import TargetTable
 
 DELIMITERS: Final = ",;\t|"
 _SAMPLE_ROWS: Final = 200
-_TITLE_ROWS: Final = 30
+_MAX_TITLE_ROWS: Final = 30
 _SAMPLE_CELLS: Final = 1 << 15
 """The most cells of a row that are sampled: more than a spreadsheet has. Further cells would not change the layout."""
-_LONE_COMMA: Final = re.compile(r"(?<!\d),|,(?!\d)")
-_EXCEL_HINT: Final = re.compile(r'"?sep=([ -!#-~\t])"?\s*', re.IGNORECASE)
-_NUMBER: Final = re.compile(r"\s*[-+]?\d[\d.,]*\s*")
+_NON_NUMERIC_COMMA_PATTERN: Final = re.compile(r"(?<!\d),|,(?!\d)")
+_EXCEL_SEPARATOR_LINE: Final = re.compile(r'"?sep=([ -!#-~\t])"?\s*', re.IGNORECASE)
+_NUMBER_PATTERN: Final = re.compile(r"\s*[-+]?\d[\d.,]*\s*")
 
 
 def _private_csv_module() -> Any:
@@ -78,7 +78,7 @@ class _SampleRow(NamedTuple):
     cells: list[str]
 
     @property
-    def filled(self) -> set[int]:
+    def filled_columns(self) -> set[int]:
         return {at for at, cell in enumerate(self.cells) if cell.strip()}
 
     @property
@@ -86,7 +86,7 @@ class _SampleRow(NamedTuple):
         return any(map(is_number, self.cells))
 
 
-class _Candidate(NamedTuple):
+class _DelimiterCandidate(NamedTuple):
     """The layout that a delimiter gives, and scores for how well it fits, the most important first."""
 
     layout: CsvLayout
@@ -95,16 +95,16 @@ class _Candidate(NamedTuple):
     stray_quotes: int = 0
 
     @property
-    def merit(self) -> tuple[float, ...]:
+    def score(self) -> tuple[float, ...]:
         return self.names_columns, self.fitting_share, -self.stray_quotes
 
 
 def is_number(cell: str) -> bool:
     """Return whether a cell looks like a number in any notation."""
-    return _NUMBER.fullmatch(cell) is not None
+    return _NUMBER_PATTERN.fullmatch(cell) is not None
 
 
-def detect(
+def detect_layout(
     lines: Sequence[str], skipped: int, options: ReadOptions, usual: str, target: TargetTable
 ) -> CsvLayout:
     """Detect the delimiter, the header line and the number of columns of a CSV file from a sample of its lines.
@@ -115,11 +115,11 @@ def detect(
         ParameterError: Two delimiters fit equally well.
     """
     delimiters = options.delimiter or usual + DELIMITERS.replace(usual, "")
-    if lines and (hint := _EXCEL_HINT.fullmatch(lines[0])):
+    if lines and (hint := _EXCEL_SEPARATOR_LINE.fullmatch(lines[0])):
         lines, skipped, delimiters = lines[1:], skipped + 1, options.delimiter or hint[1]
-    candidates = [_candidate_for(lines, delimiter, options, target) for delimiter in delimiters]
-    merit = max(one.merit for one in candidates)
-    tied = [one.layout for one in candidates if one.merit == merit]
+    candidates = [_evaluate_delimiter(lines, delimiter, options, target) for delimiter in delimiters]
+    merit = max(one.score for one in candidates)
+    tied = [one.layout for one in candidates if one.score == merit]
     # Commas are common within the fields of a TSV file, and tabs are rare within any field.
     if delimiters[0] == "\t" and candidates[0].layout.width > 1:
         best = candidates[0].layout
@@ -134,7 +134,9 @@ def _break_tie(tied: Sequence[CsvLayout], options: ReadOptions, target: TargetTa
 
     def merit(layout: CsvLayout) -> tuple[int, ...]:
         cells = [cell for row in layout.sample[options.header :] for cell in row if "," in cell]
-        has_decimal_commas = options.decimal != "." and cells and not any(map(_LONE_COMMA.search, cells))
+        has_decimal_commas = (
+            options.decimal != "." and cells and not any(map(_NON_NUMERIC_COMMA_PATTERN.search, cells))
+        )
         return (
             not options.header and layout.width == columns,
             layout.delimiter == "\t",
@@ -153,58 +155,60 @@ def _break_tie(tied: Sequence[CsvLayout], options: ReadOptions, target: TargetTa
     return best._replace(rival=second.delimiter)
 
 
-def _candidate_for(
+def _evaluate_delimiter(
     lines: Sequence[str], delimiter: str, options: ReadOptions, target: TargetTable
-) -> _Candidate:
+) -> _DelimiterCandidate:
     """Return the layout that follows from a delimiter, and how well it fits."""
     layout = CsvLayout(
         delimiter, quotes=True if options.quotes is None and delimiter != "\t" else options.quotes
     )
-    rows = _sample(lines, layout)
+    rows = _sample_rows(lines, layout)
     if not rows:
-        return _Candidate(layout)
-    at = _table_start(rows, options, target)
+        return _DelimiterCandidate(layout)
+    at = _find_table_start(rows, options, target)
     rest = [cell for cell in rows[at].cells[1:] if cell]
     if delimiter != " " and rest and all(cell.startswith(" ") for cell in rest):
         layout = layout._replace(padded=True)
-        rows = _sample(lines, layout) or rows
-        at = _table_start(rows, options, target)
+        rows = _sample_rows(lines, layout) or rows
+        at = _find_table_start(rows, options, target)
     header, table = rows[at], rows[at:]
-    used = max(max(row.filled) + 1 for row in table) if options.header else len(header.cells)
+    used = max(max(row.filled_columns) + 1 for row in table) if options.header else len(header.cells)
     width = min(used, len(header.cells))
     layout = layout._replace(title_lines=header.line, width=width, sample=[row.cells for row in table])
-    names_columns = options.header and _names_columns(header, target)
+    names_columns = options.header and _matches_table_columns(header, target)
     if width < 2:
-        return _Candidate(layout, names_columns and at == 0 and len(target.columns) == 1)
-    fitting = sum(width <= len(row.cells) and max(row.filled) < width for row in table)
+        return _DelimiterCandidate(layout, names_columns and at == 0 and len(target.columns) == 1)
+    fitting = sum(width <= len(row.cells) and max(row.filled_columns) < width for row in table)
     stray_quotes = sum('"' in cell for row in table for cell in row.cells)
-    return _Candidate(layout, names_columns, fitting / len(rows), stray_quotes)
+    return _DelimiterCandidate(layout, names_columns, fitting / len(rows), stray_quotes)
 
 
-def _names_columns(row: _SampleRow, target: TargetTable) -> bool:
-    return all(target.column(row.cells[at]) or target.column(row.cells[at].strip()) for at in row.filled)
+def _matches_table_columns(row: _SampleRow, target: TargetTable) -> bool:
+    return all(
+        target.column(row.cells[at]) or target.column(row.cells[at].strip()) for at in row.filled_columns
+    )
 
 
-def _table_start(rows: Sequence[_SampleRow], options: ReadOptions, target: TargetTable) -> int:
+def _find_table_start(rows: Sequence[_SampleRow], options: ReadOptions, target: TargetTable) -> int:
     """Return the position of the header, or of the first row if there is no header."""
     if options.skip_lines is not None:
         return 0
     if not options.header:
         return next((at for at, row in enumerate(rows) if not row.cells[0].startswith("# ")), 0)
-    if len(rows[0].filled) == len(target.columns) and _names_columns(rows[0], target):
+    if len(rows[0].filled_columns) == len(target.columns) and _matches_table_columns(rows[0], target):
         return 0
-    comments = _comment_rows(rows)
+    comments = _count_comment_rows(rows)
     return comments + _header_position(rows[comments:])
 
 
-def _comment_rows(rows: Sequence[_SampleRow]) -> int:
+def _count_comment_rows(rows: Sequence[_SampleRow]) -> int:
     """Return the number of comments at the top. The last line that starts with # may be the header instead."""
     marked = next((at for at, row in enumerate(rows) if not row.cells[0].startswith("#")), 0)
     if len(rows) < 2:
         return 0
     last, following = rows[max(0, marked - 1)], rows[max(1, marked)]
-    is_prose = _has_spaces(last) and not any(cell.startswith(" ") for cell in following.cells)
-    is_complete = not any(re.fullmatch(MISSING, cell.strip()) for cell in following.cells[1:])
+    is_prose = _has_space_after_delimiters(last) and not any(cell.startswith(" ") for cell in following.cells)
+    is_complete = not any(re.fullmatch(MISSING_NUMBER_PATTERN, cell.strip()) for cell in following.cells[1:])
     heads_numbers = (
         is_complete and not following.has_number and any(row.has_number for row in rows[marked + 1 :])
     )
@@ -217,11 +221,11 @@ def _comment_rows(rows: Sequence[_SampleRow]) -> int:
     return marked if is_comment else marked - 1
 
 
-def _has_spaces(row: _SampleRow) -> bool:
+def _has_space_after_delimiters(row: _SampleRow) -> bool:
     return len(row.cells) > 1 and all(cell.startswith(" ") for cell in row.cells[1:])
 
 
-def _sample(lines: Sequence[str], layout: CsvLayout) -> list[_SampleRow]:
+def _sample_rows(lines: Sequence[str], layout: CsvLayout) -> list[_SampleRow]:
     """Return the first rows that are not empty, each with the number of lines above it."""
     rows: list[_SampleRow] = []
     reader: Any = layout.reader(lines, strict=False)
@@ -241,16 +245,16 @@ def _header_position(rows: Sequence[_SampleRow]) -> int:
     """Return the position of the header. It is the first row, unless the rows above another are clearly a title."""
     body = rows[len(rows) // 2 :]
     [(width, _)] = Counter(len(row.cells) for row in reversed(body)).most_common(1)
-    columns = set[int]().union(*[row.filled for row in body if len(row.cells) == width])
-    for at, row in enumerate(rows[:_TITLE_ROWS]):
+    columns = set[int]().union(*[row.filled_columns for row in body if len(row.cells) == width])
+    for at, row in enumerate(rows[:_MAX_TITLE_ROWS]):
         # pandas and R leave the name of the first column empty.
-        if len(row.cells) == width and row.filled >= columns - {0}:
+        if len(row.cells) == width and row.filled_columns >= columns - {0}:
             return at if at and _follows_title(rows, at, len(columns)) else 0
         is_comment = row.cells[0].startswith("#") and len(row.cells) != width
         is_apart = any(
             rows[later + 1].line > rows[later].line + 1 for later in range(at, min(at + 5, len(rows) - 1))
         )
-        if len(row.filled) > max(2 if is_apart else 1, len(columns) // 2) and not is_comment:
+        if len(row.filled_columns) > max(2 if is_apart else 1, len(columns) // 2) and not is_comment:
             return 0
     return 0
 
@@ -262,4 +266,4 @@ def _follows_title(rows: Sequence[_SampleRow], at: int, columns: int) -> bool:
     if not header.has_number and any(row.has_number for row in rows[at + 1 :]):
         return True
     # Without numbers below the header, a single column whose values contain the delimiter looks much the same.
-    return header.line > above.line + 1 or (len(above.filled) == 1 and columns > 2)
+    return header.line > above.line + 1 or (len(above.filled_columns) == 1 and columns > 2)

@@ -23,23 +23,23 @@ class Format(enum.StrEnum):
 
 EXPORT_FORMATS: Final = [one for one in Format if one is not Format.XLSX]
 
-_SUFFIXES: Final = {
+_FORMAT_BY_SUFFIX: Final = {
     ".csv": Format.CSV, ".tsv": Format.TSV, ".tab": Format.TSV, ".json": Format.JSON, ".jsonl": Format.JSONL,
     ".ndjson": Format.JSONL, ".parquet": Format.PARQUET, ".pq": Format.PARQUET,
 }  # fmt: skip
-_COMPRESSED: Final = {".7z", ".br", ".bz2", ".gzip", ".lz4", ".xz", ".zip", ".zst", ".zstd"}
+_COMPRESSION_SUFFIXES: Final = {".7z", ".br", ".bz2", ".gzip", ".lz4", ".xz", ".zip", ".zst", ".zstd"}
 
 
-def load_format(path: Path, requested: str | None) -> Format | None:
+def choose_load_format(path: Path, requested: str | None) -> Format | None:
     """Return the requested format, or else the one that the name implies. None means that the content decides."""
     if requested is None:
-        return _SUFFIXES.get(_suffix(path))
+        return _FORMAT_BY_SUFFIX.get(_suffix(path))
     if requested not in list(Format):
         raise ParameterError(f"the format must be one of {', '.join(Format)}, not {requested!r}")
     return Format(requested)
 
 
-def export_format(
+def choose_export_format(
     path: Path, requested: str | None, *, schema: bool, data: bool, escape_formulas: bool
 ) -> Format | None:
     """Return the table format of an export, or None for any other export. Refuse options that do not apply."""
@@ -49,9 +49,11 @@ def export_format(
             f"cannot export to {path}: raylite does not write .xlsx files", "Export the table to a .csv file."
         )
     if requested is None:
-        found = _SUFFIXES.get(suffix)
+        found = _FORMAT_BY_SUFFIX.get(suffix)
     else:
-        found = Format(requested) if requested in list(Format) and suffix not in _COMPRESSED else None
+        found = (
+            Format(requested) if requested in list(Format) and suffix not in _COMPRESSION_SUFFIXES else None
+        )
     if found is Format.PARQUET and path.suffix.lower() == ".gz":
         raise ParameterError(
             f"cannot export to {path}: Parquet is already compressed", "Remove .gz from the name."

@@ -16,39 +16,39 @@ from raylite.policies.errors import LimitExceeded, ParameterError
 from raylite.policies.features.table_load import fold
 from raylite.policies.query import Value
 from raylite.router.features.files.tables.batches import (
-    INTEGERS,
+    INT64_RANGE,
     PLAIN_TYPES,
     ColumnBatch,
     ColumnValues,
     ValueKinds,
 )
-from raylite.router.features.files.tables.conversion import misfit_error, rounding_note
+from raylite.router.features.files.tables.conversion import rounding_note, type_mismatch_error
 from raylite.router.features.files.tables.json_envelopes import JsonObject, unwrapped
-from raylite.router.features.files.tables.notation import REAL_DIGITS, is_rounded
+from raylite.router.features.files.tables.notation import MAX_REAL_DIGITS, loses_digits_as_real
 from raylite.router.features.files.tables.notes import blob_note, date_note
 from raylite.router.features.files.tables.options import ReadOptions, TargetType, excerpt
 from raylite.router.features.files.tables.target import TargetTable, check_column_count, check_column_names
 from raylite.router.features.files.tables.text_files import TextFile, check_empty_rows
 
 _BLOCK_CHARACTERS: Final = limits.LOAD_CHUNK_BYTES // 2
-_TOKEN_CHARACTERS: Final = 16
+_INCOMPLETE_TOKEN_CHARACTERS: Final = 16
 """A syntax error within this many characters of the buffer's end may come from a token that is still incomplete."""
 _NOT_SPACE: Final = re.compile(r"[^ \t\r\n\ufeff]")
 _SHAPE_ADVICE: Final = (
     'The file must hold an array of objects, or one object on each line, such as {"id": 1}.'
 )
-_BARE_HEX: Final = re.compile(r"(?=.*\d)(?:[0-9a-f]{8,}|[0-9A-F]{8,})")
+_UNPREFIXED_HEX_PATTERN: Final = re.compile(r"(?=.*\d)(?:[0-9a-f]{8,}|[0-9A-F]{8,})")
 _LONG_NUMBER: Final = re.compile(rb" -?(?:[1-9]\d{15}|[0.]*+[1-9](?:\d{17}|(?=[\d.]{18})\d*\.))")
 """Matches a number with more digits than a float may keep. Each number in the input must follow a space."""
 _LARGE_EXPONENT: Final = re.compile(rb"e[-+]?\d{3}")
-_INTEGER_CHARACTERS: Final = 20
+_MAX_INTEGER_CHARACTERS: Final = 20
 
 
 class _RepeatedKeyError(Exception):
     """An object has a key twice, so that one of its values would be lost."""
 
 
-def _checked_object(pairs: list[tuple[str, Any]]) -> JsonObject:
+def _object_with_unique_keys(pairs: list[tuple[str, Any]]) -> JsonObject:
     record = dict(pairs)
     if len(record) < len(pairs):
         for key, value in pairs:
@@ -58,61 +58,65 @@ def _checked_object(pairs: list[tuple[str, Any]]) -> JsonObject:
 
 
 # A number with a fraction or an exponent stays as it is written, until the type of its column is known.
-_decode: Final = json.JSONDecoder(parse_float=msgspec.Raw, object_pairs_hook=_checked_object).raw_decode
+_decode: Final = json.JSONDecoder(
+    parse_float=msgspec.Raw, object_pairs_hook=_object_with_unique_keys
+).raw_decode
 
 
-class _Scanner:
+class _JsonScanner:
     """Parses objects from a text with a buffer of bounded size. `position` counts the characters consumed."""
 
     def __init__(self, text: TextIO, name: str) -> None:
         self._text, self._name = text, name
-        self._buffer, self._at, self._dropped, self._lines = "", 0, 0, 1
+        self._buffer, self._buffer_offset, self._dropped_characters, self._lines = "", 0, 0, 1
 
     @property
     def position(self) -> int:
-        return self._dropped + self._at
+        return self._dropped_characters + self._buffer_offset
 
     def records(self) -> Iterator[JsonObject]:
         """Yield the objects at the top level, and those in arrays at the top level."""
         while character := self.peek():
             if character != "[":
-                yield self._object()
+                yield self._parse_object()
                 continue
-            self._at += 1
+            self._buffer_offset += 1
             while self.peek() != "]":
-                yield self._object()
+                yield self._parse_object()
                 if self.peek() == ",":
-                    self._at += 1
+                    self._buffer_offset += 1
                 elif self.peek() != "]":
-                    raise self._error("expected ',' or ']'", self._at)
-            self._at += 1
+                    raise self._error("expected ',' or ']'", self._buffer_offset)
+            self._buffer_offset += 1
 
     def peek(self) -> str:
         """Skip white space and return the next character, or "" at the end."""
-        while not (found := _NOT_SPACE.search(self._buffer, self._at)):
-            self._at = len(self._buffer)
+        while not (found := _NOT_SPACE.search(self._buffer, self._buffer_offset)):
+            self._buffer_offset = len(self._buffer)
             if not self._fill():
                 return ""
-        self._at = found.start()
+        self._buffer_offset = found.start()
         return found[0]
 
-    def _object(self) -> JsonObject:
+    def _parse_object(self) -> JsonObject:
         if self.peek() != "{":
-            raise self._error("expected an object", self._at, _SHAPE_ADVICE)
+            raise self._error("expected an object", self._buffer_offset, _SHAPE_ADVICE)
         while True:
             try:
-                record, self._at = _decode(self._buffer, self._at)
+                record, self._buffer_offset = _decode(self._buffer, self._buffer_offset)
             except json.JSONDecodeError as error:
-                is_cut = error.pos > len(self._buffer) - _TOKEN_CHARACTERS or error.msg.startswith(
+                is_cut = error.pos > len(self._buffer) - _INCOMPLETE_TOKEN_CHARACTERS or error.msg.startswith(
                     "Unterminated"
                 )
                 if not (is_cut and self._fill()):
                     raise self._error(error.msg.removesuffix(" at"), error.pos) from None
             except _RepeatedKeyError as error:
                 problem = f"the key {excerpt(error.args[0])} has two values in the object"
-                raise self._error(problem, self._at, "Rename or remove one of them.") from None
+                raise self._error(problem, self._buffer_offset, "Rename or remove one of them.") from None
             except (ValueError, RecursionError):
-                raise self._error("a number is too long, or the nesting is too deep", self._at) from None
+                raise self._error(
+                    "a number is too long, or the nesting is too deep", self._buffer_offset
+                ) from None
             else:
                 assert isinstance(record, dict)
                 return record
@@ -122,15 +126,19 @@ class _Scanner:
 
         Each read at least doubles the unparsed text, so that a large object takes linear time.
         """
-        pending = len(self._buffer) - self._at
+        pending = len(self._buffer) - self._buffer_offset
         if pending > limits.ROW_BYTES:
             raise LimitExceeded(
                 f"an object in {self._name}", pending, limits.ROW_BYTES, "characters", _SHAPE_ADVICE
             )
         more = self._text.read(max(_BLOCK_CHARACTERS, pending))
         if more:
-            self._lines += self._buffer.count("\n", 0, self._at)
-            self._buffer, self._dropped, self._at = self._buffer[self._at :] + more, self.position, 0
+            self._lines += self._buffer.count("\n", 0, self._buffer_offset)
+            self._buffer, self._dropped_characters, self._buffer_offset = (
+                self._buffer[self._buffer_offset :] + more,
+                self.position,
+                0,
+            )
         return bool(more)
 
     def _error(self, problem: str, at: int, advice: str = "") -> ParameterError:
@@ -150,11 +158,11 @@ def json_batches(
 ) -> Iterator[ColumnBatch]:
     """Yield a JSON file's rows as batches. Except in JSON Lines, a single top-level object may wrap the rows."""
     with file.open() as text:
-        scanner = _Scanner(text, file.name)
+        scanner = _JsonScanner(text, file.name)
         if not scanner.peek() and is_document:
             raise ParameterError(f"there is nothing to load, because {file.name} is empty")
         is_object = is_document and scanner.peek() == "{"
-        columns = _Columns(target, options, notes)
+        columns = _BatchBuilder(target, options, notes)
         block: list[JsonObject] = []
         keys: set[str] = set()
         end, empty = _BLOCK_CHARACTERS, 0
@@ -175,23 +183,27 @@ def json_batches(
             notes.append(f"Empty objects were skipped: {empty:,}.")
 
 
-class _Columns:
+class _BatchBuilder:
     """Turns records into batches. Keys that differ only in case are one column, as in SQLite."""
 
     def __init__(self, target: TargetTable, options: ReadOptions, notes: list[str]) -> None:
         self._target, self._options, self._notes = target, options, notes
-        self._by_key: dict[str, _Column] = {}
-        self._by_name: dict[bytes, _Column] = {}
+        self._columns_by_key: dict[str, _JsonColumnDecoder] = {}
+        self._columns_by_folded_name: dict[bytes, _JsonColumnDecoder] = {}
         self.rows = 0
 
     def batch(self, records: Sequence[JsonObject]) -> ColumnBatch:
         """Convert the next JSON objects to a batch of columns."""
-        spellings: dict[_Column, list[str]] = {}
+        spellings: dict[_JsonColumnDecoder, list[str]] = {}
         for key in dict.fromkeys(chain.from_iterable(records)):
-            spellings.setdefault(self._by_key.get(key) or self._add(key), []).append(key)
+            spellings.setdefault(self._columns_by_key.get(key) or self._add(key), []).append(key)
         batch = {}
         for column, keys in spellings.items():
-            found = [one.get(keys[0]) for one in records] if len(keys) == 1 else self._merged(records, keys)
+            found = (
+                [one.get(keys[0]) for one in records]
+                if len(keys) == 1
+                else self._merge_key_spellings(records, keys)
+            )
             values = column.convert(found, self.rows + 1)
             if (existing := self._target.column(column.name)) and existing.has_default:
                 absent = [at for at, one in enumerate(records) if one.keys().isdisjoint(keys)]
@@ -200,20 +212,20 @@ class _Columns:
         self.rows += len(records)
         return batch
 
-    def _add(self, key: str) -> _Column:
+    def _add(self, key: str) -> _JsonColumnDecoder:
         check_column_names([key])
-        if column := self._by_name.get(fold(key)):
+        if column := self._columns_by_folded_name.get(fold(key)):
             self._notes.append(
                 f"The keys {excerpt(column.name)} and {excerpt(key)} were loaded into one column."
             )
         else:
-            check_column_count(len(self._by_name) + 1)
+            check_column_count(len(self._columns_by_folded_name) + 1)
             wanted = self._target.wanted(key, self._options)
-            column = self._by_name[fold(key)] = _Column(key, wanted, self._notes)
-        self._by_key[key] = column
+            column = self._columns_by_folded_name[fold(key)] = _JsonColumnDecoder(key, wanted, self._notes)
+        self._columns_by_key[key] = column
         return column
 
-    def _merged(self, records: Sequence[JsonObject], keys: Sequence[str]) -> list[Any]:
+    def _merge_key_spellings(self, records: Sequence[JsonObject], keys: Sequence[str]) -> list[Any]:
         found = []
         for row, record in enumerate(records, self.rows + 1):
             present = [key for key in keys if key in record]
@@ -227,56 +239,58 @@ class _Columns:
         return found
 
 
-class _Column:
+class _JsonColumnDecoder:
     """Decodes the JSON values of one column. `RowEncoder` then converts them to the column's type."""
 
     def __init__(self, name: str, wanted: TargetType | None, notes: list[str]) -> None:
-        self.name, self._wanted, self._notes = name, wanted, notes
-        self._has_values = self._is_rounded = False
+        self.name, self._target_type, self._notes = name, wanted, notes
+        self._has_values = self._has_noted_rounding = False
         self._has_encoded_blobs: bool | None = None
 
     def convert(self, found: list[Any], first_row: int) -> ColumnValues:
         """Convert the column's next values."""
         if not self._has_values and (first := next((one for one in found if one is not None), None)):
             self._has_values = True
-            if self._wanted is None and (note := date_note(self.name, first) or blob_note(self.name, first)):
+            if self._target_type is None and (
+                note := date_note(self.name, first) or blob_note(self.name, first)
+            ):
                 self._notes.append(note)
-        if self._wanted in (TargetType.BLOB, TargetType.VECTOR):
-            found = self._with_blobs(found, first_row, self._wanted)
+        if self._target_type in (TargetType.BLOB, TargetType.VECTOR):
+            found = self._decode_blobs(found, first_row, self._target_type)
         types = set(map(type, found))
         if msgspec.Raw in types:
-            found = self._with_numbers(found)
+            found = self._decode_numbers(found)
         if (
             types - {msgspec.Raw} <= PLAIN_TYPES
             and ValueKinds.LARGE not in (values := ColumnValues.of(found)).kinds
         ):
             return values
         try:
-            return ColumnValues.of([_value(one) for one in found])
+            return ColumnValues.of([_to_sqlite_value(one) for one in found])
         except (UnicodeError, RecursionError):
             raise ParameterError(
                 f"column {excerpt(self.name)} has a value with half of a Unicode surrogate pair, or nested too deeply"
             ) from None
 
-    def _with_numbers(self, found: list[Any]) -> list[Any]:
+    def _decode_numbers(self, found: list[Any]) -> list[Any]:
         """Convert the numbers that the parser left as raw JSON text. A TEXT column keeps their digits."""
-        if self._wanted is TargetType.TEXT:
+        if self._target_type is TargetType.TEXT:
             return [_number_text(one) if type(one) is msgspec.Raw else one for one in found]
         numbers: list[Any] = [one for one in found if type(one) is msgspec.Raw]
         if _LONG_NUMBER.search(joined := b" ".join([b"", *numbers])) or _LARGE_EXPONENT.search(
             joined.lower()
         ):
-            if self._wanted in (TargetType.INTEGER, TargetType.NUMERIC):
-                found = [_exact(one) if type(one) is msgspec.Raw else one for one in found]
+            if self._target_type in (TargetType.INTEGER, TargetType.NUMERIC):
+                found = [_to_exact_integer(one) if type(one) is msgspec.Raw else one for one in found]
             written = (_number_text(one) for one in found if type(one) is msgspec.Raw)
-            if not self._is_rounded and (rounded := next(filter(is_rounded, written), "")):
-                self._is_rounded = True
+            if not self._has_noted_rounding and (rounded := next(filter(loses_digits_as_real, written), "")):
+                self._has_noted_rounding = True
                 self._notes.append(rounding_note(self.name, rounded))
         elif len(numbers) == len(found):
             return list(map(float, found))
         return [float(one) if type(one) is msgspec.Raw else one for one in found]
 
-    def _with_blobs(self, found: list[Any], first_row: int, wanted: TargetType) -> list[Any]:
+    def _decode_blobs(self, found: list[Any], first_row: int, wanted: TargetType) -> list[Any]:
         """Decode base64, which the command line prints, and arrays of bytes, which the HTTP API sends.
 
         Ordinary words can be valid base64, so the column must use these notations in every row or in none.
@@ -286,17 +300,19 @@ class _Column:
             return found
         decoded = list(found)
         for at in present:
-            decoded[at] = _encoded_blob(found[at], has_byte_arrays=wanted is TargetType.BLOB)
+            decoded[at] = _decode_blob(found[at], has_byte_arrays=wanted is TargetType.BLOB)
             if decoded[at] is None:
                 if self._has_encoded_blobs:
                     problem = f"row {first_row + at} is not in base64 or a list of bytes, as earlier rows are"
-                    raise misfit_error(self.name, wanted, problem)
+                    raise type_mismatch_error(self.name, wanted, problem)
                 self._has_encoded_blobs = False
                 return found
         if self._has_encoded_blobs is None:
-            if all(isinstance(found[at], str) and _BARE_HEX.fullmatch(found[at]) for at in present):
+            if all(
+                isinstance(found[at], str) and _UNPREFIXED_HEX_PATTERN.fullmatch(found[at]) for at in present
+            ):
                 problem = f"row {first_row + present[0]} has {excerpt(found[present[0]])}, which can be hex or base64"
-                raise misfit_error(
+                raise type_mismatch_error(
                     self.name, wanted, problem, "Write hexadecimal BLOBs as \\x00ff or X'00ff'."
                 )
             self._has_encoded_blobs = True
@@ -307,7 +323,7 @@ class _Column:
         return decoded
 
 
-def _encoded_blob(value: Any, *, has_byte_arrays: bool) -> bytes | None:
+def _decode_blob(value: Any, *, has_byte_arrays: bool) -> bytes | None:
     try:
         if isinstance(value, str):
             return binascii.a2b_base64(value, strict_mode=True)
@@ -320,20 +336,22 @@ def _number_text(number: msgspec.Raw) -> str:
     return bytes(number).decode()
 
 
-def _exact(number: msgspec.Raw) -> int | msgspec.Raw:
+def _to_exact_integer(number: msgspec.Raw) -> int | msgspec.Raw:
     """Return a long whole number such as 9007199254740993.0 as an integer, because a float would round it."""
-    if len(number) <= REAL_DIGITS:
+    if len(number) <= MAX_REAL_DIGITS:
         return number
     whole, _, fraction = _number_text(number).partition(".")
     return (
-        int(whole) if fraction and not fraction.strip("0") and len(whole) <= _INTEGER_CHARACTERS else number
+        int(whole)
+        if fraction and not fraction.strip("0") and len(whole) <= _MAX_INTEGER_CHARACTERS
+        else number
     )
 
 
-def _value(value: Any) -> Value:
+def _to_sqlite_value(value: Any) -> Value:
     match value:
         case int():
-            return int(value) if value in INTEGERS else str(value)
+            return int(value) if value in INT64_RANGE else str(value)
         case None | float() | str() | bytes():
             return value
         case _:

@@ -8,14 +8,14 @@ from typing import Any, Final
 
 from raylite.policies.errors import ParameterError
 from raylite.router.features.files.tables.options import excerpt
-from raylite.router.features.files.tables.target import TargetTable, check_column_names, listed_for_message
+from raylite.router.features.files.tables.target import TargetTable, check_column_names, format_name_list
 
 JsonObject = dict[str, Any]
 
-_USUAL_KEYS: Final = frozenset({"data", "items", "records", "result", "results", "rows"})
-_RESULT_KEYS: Final = frozenset({"results", "success", "meta"})
-_DEPTH: Final = 3
-_ONE_ROW: Final = "To load the object as one row, pass `kind='jsonl'` or `--format jsonl`."
+_COMMON_ENVELOPE_KEYS: Final = frozenset({"data", "items", "records", "result", "results", "rows"})
+_QUERY_RESULT_KEYS: Final = frozenset({"results", "success", "meta"})
+_MAX_ENVELOPE_DEPTH: Final = 3
+_ONE_ROW_ADVICE: Final = "To load the object as one row, pass `kind='jsonl'` or `--format jsonl`."
 
 
 def unwrapped(
@@ -31,62 +31,62 @@ def unwrapped(
         is_object: Whether the file is a JSON document that starts with an object.
     """
     if key is not None:
-        return chain.from_iterable(_at_key(one, key) for one in records)
+        return chain.from_iterable(_rows_at_key(one, key) for one in records)
     first = list(islice(records, 2))
-    if is_object and len(first) == 1 and not _is_result(first[0]):
-        first = _search(first[0], target, notes)
+    if is_object and len(first) == 1 and not _is_query_result(first[0]):
+        first = _find_rows(first[0], target, notes)
     records = chain(first, records)
-    if first and _is_result(first[0]) and not target.column("results"):
+    if first and _is_query_result(first[0]) and not target.column("results"):
         notes.append("The file holds the result of a query, so the rows were taken from the key 'results'.")
         return _rows_of_results(records)
     return records
 
 
-def _at_key(document: JsonObject, key: str) -> list[JsonObject]:
-    arrays = dict(_arrays(document, key.count(".") + 1))
+def _rows_at_key(document: JsonObject, key: str) -> list[JsonObject]:
+    arrays = dict(_find_object_arrays(document, key.count(".") + 1))
     if key not in arrays:
-        others = dict(_arrays(document, _DEPTH))
+        others = dict(_find_object_arrays(document, _MAX_ENVELOPE_DEPTH))
         raise ParameterError(
             f"an object in the file has no array of objects under the key {excerpt(key)}",
-            f"The keys with such arrays are {listed_for_message([*others])}."
+            f"The keys with such arrays are {format_name_list([*others])}."
             if others
             else "Omit `key=` or `--key`.",
         )
     return arrays[key]
 
 
-def _search(document: JsonObject, target: TargetTable, notes: list[str]) -> list[JsonObject]:
+def _find_rows(document: JsonObject, target: TargetTable, notes: list[str]) -> list[JsonObject]:
     is_row = all(map(target.column, document))
-    arrays = {} if is_row else dict(_arrays(document, _DEPTH))
-    usual = [key for key in arrays if key in _USUAL_KEYS or len(document) == 1 == len(arrays)]
+    arrays = {} if is_row else dict(_find_object_arrays(document, _MAX_ENVELOPE_DEPTH))
+    usual = [key for key in arrays if key in _COMMON_ENVELOPE_KEYS or len(document) == 1 == len(arrays)]
     filled = [key for key, rows in arrays.items() if rows]
     keys = [key for key in usual if key in filled] or filled or usual[:1]
     if len(keys) > 1:
         raise ParameterError(
-            f"the file's object has several arrays of objects: {listed_for_message(keys)}",
-            f"Choose one with `key=` or `--key`. {_ONE_ROW}",
+            f"the file's object has several arrays of objects: {format_name_list(keys)}",
+            f"Choose one with `key=` or `--key`. {_ONE_ROW_ADVICE}",
         )
     if not keys:
         notes.append("The file holds a single object, which was loaded as one row.")
         return [document]
     notes.append(
-        f"The rows were taken from the key {excerpt(keys[0])}, and other keys were ignored. {_ONE_ROW}"
+        f"The rows were taken from the key {excerpt(keys[0])}, and other keys were ignored. {_ONE_ROW_ADVICE}"
     )
     return arrays[keys[0]]
 
 
-def _arrays(document: JsonObject, depth: int) -> Iterator[tuple[str, list[JsonObject]]]:
+def _find_object_arrays(document: JsonObject, depth: int) -> Iterator[tuple[str, list[JsonObject]]]:
     """Yield each array of objects with its key. The keys of nested objects are joined by points."""
     for key, value in document.items():
         if isinstance(value, list) and all(isinstance(one, dict) for one in value):
             yield key, value
         elif isinstance(value, dict) and depth > 1:
-            yield from ((f"{key}.{inner}", rows) for inner, rows in _arrays(value, depth - 1))
+            yield from ((f"{key}.{inner}", rows) for inner, rows in _find_object_arrays(value, depth - 1))
 
 
-def _is_result(record: JsonObject) -> bool:
+def _is_query_result(record: JsonObject) -> bool:
     """Return whether an object is the result of one statement, in the form of Cloudflare D1."""
-    return record.keys() >= _RESULT_KEYS and isinstance(record["results"], list | dict)
+    return record.keys() >= _QUERY_RESULT_KEYS and isinstance(record["results"], list | dict)
 
 
 def _rows_of_results(results: Iterator[JsonObject]) -> Iterator[JsonObject]:

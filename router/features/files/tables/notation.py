@@ -6,40 +6,40 @@ import math
 import re
 from typing import Final
 
-MISSING: Final = r"^(?:|NA|N/A|n/a|#N/A|NaN|nan|NULL|null|None|\\N)$"
+MISSING_NUMBER_PATTERN: Final = r"^(?:|NA|N/A|n/a|#N/A|NaN|nan|NULL|null|None|\\N)$"
 """Matches the text that stands for a missing number, such as NA or NULL."""
-GROUPS: Final = " \u00a0\u202f\u2009'’"
+THOUSANDS_SEPARATORS: Final = " \u00a0\u202f\u2009'’"
 """The separators of thousands that go with either decimal separator."""
-HEX_BLOB: Final = r"^(?:\\x(?:[0-9a-fA-F]{2})*|[xX]'(?:[0-9a-fA-F]{2})*')$"
+HEX_BLOB_PATTERN: Final = r"^(?:\\x(?:[0-9a-fA-F]{2})*|[xX]'(?:[0-9a-fA-F]{2})*')$"
 """A BLOB as PostgreSQL and raylite's exports write it, or as an SQL literal, which the shell prints."""
-REAL_DIGITS: Final = 17
+MAX_REAL_DIGITS: Final = 17
 """The most significant digits that are needed to write any REAL."""
-SET_DECIMAL: Final = "Set the decimal separator with `decimal=` or `--decimal`."
+SET_DECIMAL_ADVICE: Final = "Set the decimal separator with `decimal=` or `--decimal`."
 _HEX_DIGITS: Final = re.compile(r"\\x([0-9a-fA-F]*)|[xX]'([0-9a-fA-F]*)'")
 
 
 def number_pattern(decimal: str, *, fraction: bool = True, grouped: bool = True) -> str:
     """Return the pattern of a number with this decimal separator. The other separator may group thousands."""
     group = "," if decimal == "." else "."
-    whole = rf"(?:\d+|[1-9]\d{{0,2}}(?:[{group}{GROUPS}]\d{{3}})+)" if grouped else r"\d+"
+    whole = rf"(?:\d+|[1-9]\d{{0,2}}(?:[{group}{THOUSANDS_SEPARATORS}]\d{{3}})+)" if grouped else r"\d+"
     if not fraction:
         return rf"^[-+]?{whole}$"
     return rf"^[-+]?(?:(?:{whole}(?:[{decimal}]\d+)?|[{decimal}]\d+)(?:[eE][-+]?\d{{1,3}})?|[Ii]nf|Infinity)$"
 
 
-def hex_blob(text: str) -> bytes | None:
-    """Return the bytes of a text that matches `HEX_BLOB`, and otherwise None."""
+def parse_hex_blob(text: str) -> bytes | None:
+    """Return the bytes of a text that matches `HEX_BLOB_PATTERN`, and otherwise None."""
     if found := _HEX_DIGITS.fullmatch(text):
         digits = found[1] or found[2] or ""
         return None if len(digits) % 2 else bytes.fromhex(digits)
     return None
 
 
-def is_rounded(number: str) -> bool:
+def loses_digits_as_real(number: str) -> bool:
     """Return whether a REAL loses digits of a number in Python's notation. SQLite writes infinity as 9e999."""
     mantissa, _, exponent = number.lower().partition("e")
     digits = mantissa.replace(".", "").strip("+-0")
-    if len(digits) > REAL_DIGITS:
+    if len(digits) > MAX_REAL_DIGITS:
         return True
     is_extreme = bool(exponent and digits) and abs(float(number)) in (0, math.inf)
     return is_extreme and (digits, exponent.lstrip("+")) != ("9", "999")

@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from raylite.router.features.files.tables.notation import hex_blob
-from raylite.router.features.files.tables.options import excerpt, type_option
+from raylite.router.features.files.tables.notation import parse_hex_blob
+from raylite.router.features.files.tables.options import excerpt, format_type_option
 
 _LOCAL_DATE: Final = re.compile(
     r"(?:\d\d?[./-]\d\d?[./-]\d{4}|\d{4}/\d\d?/\d\d?|\d\d?[ -][A-Z][a-z]{2}[ -]\d{4})\b"
@@ -26,11 +26,13 @@ def date_note(column: str, value: object) -> str:
 
 def blob_note(column: str, value: object) -> str:
     """Return a note if the value is text that looks like an encoded BLOB, and otherwise ""."""
-    if not (isinstance(value, str) and (hex_blob(value) is not None or _PADDED_BASE64.fullmatch(value))):
+    if not (
+        isinstance(value, str) and (parse_hex_blob(value) is not None or _PADDED_BASE64.fullmatch(value))
+    ):
         return ""
     return (
         f"Column {excerpt(column)} keeps text such as {excerpt(value)} as it is written. "
-        f"To decode BLOBs, pass {type_option(column, 'BLOB')}."
+        f"To decode BLOBs, pass {format_type_option(column, 'BLOB')}."
     )
 
 
@@ -40,5 +42,5 @@ def boolean_note(column: str, value: object) -> str:
         return ""
     return (
         f"Column {excerpt(column)} keeps {excerpt(value)} as text. "
-        f"To store 1 and 0, pass {type_option(column, 'BOOLEAN')}."
+        f"To store 1 and 0, pass {format_type_option(column, 'BOOLEAN')}."
     )

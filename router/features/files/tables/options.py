@@ -12,7 +12,7 @@ from raylite.policies.errors import ParameterError
 from raylite.policies.features.table_load import ColumnType, fold
 
 _DELIMITER_NAMES: Final = {"tab": "\t", "\\t": "\t"}
-_SHOWN_CHARACTERS: Final = 60
+_EXCERPT_CHARACTERS: Final = 60
 
 
 class TargetType(enum.StrEnum):
@@ -111,11 +111,11 @@ class ReadOptions(msgspec.Struct):
         return next((TargetType(kind.upper()) for kind in chosen), None)
 
 
-def type_option(column: str, kind: str) -> str:
+def format_type_option(column: str, kind: str) -> str:
     """Format the Python argument and the CLI flag that set a column's type, for use in a message."""
     return f"`types={{{excerpt(column)}: {kind!r}}}` or `--type`"
 
 
 def excerpt(text: str) -> str:
     """Quote a user's text for a message, shortened and with control characters escaped."""
-    return repr(text) if len(text) <= _SHOWN_CHARACTERS else f"{text[:_SHOWN_CHARACTERS]!r}..."
+    return repr(text) if len(text) <= _EXCERPT_CHARACTERS else f"{text[:_EXCERPT_CHARACTERS]!r}..."

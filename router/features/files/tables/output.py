@@ -9,46 +9,54 @@ from pathlib import Path
 from typing import BinaryIO, Self
 
 from raylite.actors.platform.stop import Stop
-from raylite.actors.platform.transfer_files import translated
+from raylite.actors.platform.transfer_files import translate_file_errors
 from raylite.policies.features.table_load import ColumnType
 from raylite.router.features.files.tables.formats import Format
 from raylite.router.features.files.tables.target import TargetTable
-from raylite.router.features.files.tables.writers import CsvWriter, JsonWriter, ParquetWriter, Rows, Writer
-from raylite.router.features.files.transfer.local_files import Destination, compressing
+from raylite.router.features.files.tables.writers import (
+    CsvWriter,
+    JsonWriter,
+    ParquetWriter,
+    Rows,
+    TableWriter,
+)
+from raylite.router.features.files.transfer.local_files import ExportDestination, compressing
 
 
 class TableOutput:
     """Writes an exported table through a temporary file, which the end of the `with` block deletes. Methods block."""
 
-    _writer: Writer
-    _raw: BinaryIO
+    _writer: TableWriter
+    _raw_file: BinaryIO
 
     def __init__(self, path: Path, table_format: Format, stop: Stop) -> None:
         self._path, self._format, self._stop = path, table_format, stop
-        self._files = contextlib.ExitStack()
+        self._open_files = contextlib.ExitStack()
 
     def __enter__(self) -> Self:
         with contextlib.ExitStack() as undo:
-            self._destination = undo.enter_context(Destination(self._path, self._stop))
-            self._temporary = self._destination.temporary()
+            self._destination = undo.enter_context(ExportDestination(self._path, self._stop))
+            self._temporary_path = self._destination.temporary()
             self._cleanup = undo.pop_all()
         return self
 
     def __exit__(self, *_: object) -> None:
         with self._cleanup, contextlib.suppress(OSError):  # files are open here only after an earlier error
-            self._files.close()
+            self._open_files.close()
 
     def start(self, table: TargetTable, columns: Sequence[str], escape_formulas: bool) -> None:
         """Create the file and write what precedes the rows."""
-        with translated(self._path):
-            self._raw = self._files.enter_context(self._temporary.open("xb"))
-            file: BinaryIO = self._raw
+        with translate_file_errors(self._path):
+            self._raw_file = self._open_files.enter_context(self._temporary_path.open("xb"))
+            file: BinaryIO = self._raw_file
             if self._path.suffix.lower() == ".gz":
-                file = self._files.enter_context(compressing(file))
+                file = self._open_files.enter_context(compressing(file))
             if self._format is Format.PARQUET:
                 found = {name: table.column(name) for name in columns}
                 declared = {name: (one and one.affinity) or ColumnType.ANY for name, one in found.items()}
-                spool = self._files.enter_context(tempfile.TemporaryFile(dir=self._temporary.parent))  # noqa: SIM115
+                spool = self._open_files.enter_context(
+                    tempfile.TemporaryFile(dir=self._temporary_path.parent)  # noqa: SIM115
+                )
                 self._writer = ParquetWriter(file, declared, spool)
             elif self._format in (Format.JSON, Format.JSONL):
                 self._writer = JsonWriter(file, columns, as_lines=self._format is Format.JSONL)
@@ -59,13 +67,13 @@ class TableOutput:
 
     def write(self, rows: Rows) -> int:
         """Write rows, and return the size of the file so far."""
-        with translated(self._path):
+        with translate_file_errors(self._path):
             self._writer.write(rows)
-            return self._raw.tell()
+            return self._raw_file.tell()
 
     def finish(self) -> int:
         """Complete the file and move it to its path, or copy it to the pipe. Return its size."""
-        with translated(self._path):
+        with translate_file_errors(self._path):
             self._writer.finish(self._stop.check)
-            self._files.close()
-        return self._destination.deliver(self._temporary)
+            self._open_files.close()
+        return self._destination.deliver(self._temporary_path)

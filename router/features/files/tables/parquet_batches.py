@@ -12,22 +12,22 @@ import pyarrow.parquet
 
 from raylite.policies import limits
 from raylite.policies.errors import LimitExceeded, ParameterError
-from raylite.router.features.files.tables.arrow_batches import ArrowSource, compute, time_text
+from raylite.router.features.files.tables.arrow_batches import ArrowSource, compute, normalize_time_text
 from raylite.router.features.files.tables.arrow_sizes import (
     decoded_bytes,
+    largest_value_bytes,
     leaves,
-    rows_at_a_time,
-    widest_bytes,
+    rows_per_batch,
 )
 from raylite.router.features.files.tables.batches import ColumnBatch
 from raylite.router.features.files.tables.options import excerpt
 
 _BUFFER_BYTES: Final = 64 << 10
-_DECODED_BYTES: Final = 16 << 20
+_MAX_DECODED_BYTES_PER_READ: Final = 16 << 20
 """The size limit for the rows of one read, assuming that each row has the largest values of its row group."""
 _SAMPLE_ROWS: Final = 256
 _NUMBER_BYTES: Final = 8
-_LENGTH_BYTES: Final = 5
+_VALUE_OVERHEAD_BYTES: Final = 5
 """An upper bound on the bytes that the length of a text value and its null flag take in a Parquet page."""
 
 
@@ -51,24 +51,24 @@ class ParquetFile:
     _rows: int
 
     def __init__(self, path: Path, name: str, source: ArrowSource, advance: Callable[[float], None]) -> None:
-        self._path, self._name, self._source, self._advance = path, name, source, advance
+        self._path, self._name, self._arrow_source, self._on_progress = path, name, source, advance
 
     def batches(self) -> Iterator[ColumnBatch]:
         """Yield the rows. Raise `ParameterError` if the file is corrupt, and `LimitExceeded` if it is too large."""
         try:
             with pa.OSFile(str(self._path), "rb") as self._file:
-                reader = self._reader()
+                reader = self._open_reader()
                 self._metadata = reader.metadata
                 # Some writers leave the file's own count of rows at 0.
                 self._rows = sum(self._metadata.row_group(at).num_rows for at in range(reader.num_row_groups))
-                yield from self._source.from_stream(
+                yield from self._arrow_source.from_stream(
                     reader.schema_arrow, self._record_batches(reader), self._rows
                 )
         except (pa.ArrowException, OSError, UnicodeError) as error:
             reason = " ".join(str(error).split())[:200]
             raise ParameterError(f"cannot read {self._name} as a Parquet file: {reason!r}") from error
 
-    def _reader(self, int96_unit: str = "us", read_dictionary: Any = None) -> Any:
+    def _open_reader(self, int96_unit: str = "us", read_dictionary: Any = None) -> Any:
         """Open an Arrow reader. With the unit "ns", INT96 timestamps wrap around outside the years 1677 to 2262."""
         return pyarrow.parquet.ParquetFile(
             self._file, metadata=self._metadata, buffer_size=_BUFFER_BYTES, pre_buffer=False,
@@ -82,16 +82,22 @@ class ParquetFile:
         is_from_arrow = (self._metadata.created_by or "").startswith("parquet-cpp")
         for number, group in enumerate(groups):
             stored = self._metadata.row_group(number)
-            step = rows_at_a_time(stored.num_rows, stored.num_columns, stored.total_byte_size)
-            step = max(1, min(step, _DECODED_BYTES * stored.num_rows // max(1, group.most_bytes)))
-            wrapped = _read(self._reader("ns"), number, step, int96) if int96 else itertools.repeat(None)
-            for batch, finer in zip(_read(reader, number, step), wrapped, strict=False):
+            step = rows_per_batch(stored.num_rows, stored.num_columns, stored.total_byte_size)
+            step = max(
+                1, min(step, _MAX_DECODED_BYTES_PER_READ * stored.num_rows // max(1, group.most_bytes))
+            )
+            wrapped = (
+                _read_row_group(self._open_reader("ns"), number, step, int96)
+                if int96
+                else itertools.repeat(None)
+            )
+            for batch, finer in zip(_read_row_group(reader, number, step), wrapped, strict=False):
                 if finer is None:
                     yield batch
                 else:
-                    yield _with_nanoseconds(batch, finer.select(int96), is_from_arrow=is_from_arrow)
+                    yield _restore_nanoseconds(batch, finer.select(int96), is_from_arrow=is_from_arrow)
                 done += batch.num_rows
-                self._advance(done / max(done, self._rows, 1))
+                self._on_progress(done / max(done, self._rows, 1))
         if done != self._rows:
             raise ParameterError(
                 f"{self._name} is damaged: it has {done:,} rows, but its metadata says {self._rows:,}"
@@ -103,37 +109,39 @@ class ParquetFile:
         plain = [one.name for one in schema if pa.types.is_timestamp(one.type) and one.name in paths]
         for path in paths:
             if path not in plain:
-                self._source.note(path, "has nested INT96 timestamps, which were cut to microseconds.")
+                self._arrow_source.note(path, "has nested INT96 timestamps, which were cut to microseconds.")
         return plain
 
     def _row_group_size(self, number: int) -> _RowGroupSize:
-        self._advance(0)
+        self._on_progress(0)
         stored = self._metadata.row_group(number)
         chunks = [stored.column(at) for at in range(stored.num_columns)]
         least = 0
         for chunk in chunks:
             if chunk.physical_type == "BYTE_ARRAY" and not chunk.has_dictionary_page:
-                size = max(0, chunk.total_uncompressed_size - _LENGTH_BYTES * chunk.num_values)
+                size = max(0, chunk.total_uncompressed_size - _VALUE_OVERHEAD_BYTES * chunk.num_values)
                 if stored.num_rows and (average := size // stored.num_rows) > limits.VALUE_BYTES:
                     what = f"a value in column {excerpt(chunk.path_in_schema)} of {self._name}"
                     advice = "Store large values outside the database."
                     raise LimitExceeded(what, average, limits.VALUE_BYTES, "bytes", advice)
                 least += size
         most, repetitive = 0, []
-        reader = self._encoded_reader(number)
+        reader = self._open_dictionary_reader(number)
         for at, chunk in enumerate(chunks):
-            width = _sampled_width(reader, number, chunk) or self._metadata.schema.column(at).length
+            width = (
+                _sample_largest_value_bytes(reader, number, chunk) or self._metadata.schema.column(at).length
+            )
             size = chunk.num_values * max(width, _NUMBER_BYTES)
             most += max(size, chunk.total_uncompressed_size)
             if _has_dictionary(chunk) and size > _NUMBER_BYTES * chunk.total_uncompressed_size:
                 repetitive.append(chunk.path_in_schema)
         return _RowGroupSize(least, most, repetitive)
 
-    def _encoded_reader(self, number: int) -> Any:
+    def _open_dictionary_reader(self, number: int) -> Any:
         """Open the file so that the dictionaries of a row group are not expanded."""
         stored = self._metadata.row_group(number)
         columns = [at for at in range(stored.num_columns) if _has_dictionary(stored.column(at))]
-        return self._reader(read_dictionary=columns)
+        return self._open_reader(read_dictionary=columns)
 
     def _check_size(self, groups: list[_RowGroupSize], columns: int) -> None:
         """Refuse a file that is too large to load, before its rows fill the temporary disk."""
@@ -143,28 +151,30 @@ class ParquetFile:
             sum(map(decoded_bytes, batch.columns))
             for number, group in enumerate(groups)
             if may_exceed and group.repetitive
-            for batch in _read(
-                self._encoded_reader(number), number, limits.LOAD_CHUNK_VALUES, group.repetitive
+            for batch in _read_row_group(
+                self._open_dictionary_reader(number), number, limits.LOAD_CHUNK_VALUES, group.repetitive
             )
         )
         for size in itertools.accumulate(counted, initial=least):
-            self._advance(0)
+            self._on_progress(0)
             if size > limits.TRANSFER_BYTES:
                 advice = "Load the data in several parts."
                 raise LimitExceeded(f"the data in {self._name}", size, limits.TRANSFER_BYTES, "bytes", advice)
 
 
-def _read(reader: Any, group: int, rows: int, columns: list[str] | None = None) -> Iterator[Any]:
+def _read_row_group(reader: Any, group: int, rows: int, columns: list[str] | None = None) -> Iterator[Any]:
     yield from (reader.iter_batches(rows, row_groups=[group], columns=columns, use_threads=False))
 
 
-def _sampled_width(reader: Any, group: int, chunk: Any) -> int:
+def _sample_largest_value_bytes(reader: Any, group: int, chunk: Any) -> int:
     """Return the size of the largest text in a column chunk's dictionary, or else among its first values."""
     if chunk.physical_type != "BYTE_ARRAY" or _has_only_nulls(chunk):
         return 0
     for rows, reads in ((1, 1), (_SAMPLE_ROWS, None)):  # the first rows may be empty
-        for batch in itertools.islice(_read(reader, group, rows, [chunk.path_in_schema]), reads):
-            if width := max((widest_bytes(leaf) for one in batch.columns for leaf in leaves(one)), default=0):
+        for batch in itertools.islice(_read_row_group(reader, group, rows, [chunk.path_in_schema]), reads):
+            if width := max(
+                (largest_value_bytes(leaf) for one in batch.columns for leaf in leaves(one)), default=0
+            ):
                 return width
     return 0
 
@@ -179,7 +189,7 @@ def _has_dictionary(chunk: Any) -> bool:
     return chunk.physical_type == "BYTE_ARRAY" and "DICTIONARY" in encodings and "DELTA" not in encodings
 
 
-def _with_nanoseconds(batch: Any, wrapped: Any, *, is_from_arrow: bool) -> Any:
+def _restore_nanoseconds(batch: Any, wrapped: Any, *, is_from_arrow: bool) -> Any:
     """Restore the nanosecond digits of INT96 timestamps. `wrapped` has the timestamps in nanoseconds, modulo 2^64."""
     for name in wrapped.schema.names:
         micros = batch[name].cast(pa.timestamp("us")).view(pa.int64())
@@ -188,15 +198,15 @@ def _with_nanoseconds(batch: Any, wrapped: Any, *, is_from_arrow: bool) -> Any:
         if not compute.max(rest).as_py():
             continue
         if is_from_arrow:
-            micros = _unshifted(micros, rest)
+            micros = _correct_pre_1970_timestamps(micros, rest)
             rest = compute.subtract(nanos, compute.multiply(micros, 1000))
         digits = compute.utf8_lpad(rest.cast(pa.string()), 3, "0")
         text = compute.binary_join_element_wise(micros.view(pa.timestamp("us")).cast(pa.string()), digits, "")
-        batch = batch.set_column(batch.schema.get_field_index(name), name, time_text(name, text))
+        batch = batch.set_column(batch.schema.get_field_index(name), name, normalize_time_text(name, text))
     return batch
 
 
-def _unshifted(micros: Any, rest: Any) -> Any:
+def _correct_pre_1970_timestamps(micros: Any, rest: Any) -> Any:
     """Correct the timestamps before 1970 that older versions of Arrow wrote with a negative time of day.
 
     They are read 2^64 nanoseconds too late. That gives them nanoseconds in years in which Arrow cannot have any.

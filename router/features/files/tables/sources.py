@@ -13,23 +13,27 @@ from raylite.policies.errors import ParameterError
 from raylite.router.features.files.tables.arrow_batches import ArrowSource
 from raylite.router.features.files.tables.batches import ColumnBatch
 from raylite.router.features.files.tables.csv_batches import CsvSource
-from raylite.router.features.files.tables.formats import Format, load_format, require_extra
+from raylite.router.features.files.tables.formats import Format, choose_load_format, require_extra
 from raylite.router.features.files.tables.json_batches import json_batches
 from raylite.router.features.files.tables.options import ReadOptions
 from raylite.router.features.files.tables.target import TargetTable
 from raylite.router.features.files.tables.text_files import TextFile
 from raylite.router.features.files.transfer.common import Step
 
-_PARQUET: Final = b"PAR1"
-_ZIP: Final = b"PK\x03\x04"
-_SAVE_AS_XLSX: Final = "Save it as .xlsx without a password, or as CSV."
-_UNPACK: Final = "Unpack it first. raylite reads plain and gzip files."
-_IMPORT: Final = "Import it with `import_file`, or with `raylite import` without `--table`."
-_OTHER_FILES: Final = (
-    ((b"\xd0\xcf\x11\xe0",), "an .xls file or an encrypted Excel workbook", _SAVE_AS_XLSX),
-    ((b"\x28\xb5\x2f\xfd", b"\xfd7zXZ\0", b"BZh91AY", b"7z\xbc\xaf"), "compressed", _UNPACK),
-    ((b"SQLite format 3\0",), "a SQLite database", _IMPORT),
-    ((b"PRAGMA ", b"BEGIN TRANSACTION;", b"CREATE TABLE ", b"INSERT INTO ", b"/* raylite"), "SQL", _IMPORT),
+_PARQUET_MAGIC: Final = b"PAR1"
+_ZIP_MAGIC: Final = b"PK\x03\x04"
+_SAVE_AS_XLSX_ADVICE: Final = "Save it as .xlsx without a password, or as CSV."
+_UNPACK_ADVICE: Final = "Unpack it first. raylite reads plain and gzip files."
+_IMPORT_ADVICE: Final = "Import it with `import_file`, or with `raylite import` without `--table`."
+_UNSUPPORTED_FILE_SIGNATURES: Final = (
+    ((b"\xd0\xcf\x11\xe0",), "an .xls file or an encrypted Excel workbook", _SAVE_AS_XLSX_ADVICE),
+    ((b"\x28\xb5\x2f\xfd", b"\xfd7zXZ\0", b"BZh91AY", b"7z\xbc\xaf"), "compressed", _UNPACK_ADVICE),
+    ((b"SQLite format 3\0",), "a SQLite database", _IMPORT_ADVICE),
+    (
+        (b"PRAGMA ", b"BEGIN TRANSACTION;", b"CREATE TABLE ", b"INSERT INTO ", b"/* raylite"),
+        "SQL",
+        _IMPORT_ADVICE,
+    ),
     ((b"ARROW1",), "an Arrow file", "Pass `pyarrow.feather.read_table(path)` to `load`."),
     (
         (b"<?xml", b"<!DOCTYPE", b"<!doctype", b"<html"),
@@ -38,7 +42,7 @@ _OTHER_FILES: Final = (
     ),
     ((b"```",), "a Markdown code block", "Remove the lines with backticks."),
 )
-_OPTION_FORMATS: Final = {
+_FORMATS_BY_OPTION: Final = {
     "delimiter": (Format.CSV, Format.TSV),
     "quotes": (Format.CSV, Format.TSV),
     "header": (Format.CSV, Format.TSV, Format.XLSX),
@@ -56,7 +60,7 @@ class SourceReader:
 
     def __init__(self, target: TargetTable, options: ReadOptions, report: Callable[[Step], None]) -> None:
         self._target, self._options, self._report = target, options, report
-        self._arrow = ArrowSource(target, options)
+        self._arrow_source = ArrowSource(target, options)
         self.notes: list[str] = []
 
     def from_file(self, path: Path, name: str, scratch: Path) -> Iterator[ColumnBatch]:
@@ -67,11 +71,11 @@ class SourceReader:
             raise ParameterError(f"cannot read {name}: {error.strerror}") from error
         file = TextFile(path, name, lambda done: self._report(Step("reading", done, size)))
         head = file.head()
-        for starts, what, advice in _OTHER_FILES:
+        for starts, what, advice in _UNSUPPORTED_FILE_SIGNATURES:
             if head.startswith(starts):
                 raise ParameterError(f"cannot load {name} into a table, because it is {what}", advice)
-        found = load_format(Path(name), self._options.kind) or _format_of(head)
-        if head.startswith(_ZIP) and found is not Format.XLSX:
+        found = choose_load_format(Path(name), self._options.kind) or _guess_format(head)
+        if head.startswith(_ZIP_MAGIC) and found is not Format.XLSX:
             raise ParameterError(
                 f"{name} is a ZIP archive or a spreadsheet, not {found}",
                 "Unpack an archive first. For an Excel workbook, pass `kind='xlsx'` or `--format xlsx`.",
@@ -80,7 +84,7 @@ class SourceReader:
         if found in (Format.PARQUET, Format.XLSX):
             read = self._from_parquet if found is Format.PARQUET else self._from_xlsx
             return read(path, name, lambda part: self._report(Step("reading", int(part * size), size)))
-        if head.startswith(_PARQUET) and b"\0" in head:
+        if head.startswith(_PARQUET_MAGIC) and b"\0" in head:
             raise ParameterError(f"{name} is a Parquet file, not {found}", "Pass `kind=` or `--format`.")
         file.choose_encoding(self._options.encoding, self.notes)
         if found in (Format.JSON, Format.JSONL):
@@ -94,11 +98,13 @@ class SourceReader:
         self._check_options(None, f"a {type(source).__name__}")
         pandas = sys.modules.get("pandas")
         if pandas is not None and isinstance(source, pandas.DataFrame):
-            return self._collecting_notes(self._arrow.from_pandas(source))
+            return self._collecting_notes(self._arrow_source.from_pandas(source))
         if isinstance(source, pa.Table | pa.RecordBatch):
-            return self._collecting_notes(self._arrow.from_stream(source.schema, [source], source.num_rows))
+            return self._collecting_notes(
+                self._arrow_source.from_stream(source.schema, [source], source.num_rows)
+            )
         if hasattr(source, "__arrow_c_stream__"):
-            return self._collecting_notes(_from_stream(source, self._arrow))
+            return self._collecting_notes(_from_stream(source, self._arrow_source))
         is_dataset = type(source).__module__.startswith("ray.data")
         raise ParameterError(
             f"the source must be a path, a pandas DataFrame or Arrow data, not {type(source).__name__}",
@@ -111,7 +117,7 @@ class SourceReader:
         # Only this format needs the memory and time of the import.
         from raylite.router.features.files.tables.parquet_batches import ParquetFile  # noqa: PLC0415
 
-        return self._collecting_notes(ParquetFile(path, name, self._arrow, advance).batches())
+        return self._collecting_notes(ParquetFile(path, name, self._arrow_source, advance).batches())
 
     def _from_xlsx(self, path: Path, name: str, advance: Callable[[float], None]) -> Iterator[ColumnBatch]:
         require_extra("reading an Excel workbook", "openpyxl")
@@ -121,12 +127,12 @@ class SourceReader:
 
     def _collecting_notes(self, batches: Iterator[ColumnBatch]) -> Iterator[ColumnBatch]:
         yield from batches
-        self.notes += self._arrow.notes.values()
+        self.notes += self._arrow_source.notes.values()
 
     def _check_options(self, found: Format | None, what: str) -> None:
         """Refuse an option that would have no effect on this source."""
         defaults = ReadOptions()
-        for option, formats in _OPTION_FORMATS.items():
+        for option, formats in _FORMATS_BY_OPTION.items():
             if found not in formats and getattr(self._options, option) != getattr(defaults, option):
                 raise ParameterError(f"the option `{option}` applies to {', '.join(formats)}, not to {what}")
 
@@ -141,11 +147,11 @@ def _from_stream(source: Any, arrow: ArrowSource) -> Iterator[ColumnBatch]:
         raise ParameterError(f"cannot read the Arrow stream: {str(error)[:200]!r}") from error
 
 
-def _format_of(head: bytes) -> Format:
+def _guess_format(head: bytes) -> Format:
     """Guess a file's format from its first bytes, for a file whose name does not imply one."""
-    if head.startswith(_PARQUET):
+    if head.startswith(_PARQUET_MAGIC):
         return Format.PARQUET
-    if head.startswith(_ZIP):
+    if head.startswith(_ZIP_MAGIC):
         return Format.XLSX
     start = b"".join(head.translate(None, b"\0\xef\xbb\xbf\xff\xfe").split())
     return Format.JSON if start.startswith((b'{"', b"[{", b"[]")) else Format.CSV

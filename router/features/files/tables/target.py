@@ -18,16 +18,16 @@ from raylite.router.features.files.tables.options import ReadOptions, TargetType
 COLUMNS_SQL: Final = f"""
     SELECT name, type, dflt_value IS NOT NULL, hidden, name IN (
         SELECT c.name FROM pragma_index_list(?1) AS i, pragma_index_info(i.name) AS c
-        WHERE i.name GLOB '{vectors.PREFIX}*_anchor'
+        WHERE i.name GLOB '{vectors.VECTOR_OBJECT_PREFIX}*_anchor'
     ) FROM pragma_table_xinfo(?1) WHERE hidden != 1"""
-_LISTED_COLUMNS: Final = 12
+_MAX_COLUMNS_IN_MESSAGE: Final = 12
 _AFFINITIES: Final = (
     (("INT",), ColumnType.INTEGER),
     (("CHAR", "CLOB", "TEXT"), ColumnType.TEXT),
     (("BLOB",), ColumnType.BLOB),
     (("REAL", "FLOA", "DOUB"), ColumnType.REAL),
 )
-_WANTED: Final = (
+_TARGET_TYPE_PATTERNS: Final = (
     (re.compile(r"(?<!PO)INT(?!ERVAL)"), TargetType.INTEGER),
     (re.compile(r"CHAR|CLOB|TEXT"), TargetType.TEXT),
     (re.compile(r"BLOB|BINARY|BYTEA"), TargetType.BLOB),
@@ -53,7 +53,9 @@ class Column(msgspec.Struct, frozen=True):
         """The type that loaded values are converted to, or None if the column has no declared type or is ANY."""
         if self.has_vector_index:
             return TargetType.VECTOR
-        return next((kind for pattern, kind in _WANTED if pattern.search(self.declared.upper())), None)
+        return next(
+            (kind for pattern, kind in _TARGET_TYPE_PATTERNS if pattern.search(self.declared.upper())), None
+        )
 
     @property
     def affinity(self) -> ColumnType | None:
@@ -89,7 +91,7 @@ class TargetTable:
         if self.columns:
             raise ParameterError(
                 f"table {excerpt(self.table)} has no column {excerpt(name)}; its columns are "
-                f"{listed_for_message([one.name for one in self.columns.values()])}",
+                f"{format_name_list([one.name for one in self.columns.values()])}",
                 "Add the column to the table, or rename or remove it in the source.",
             )
         return True
@@ -126,10 +128,10 @@ def check_column_names(names: Sequence[str]) -> None:
         seen.add(fold(name))
 
 
-def listed_for_message(names: Sequence[str]) -> str:
+def format_name_list(names: Sequence[str]) -> str:
     """List column names for a message."""
-    return ", ".join(map(excerpt, names[:_LISTED_COLUMNS])) + (
-        ", ..." if len(names) > _LISTED_COLUMNS else ""
+    return ", ".join(map(excerpt, names[:_MAX_COLUMNS_IN_MESSAGE])) + (
+        ", ..." if len(names) > _MAX_COLUMNS_IN_MESSAGE else ""
     )
 
 

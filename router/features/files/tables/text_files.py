@@ -12,7 +12,7 @@ from typing import BinaryIO, Final, TextIO
 
 from raylite.policies.errors import LimitExceeded, ParameterError
 from raylite.router.features.files.tables.options import excerpt
-from raylite.router.features.files.transfer.local_files import GZIP_ERRORS, decompressing
+from raylite.router.features.files.transfer.local_files import GZIP_ERRORS, decompressing_reader
 
 _BLOCK_BYTES: Final = 1 << 20
 _HEAD_BYTES: Final = 4096
@@ -28,7 +28,7 @@ _BYTE_ORDER_MARKS: Final = (
 _WINDOWS_ENCODINGS: Final = [f"cp{number}" for number in (*range(1250, 1259), 874, 932, 949, 950)] + [
     "gb18030"
 ]
-_NOT_WESTERN: Final = re.compile(
+_NOT_CP1252_PATTERN: Final = re.compile(
     r"[^\0-\x7f\xa0]{4}|(?<![A-Za-z])[À-ÿ]{2,}(?![A-Za-z])|[a-z][À-ÖØ-ÞŠŽŸŒ]|[ƒˆ˜†‡¤¦¨¬¯¸\ufffd]"
     r"|[A-Za-z][‚„‹¡¢£¥¶¿¼½¾]|[¹³¼¾][A-Za-zÀ-ÖØ-öø-ÿ]|[A-Za-z][“•™][A-Za-z]"
 )
@@ -45,9 +45,9 @@ class TextFile:
     """
 
     def __init__(self, path: Path, name: str, advance: Callable[[int], None]) -> None:
-        self.path, self.name, self._advance = path, name, advance
+        self.path, self.name, self._on_progress = path, name, advance
         self._encoding = "utf-8"
-        self._raw: BinaryIO | None = None
+        self._raw_file: BinaryIO | None = None
 
     def head(self) -> bytes:
         """Return the first bytes, decompressed."""
@@ -63,8 +63,8 @@ class TextFile:
             self._encoding = given
         elif head.count(0) > len(head) // 4:
             self._encoding = "utf-16-le" if head[1::2].count(0) > head[::2].count(0) else "utf-16-be"
-        elif line := self._first_bad_line("utf-8"):
-            self._check_western(line)
+        elif line := self._first_undecodable_line("utf-8"):
+            self._check_plausible_cp1252(line)
             self._encoding = "cp1252"
             notes.append(
                 f"Line {line} is not UTF-8, so the file was read as Windows-1252. "
@@ -78,7 +78,7 @@ class TextFile:
             with self._open_bytes() as file, io.TextIOWrapper(file, self._encoding, newline="") as text:
                 yield text
         except UnicodeError as error:
-            line = self._first_bad_line(self._encoding)
+            line = self._first_undecodable_line(self._encoding)
             encoding = self._encoding.removesuffix("-sig")
             raise ParameterError(
                 f"line {line} of {self.name} is not valid {encoding} text", _ENCODING_ADVICE
@@ -86,21 +86,21 @@ class TextFile:
 
     def report(self) -> None:
         """Report how far the open file has been read."""
-        if self._raw is not None:
-            self._advance(self._raw.tell())
+        if self._raw_file is not None:
+            self._on_progress(self._raw_file.tell())
 
     @contextlib.contextmanager
     def _open_bytes(self) -> Generator[BinaryIO]:
         try:
             with self.path.open("rb") as raw:
-                self._raw = raw
-                yield decompressing(raw)
+                self._raw_file = raw
+                yield decompressing_reader(raw)
         except GZIP_ERRORS as error:
             raise ParameterError(f"the gzip file {self.name} is truncated or corrupt: {error}") from error
         except OSError as error:
             raise ParameterError(f"cannot read {self.name}: {error.strerror}") from error
 
-    def _first_bad_line(self, encoding: str) -> int:
+    def _first_undecodable_line(self, encoding: str) -> int:
         """Return the number of the first line that the encoding cannot decode, or 0 if there is none."""
         decoder, line = codecs.getincrementaldecoder(encoding)(), 1
         with self._open_bytes() as file:
@@ -114,16 +114,18 @@ class TextFile:
                     return line
                 if not block:
                     return 0
-                self._advance(0)
+                self._on_progress(0)
 
-    def _check_western(self, line: int) -> None:
+    def _check_plausible_cp1252(self, line: int) -> None:
         """Raise unless all of the file is plausible as Windows-1252."""
         with self._open_bytes() as file:
             while block := file.read(_BLOCK_BYTES):
-                self._advance(0)
+                self._on_progress(0)
                 if block.isascii():
                     continue
-                if _NOT_WESTERN.search(block.decode("cp1252", "replace")) or _UTF8_CHARACTER.search(block):
+                if _NOT_CP1252_PATTERN.search(block.decode("cp1252", "replace")) or _UTF8_CHARACTER.search(
+                    block
+                ):
                     raise ParameterError(
                         f"line {line} of {self.name} is not UTF-8 text{_encoding_hint(block)}",
                         _ENCODING_ADVICE,

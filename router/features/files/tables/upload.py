@@ -7,17 +7,17 @@ from pathlib import Path
 
 import msgspec
 
-from raylite.actors.platform.transfer_files import translated
+from raylite.actors.platform.transfer_files import translate_file_errors
 from raylite.policies import limits
 from raylite.policies.errors import LimitExceeded
-from raylite.policies.features.table_load import LENGTH_BYTES, TableLoad
+from raylite.policies.features.table_load import LENGTH_FIELD_BYTES, TableLoad
 
 
 def write_chunks(path: Path, chunks: Iterable[bytes], check: Callable[[], None]) -> None:
     """Append encoded chunks. `check` is called after each, and may raise."""
-    with translated(path), path.open("ab") as file:
+    with translate_file_errors(path), path.open("ab") as file:
         for chunk in chunks:
-            file.writelines((len(chunk).to_bytes(LENGTH_BYTES), chunk))
+            file.writelines((len(chunk).to_bytes(LENGTH_FIELD_BYTES), chunk))
             if file.tell() > limits.TRANSFER_BYTES:
                 advice = "Load the data in several parts."
                 raise LimitExceeded("the data to load", file.tell(), limits.TRANSFER_BYTES, "bytes", advice)
@@ -27,5 +27,5 @@ def write_chunks(path: Path, chunks: Iterable[bytes], check: Callable[[], None])
 def write_trailer(path: Path, load: TableLoad) -> None:
     """Complete the upload file by appending the description of the load."""
     encoded = msgspec.msgpack.encode(load)
-    with translated(path), path.open("ab") as file:
-        file.writelines((encoded, len(encoded).to_bytes(LENGTH_BYTES)))
+    with translate_file_errors(path), path.open("ab") as file:
+        file.writelines((encoded, len(encoded).to_bytes(LENGTH_FIELD_BYTES)))

@@ -10,7 +10,7 @@ from typing import Any, BinaryIO, Final, Protocol
 import msgspec
 
 from raylite.policies.errors import ParameterError
-from raylite.policies.features.table_load import LENGTH_BYTES, ColumnType
+from raylite.policies.features.table_load import LENGTH_FIELD_BYTES, ColumnType
 from raylite.policies.query import Value
 from raylite.router.features.files.tables.batches import BLOB_PREFIX, ColumnValues, ValueKinds
 from raylite.router.features.files.tables.options import excerpt
@@ -19,11 +19,11 @@ Rows = Sequence[Sequence[Value]]
 
 _NEEDS_QUOTES: Final = re.compile(r'[,;\t|"\r\n]|^(?:\s|\ufeff|$)|\s$')
 """Matches a CSV field that needs quotes, such as one with any delimiter that a reader might detect."""
-_FORMULA: Final = re.compile(r"\s*[=+\-@＝＋－＠]|[\t\r\n]")
+_SPREADSHEET_FORMULA_PATTERN: Final = re.compile(r"\s*[=+\-@＝＋－＠]|[\t\r\n]")
 _ROW_GROUP_BYTES: Final = 16 << 20
 
 
-class Writer(Protocol):
+class TableWriter(Protocol):
     """Writes one table to a file."""
 
     def write(self, rows: Rows) -> None:
@@ -44,7 +44,7 @@ class CsvWriter:
 
     def write(self, rows: Rows) -> None:
         """Write one line for each row."""
-        lines = [self._delimiter.join(map(self._field, row)) for row in rows]
+        lines = [self._delimiter.join(map(self._format_field, row)) for row in rows]
         # Readers skip a row in which every field is empty.
         text = "".join([f"{line}\n" if line.strip(self._delimiter) else f'""{line}\n' for line in lines])
         self._file.write(text.encode())
@@ -52,9 +52,9 @@ class CsvWriter:
     def finish(self, check: Callable[[], None]) -> None:
         """Do nothing, because a CSV file has no trailer."""
 
-    def _field(self, value: Value) -> str:
+    def _format_field(self, value: Value) -> str:
         if isinstance(value, str):
-            if self._escape_formulas and _FORMULA.match(value):
+            if self._escape_formulas and _SPREADSHEET_FORMULA_PATTERN.match(value):
                 value = f"'{value}"
             return '"' + value.replace('"', '""') + '"' if _NEEDS_QUOTES.search(value) else value
         if isinstance(value, bytes):
@@ -66,13 +66,13 @@ class JsonWriter:
     """Writes one object on each line, within an array unless `as_lines` is set."""
 
     def __init__(self, file: BinaryIO, columns: Sequence[str], *, as_lines: bool) -> None:
-        self._file, self._columns, self._as_lines = file, columns, as_lines
+        self._file, self._columns, self._is_json_lines = file, columns, as_lines
         self._has_rows = False
 
     def write(self, rows: Rows) -> None:
         """Write one JSON object for each row."""
         objects = [dict(zip(self._columns, map(_json_value, row), strict=True)) for row in rows]
-        if self._as_lines:
+        if self._is_json_lines:
             self._file.write(msgspec.json.Encoder().encode_lines(objects))
         elif objects:
             self._file.write(b",\n" if self._has_rows else b"[\n")
@@ -81,7 +81,7 @@ class JsonWriter:
 
     def finish(self, check: Callable[[], None]) -> None:
         """Write the end of the JSON array, if the file is one."""
-        if not self._as_lines:
+        if not self._is_json_lines:
             self._file.write(b"\n]\n" if self._has_rows else b"[]\n")
 
 
@@ -102,7 +102,7 @@ class ParquetWriter:
     """
 
     def __init__(self, file: BinaryIO, columns: dict[str, ColumnType], spool: BinaryIO) -> None:
-        self._file, self._columns, self._spool = file, columns, spool
+        self._file, self._columns, self._spool_file = file, columns, spool
         self._kinds = dict.fromkeys(columns, ValueKinds.NONE)
 
     def write(self, rows: Rows) -> None:
@@ -120,7 +120,7 @@ class ParquetWriter:
                     "Export a view that uses CAST, or export as CSV or JSON.",
                 )
         encoded = msgspec.msgpack.encode(columns)
-        self._spool.writelines((len(encoded).to_bytes(LENGTH_BYTES), encoded))
+        self._spool_file.writelines((len(encoded).to_bytes(LENGTH_FIELD_BYTES), encoded))
 
     def finish(self, check: Callable[[], None]) -> None:
         """Choose each column's type, and write the spooled rows as Parquet."""
@@ -132,15 +132,15 @@ class ParquetWriter:
         }  # fmt: skip
         chosen = {name: self._kinds[name].column_type or declared for name, declared in self._columns.items()}
         schema = pa.schema([(name, types.get(kind, pa.string())) for name, kind in chosen.items()])
-        end = self._spool.tell()
-        self._spool.seek(0)
+        end = self._spool_file.tell()
+        self._spool_file.seek(0)
         with pyarrow.parquet.ParquetWriter(self._file, schema) as writer:
-            while self._spool.tell() < end:
-                group, group_end = [], min(end, self._spool.tell() + _ROW_GROUP_BYTES)
-                while self._spool.tell() < group_end:
+            while self._spool_file.tell() < end:
+                group, group_end = [], min(end, self._spool_file.tell() + _ROW_GROUP_BYTES)
+                while self._spool_file.tell() < group_end:
                     check()
-                    length = int.from_bytes(self._spool.read(LENGTH_BYTES))
+                    length = int.from_bytes(self._spool_file.read(LENGTH_FIELD_BYTES))
                     group.append(
-                        pa.record_batch(msgspec.msgpack.decode(self._spool.read(length)), schema=schema)
+                        pa.record_batch(msgspec.msgpack.decode(self._spool_file.read(length)), schema=schema)
                     )
                 writer.write_table(pa.Table.from_batches(group))

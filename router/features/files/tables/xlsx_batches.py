@@ -21,7 +21,12 @@ from raylite.policies import limits
 from raylite.policies.errors import ParameterError
 from raylite.policies.query import Value
 from raylite.router.features.files.tables import csv_header, csv_layout
-from raylite.router.features.files.tables.batches import EXACT_INTEGER, INTEGERS, ColumnBatch, ColumnValues
+from raylite.router.features.files.tables.batches import (
+    INT64_RANGE,
+    MAX_EXACT_INTEGER,
+    ColumnBatch,
+    ColumnValues,
+)
 from raylite.router.features.files.tables.csv_layout import CsvLayout
 from raylite.router.features.files.tables.notes import date_note
 from raylite.router.features.files.tables.options import ReadOptions, TargetType, excerpt
@@ -29,19 +34,19 @@ from raylite.router.features.files.tables.target import (
     TargetTable,
     check_column_count,
     check_column_names,
-    listed_for_message,
+    format_name_list,
 )
 from raylite.router.features.files.tables.xlsx_cells import Cell, Sheet, Workbook, open_workbook
 
 _SAMPLE_ROWS: Final = 200
 _SAMPLE_CHARACTERS: Final = 200
-_MISSING_LEAP_DAY: Final = 60
+_FALSE_LEAP_DAY_SERIAL: Final = 60
 """Excel's serial number for 29 February 1900, a day that exists only in Excel."""
-_LITERALS: Final = re.compile(r'"[^"]*"|\[[^\]]*\]|[\\_*].')
-_PADDED: Final = re.compile(r"0{2,}(?:\\?[- ]0+)*")
-_NUMBER_TEXT: Final = re.compile(r"\s*-?(?!0\d)\d[\d.,\s]*")
-_BREAKS: Final = str.maketrans("\t\r\n\0", "    ")
-_NUMERIC: Final = (TargetType.INTEGER, TargetType.REAL, TargetType.NUMERIC, TargetType.BOOLEAN)
+_FORMAT_LITERALS_PATTERN: Final = re.compile(r'"[^"]*"|\[[^\]]*\]|[\\_*].')
+_ZERO_PADDED_FORMAT_PATTERN: Final = re.compile(r"0{2,}(?:\\?[- ]0+)*")
+_NUMERIC_TEXT_PATTERN: Final = re.compile(r"\s*-?(?!0\d)\d[\d.,\s]*")
+_SEPARATORS_TO_SPACES: Final = str.maketrans("\t\r\n\0", "    ")
+_NUMERIC_TYPES: Final = (TargetType.INTEGER, TargetType.REAL, TargetType.NUMERIC, TargetType.BOOLEAN)
 
 
 class _NumberDisplay(enum.Enum):
@@ -67,7 +72,7 @@ class XlsxSource:
         self, path: Path, name: str, target: TargetTable, options: ReadOptions, notes: list[str]
     ) -> None:
         self._path, self._name, self._target, self._options, self._notes = path, name, target, options, notes
-        self._noted: set[tuple[str, str]] = set()
+        self._recorded_note_keys: set[tuple[str, str]] = set()
 
     def batches(self, advance: Callable[[float], None]) -> Iterator[ColumnBatch]:
         """Yield the rows. `advance` receives the fraction that was read, and may raise."""
@@ -76,10 +81,10 @@ class XlsxSource:
             with contextlib.closing(self._workbook.rows(sheet)) as all_rows:
                 rows = (one for one in all_rows if one[0].row > (self._options.skip_lines or 0))
                 sample = list(itertools.islice(rows, _SAMPLE_ROWS))
-                names, top = self._columns(sample, sheet)
+                names, top = self._detect_columns(sample, sheet)
                 body = itertools.chain((one for one in sample if one[0].row >= top), rows)
                 yield from self._batches(body, names)
-        self._note_layout(sheet, names, top)
+        self._note_merged_and_hidden_cells(sheet, names, top)
 
     def _choose_sheet(self) -> Sheet:
         sheets, chosen = self._workbook.sheets, self._options.sheet
@@ -87,7 +92,7 @@ class XlsxSource:
         if chosen is not None:
             if found := [one for one in sheets if one.name.casefold() == chosen.casefold()]:
                 return found[0]
-            names = listed_for_message([one.name for one in sheets])
+            names = format_name_list([one.name for one in sheets])
             raise ParameterError(
                 f"{self._name} has no sheet {excerpt(chosen)}; its sheets are {names}", advice
             )
@@ -96,11 +101,11 @@ class XlsxSource:
         if not visible:
             raise ParameterError(f"there is nothing to load, because {self._name} has no sheet with data")
         if len(visible) > 1:
-            names = listed_for_message([one.name for one in visible])
+            names = format_name_list([one.name for one in visible])
             raise ParameterError(f"{self._name} has several sheets with data: {names}", advice)
         if hidden := [one.name for one in filled if one is not visible[0]]:
             self._notes.append(
-                f"Sheet {excerpt(visible[0].name)} was loaded, but not the hidden {listed_for_message(hidden)}."
+                f"Sheet {excerpt(visible[0].name)} was loaded, but not the hidden {format_name_list(hidden)}."
             )
         return visible[0]
 
@@ -111,23 +116,23 @@ class XlsxSource:
             except ParameterError:  # it is reported if this sheet is loaded
                 return True
 
-    def _columns(self, sample: Sequence[Sequence[Cell]], sheet: Sheet) -> tuple[dict[int, str], int]:
+    def _detect_columns(self, sample: Sequence[Sequence[Cell]], sheet: Sheet) -> tuple[dict[int, str], int]:
         """Return the name of each column by its number, and the number of the first row below the header."""
         options = msgspec.structs.replace(self._options, delimiter="\t", quotes=False)
-        texts = {row[0].row: {one.column: self._label(one) for one in row} for row in sample}
+        texts = {row[0].row: {one.column: self._cell_text(one) for one in row} for row in sample}
         texts = {number: row for number, row in texts.items() if any(map(str.strip, row.values()))}
         if not texts:
             raise ParameterError(
                 f"there is nothing to load, because sheet {excerpt(sheet.name)} has no header or rows"
             )
-        top = _layout(texts, options, self._target).title_lines + 1
+        top = _detect_layout(texts, options, self._target).title_lines + 1
         if title := " ".join(text for number, row in texts.items() if number < top for text in row.values()):
             self._notes.append(
                 f"The table starts in row {top}. The text above it was skipped: {excerpt(title)}."
             )
         # Without its title, the table may start further to the right.
         table = {number: row for number, row in texts.items() if number >= top}
-        layout = _layout(table, msgspec.structs.replace(options, skip_lines=0), self._target)
+        layout = _detect_layout(table, msgspec.structs.replace(options, skip_lines=0), self._target)
         numbers = _column_numbers(table)
         if options.header:
             header = [table[top].get(one, "") for one in numbers]
@@ -142,14 +147,14 @@ class XlsxSource:
         check_column_names(names)
         return dict(zip(numbers, names, strict=True)), top + options.header
 
-    def _label(self, cell: Cell) -> str:
+    def _cell_text(self, cell: Cell) -> str:
         """Return a cell as text, for finding and naming the columns."""
         value = cell.value
-        if type(value) in (int, float) and (form := _display_of(cell.number_format)) in (
+        if type(value) in (int, float) and (form := _classify_number_format(cell.number_format)) in (
             _NumberDisplay.DATE,
             _NumberDisplay.TIME,
         ):
-            value = self._time(value, form) or value
+            value = self._serial_to_iso(value, form) or value
         return str(value)
 
     def _batches(self, rows: Iterable[Sequence[Cell]], names: dict[int, str]) -> Iterator[ColumnBatch]:
@@ -169,23 +174,23 @@ class XlsxSource:
             block.append(last)
             size += sum(len(one) for one in last.values() if type(one) is str)
             if size >= limits.LOAD_CHUNK_BYTES or len(block) * len(names) >= limits.LOAD_CHUNK_VALUES:
-                yield _batch(block, names)
+                yield _build_batch(block, names)
                 block, size = [], 0
-        yield _batch(block, names)
-        self._notes += csv_header.total_notes([str(last.get(one, "")) for one in names])
+        yield _build_batch(block, names)
+        self._notes += csv_header.total_row_notes([str(last.get(one, "")) for one in names])
 
     def _value(self, cell: Cell, name: str, wanted: TargetType | None) -> Value:
         value = cell.value
-        if cell.is_formula and self._workbook.is_stale:
+        if cell.is_formula and self._workbook.needs_recalculation:
             self._note(cell, name, "has formulas whose saved results may be outdated or placeholders")
         if cell.is_error:
             self._note(cell, name, "has NULL in place of errors", value)
             return None
         if isinstance(value, str):
-            if (name, "date") not in self._noted and (note := date_note(name, value)):
-                self._noted.add((name, "date"))
+            if (name, "date") not in self._recorded_note_keys and (note := date_note(name, value)):
+                self._recorded_note_keys.add((name, "date"))
                 self._notes.append(note)
-            if wanted is None and _NUMBER_TEXT.fullmatch(value):
+            if wanted is None and _NUMERIC_TEXT_PATTERN.fullmatch(value):
                 self._note(cell, name, "has text that looks like a number, which stays text", value)
             return value
         if isinstance(value, bool):
@@ -194,23 +199,23 @@ class XlsxSource:
             self._note(cell, name, "has durations, which were stored in seconds")
             return value.total_seconds()
         if isinstance(value, dt.date | dt.time):
-            return _iso(value, _display_of(cell.number_format))
-        return self._number(cell, name, wanted)
+            return _format_iso(value, _classify_number_format(cell.number_format))
+        return self._convert_numeric_cell(cell, name, wanted)
 
-    def _number(self, cell: Cell, name: str, wanted: TargetType | None) -> Value:
+    def _convert_numeric_cell(self, cell: Cell, name: str, wanted: TargetType | None) -> Value:
         """Return a numeric cell as a number, or as the date, time or text that its format displays."""
         value: float = cell.value
-        form = _display_of(cell.number_format)
-        if isinstance(value, float) and value.is_integer() and abs(value) <= EXACT_INTEGER:
+        form = _classify_number_format(cell.number_format)
+        if isinstance(value, float) and value.is_integer() and abs(value) <= MAX_EXACT_INTEGER:
             value = int(value)
-        if isinstance(value, int) and value not in INTEGERS:
+        if isinstance(value, int) and value not in INT64_RANGE:
             self._note(cell, name, "has integers beyond 64 bits, which were read as text")
             return str(value)
         if form is _NumberDisplay.DURATION:
             self._note(cell, name, "has durations, which were stored in seconds")
             return round(value * 86_400.0, 3)
         if form in (_NumberDisplay.DATE, _NumberDisplay.TIME):
-            if (text := self._time(value, form)) is not None:
+            if (text := self._serial_to_iso(value, form)) is not None:
                 return text
             self._note(
                 cell, name, "has numbers in a date's format that are no dates, and stay numbers", value
@@ -218,43 +223,48 @@ class XlsxSource:
         elif form is _NumberDisplay.PERCENT:
             self._note(cell, name, "has percentages, which were stored as fractions", value)
         elif (
-            form is _NumberDisplay.PADDED and isinstance(value, int) and value >= 0 and wanted not in _NUMERIC
+            form is _NumberDisplay.PADDED
+            and isinstance(value, int)
+            and value >= 0
+            and wanted not in _NUMERIC_TYPES
         ):
-            text = _padded(value, cell.number_format)
+            text = _format_zero_padded(value, cell.number_format)
             self._note(
                 cell, name, "has numbers in a format with leading zeros, which were stored as text", text
             )
             return text
         return value
 
-    def _time(self, number: float, form: _NumberDisplay) -> str | None:
+    def _serial_to_iso(self, number: float, form: _NumberDisplay) -> str | None:
         """Return the date or time that a number stands for, if any."""
         epoch = self._workbook.epoch
-        if number < 0 or (number // 1 == _MISSING_LEAP_DAY and epoch == WINDOWS_EPOCH):
+        if number < 0 or (number // 1 == _FALSE_LEAP_DAY_SERIAL and epoch == WINDOWS_EPOCH):
             return None
         try:
             moment: Any = from_excel(number, epoch)
         except (OverflowError, ValueError):
             return None
         if isinstance(moment, dt.time) and form is _NumberDisplay.DATE:
-            return None if epoch == WINDOWS_EPOCH else _iso(dt.datetime.combine(epoch, moment), form)
-        return _iso(moment, form)
+            return None if epoch == WINDOWS_EPOCH else _format_iso(dt.datetime.combine(epoch, moment), form)
+        return _format_iso(moment, form)
 
     def _note(self, cell: Cell, name: str, text: str, example: Value = None) -> None:
-        if (name, text) not in self._noted:
-            self._noted.add((name, text))
+        if (name, text) not in self._recorded_note_keys:
+            self._recorded_note_keys.add((name, text))
             value = "" if example is None else f"{excerpt(str(example))} in "
             self._notes.append(f"Column {excerpt(name)} {text}, such as {value}cell {cell.reference}.")
 
-    def _note_layout(self, sheet: Sheet, names: dict[int, str], top: int) -> None:
+    def _note_merged_and_hidden_cells(self, sheet: Sheet, names: dict[int, str], top: int) -> None:
         for number, name in names.items():
-            cells = sheet.merged.get(get_column_letter(number), "")
+            cells = sheet.merged_ranges.get(get_column_letter(number), "")
             if (last_row := re.search(r"\d{1,7}$", cells)) and int(last_row[0]) >= top:
                 self._notes.append(
                     f"Column {excerpt(name)} has merged cells, such as {excerpt(cells)}. Only the first has the value."
                 )
-        if sheet.hidden_rows:
-            self._notes.append(f"Hidden or filtered rows were loaded like any row: {sheet.hidden_rows:,}.")
+        if sheet.hidden_row_count:
+            self._notes.append(
+                f"Hidden or filtered rows were loaded like any row: {sheet.hidden_row_count:,}."
+            )
 
 
 def _column_numbers(rows: dict[int, dict[int, str]]) -> range:
@@ -263,32 +273,34 @@ def _column_numbers(rows: dict[int, dict[int, str]]) -> range:
     return range(min(used), max(used) + 1)
 
 
-def _layout(rows: dict[int, dict[int, str]], options: ReadOptions, target: TargetTable) -> CsvLayout:
+def _detect_layout(rows: dict[int, dict[int, str]], options: ReadOptions, target: TargetTable) -> CsvLayout:
     """Return the layout that the rows would have in a TSV file."""
     numbers, lines = _column_numbers(rows), ["\n"] * max(rows)
     for number, row in rows.items():
-        cells = (row.get(one, "").strip()[:_SAMPLE_CHARACTERS].translate(_BREAKS) for one in numbers)
+        cells = (
+            row.get(one, "").strip()[:_SAMPLE_CHARACTERS].translate(_SEPARATORS_TO_SPACES) for one in numbers
+        )
         lines[number - 1] = "\t".join(cells) + "\n"
-    return csv_layout.detect(lines, 0, options, "\t", target)
+    return csv_layout.detect_layout(lines, 0, options, "\t", target)
 
 
-def _batch(rows: Sequence[dict[int, Value]], names: dict[int, str]) -> ColumnBatch:
+def _build_batch(rows: Sequence[dict[int, Value]], names: dict[int, str]) -> ColumnBatch:
     return {name: ColumnValues.of([row.get(number) for row in rows]) for number, name in names.items()}
 
 
 @functools.lru_cache(maxsize=1024)
-def _display_of(number_format: str) -> _NumberDisplay:
-    symbols = _LITERALS.sub("", number_format.partition(";")[0]).lower()
+def _classify_number_format(number_format: str) -> _NumberDisplay:
+    symbols = _FORMAT_LITERALS_PATTERN.sub("", number_format.partition(";")[0]).lower()
     if is_timedelta_format(number_format):
         return _NumberDisplay.DURATION
     if is_date_format(number_format):
         return _NumberDisplay.TIME if "h" in symbols or "s" in symbols else _NumberDisplay.DATE
-    if _PADDED.fullmatch(number_format):
+    if _ZERO_PADDED_FORMAT_PATTERN.fullmatch(number_format):
         return _NumberDisplay.PADDED
     return _NumberDisplay.PERCENT if "%" in symbols else _NumberDisplay.NUMBER
 
 
-def _padded(number: int, number_format: str) -> str:
+def _format_zero_padded(number: int, number_format: str) -> str:
     """Write a number in a digit pattern, such as 00000-0000 for a postal code."""
     pattern = number_format.replace("\\", "")
     digits = list(str(number).zfill(pattern.count("0")))
@@ -296,7 +308,7 @@ def _padded(number: int, number_format: str) -> str:
     return "".join(digits) + text
 
 
-def _iso(moment: dt.date | dt.time, form: _NumberDisplay) -> str:
+def _format_iso(moment: dt.date | dt.time, form: _NumberDisplay) -> str:
     """Format a date or time for SQLite's date functions. A time of day is kept even if the cell's format hides it."""
     if isinstance(moment, dt.datetime) and form is _NumberDisplay.DATE and moment.time() == dt.time():
         return str(moment.date())

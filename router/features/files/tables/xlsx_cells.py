@@ -26,22 +26,22 @@ from raylite.policies import limits
 from raylite.policies.errors import Error, LimitExceeded, ParameterError
 from raylite.router.features.files.tables.options import excerpt
 
-_NS: Final = f"{{{SHEET_MAIN_NS}}}"
+_SHEET_NAMESPACE: Final = f"{{{SHEET_MAIN_NS}}}"
 _BLOCK_BYTES: Final = 64 << 10
-_ELEMENT_BYTES: Final = 8 << 20
+_MAX_XML_ELEMENT_BYTES: Final = 8 << 20
 """The most XML that is held as a tree: a row, a string, or the list of sheets. A cell has 32,767 characters at most."""
-_SHEET_ROWS: Final = 1 << 20
-_ASIAN_FORMATS: Final = dict.fromkeys((*range(27, 37), *range(50, 59)), "yyyy-mm-dd") | dict.fromkeys(
+_MAX_SHEET_ROWS: Final = 1 << 20
+_ASIAN_DATE_FORMATS: Final = dict.fromkeys((*range(27, 37), *range(50, 59)), "yyyy-mm-dd") | dict.fromkeys(
     (32, 33), "h:mm:ss"
 )
 """Excel's built-in date and time formats that depend on the locale. openpyxl mistakes them for number formats."""
-_RECALCULATES: Final = re.compile(rb"""fullCalcOnLoad=["'](?:1|true)""")
+_RECALCULATE_ON_LOAD_PATTERN: Final = re.compile(rb"""fullCalcOnLoad=["'](?:1|true)""")
 _MALFORMED_ERRORS: Final = (
     zipfile.BadZipFile, zlib.error, EOFError, OSError, SyntaxError, LookupError, ValueError, TypeError,
     AttributeError, RuntimeError,
 )  # fmt: skip
 """The exceptions that reading a malformed workbook can raise. openpyxl has no error class of its own for that."""
-_SAVE_AGAIN: Final = "Save the spreadsheet as .xlsx or CSV. Unpack an archive first."
+_SAVE_AGAIN_ADVICE: Final = "Save the spreadsheet as .xlsx or CSV. Unpack an archive first."
 
 
 class Cell(NamedTuple):
@@ -61,16 +61,16 @@ class Cell(NamedTuple):
 
 
 class Sheet:
-    """A worksheet. `hidden_rows` and `merged` are complete once its rows have been read.
+    """A worksheet. `hidden_row_count` and `merged_ranges` are complete once its rows have been read.
 
     Attributes:
-        merged: The lowest range of merged cells that starts in each column, by the column's letters.
+        merged_ranges: The lowest range of merged cells that starts in each column, by the column's letters.
     """
 
     def __init__(self, name: str, part: str, is_hidden: bool) -> None:
         self.name, self.part, self.is_hidden = name, part, is_hidden
-        self.hidden_rows = 0
-        self.merged: dict[str, str] = {}
+        self.hidden_row_count = 0
+        self.merged_ranges: dict[str, str] = {}
 
 
 @contextlib.contextmanager
@@ -87,26 +87,28 @@ class Workbook:
 
     Attributes:
         epoch: The day from which dates count.
-        is_stale: Whether the program that wrote the file asks for its formulas to be calculated again.
+        needs_recalculation: Whether the program that wrote the file asks for its formulas to be calculated again.
     """
 
     def __init__(self, file: BinaryIO, name: str, advance: Callable[[float], None]) -> None:
-        self._name, self._advance = name, advance
+        self._name, self._on_progress = name, advance
         reader: Any = ExcelReader(file, read_only=True, data_only=True, keep_links=False)
         self._archive: zipfile.ZipFile = reader.archive
         if ARC_CONTENT_TYPES not in reader.valid_files or "xl/workbook.bin" in reader.valid_files:
-            raise ParameterError(f"{name} is a ZIP archive, but not an .xlsx workbook", _SAVE_AGAIN)
-        self._check_size(ARC_CONTENT_TYPES, _ELEMENT_BYTES)
+            raise ParameterError(f"{name} is a ZIP archive, but not an .xlsx workbook", _SAVE_AGAIN_ADVICE)
+        self._check_size(ARC_CONTENT_TYPES, _MAX_XML_ELEMENT_BYTES)
         reader.read_manifest()
         for part in reader.valid_files:  # openpyxl reads the list of sheets and its links whole
             if "workbook" in part.rpartition("/")[2]:
-                self._check_size(part, _ELEMENT_BYTES)
+                self._check_size(part, _MAX_XML_ELEMENT_BYTES)
         for part in reader.package.Override:
             if part.ContentType.endswith(".main+xml"):
-                self._check_size(part.PartName.lstrip("/"), _ELEMENT_BYTES)
+                self._check_size(part.PartName.lstrip("/"), _MAX_XML_ELEMENT_BYTES)
         reader.read_workbook()
         self.epoch = reader.wb.epoch
-        self.is_stale = bool(_RECALCULATES.search(self._archive.read(reader.parser.workbook_part_name)))
+        self.needs_recalculation = bool(
+            _RECALCULATE_ON_LOAD_PATTERN.search(self._archive.read(reader.parser.workbook_part_name))
+        )
         self.sheets = [
             Sheet(sheet.name, link.target, sheet.state != "visible")
             for sheet, link in reader.parser.find_sheets()
@@ -119,33 +121,33 @@ class Workbook:
     def rows(self, sheet: Sheet) -> Generator[list[Cell]]:
         """Yield the cells of each row that has any."""
         parser: Any = WorkSheetParser(None, self._strings, data_only=True)  # type: ignore[arg-type]
-        last, sheet.hidden_rows = 0, 0
+        last, sheet.hidden_row_count = 0, 0
         with _translating_read_errors(self._name):
-            for _, element in self._elements(sheet.part, limits.TRANSFER_BYTES, depth=3):
-                if element.tag == f"{_NS}mergeCell":
+            for _, element in self._stream_xml_elements(sheet.part, limits.TRANSFER_BYTES, depth=3):
+                if element.tag == f"{_SHEET_NAMESPACE}mergeCell":
                     cells = element.get("ref", "")
-                    sheet.merged[cells.partition(":")[0].rstrip("0123456789")] = cells
-                elif element.tag == f"{_NS}row":
+                    sheet.merged_ranges[cells.partition(":")[0].rstrip("0123456789")] = cells
+                elif element.tag == f"{_SHEET_NAMESPACE}row":
                     number, parsed = parser.parse_row(element)
                     parser.row_dimensions.clear()
-                    if not last < number <= _SHEET_ROWS:
+                    if not last < number <= _MAX_SHEET_ROWS:
                         raise ValueError(
                             f"row {number} of sheet {sheet.name} is out of order or out of range"
                         )
                     last = number
-                    found = (self._cell(sheet, *pair) for pair in zip(element, parsed, strict=True))
+                    found = (self._build_cell(sheet, *pair) for pair in zip(element, parsed, strict=True))
                     if row := sorted((one for one in found if one), key=lambda one: one.column):
-                        sheet.hidden_rows += element.get("hidden") in ("1", "true")
+                        sheet.hidden_row_count += element.get("hidden") in ("1", "true")
                         yield row
 
-    def _cell(self, sheet: Sheet, element: Element, parsed: dict[str, Any]) -> Cell | None:
+    def _build_cell(self, sheet: Sheet, element: Element, parsed: dict[str, Any]) -> Cell | None:
         value, style, stored_type = parsed["value"], parsed["style_id"] or 0, element.get("t")
-        is_formula = element.find(f"{_NS}f") is not None
+        is_formula = element.find(f"{_SHEET_NAMESPACE}f") is not None
         if isinstance(value, str) and stored_type != "s":
-            value = _decoded(value)
+            value = _unescape_text(value)
         number_format = self._formats[style] if style < len(self._formats) else ""
         cell = Cell(parsed["row"], parsed["column"], value, number_format, stored_type == "e", is_formula)
-        has_empty_result = stored_type == "str" and element.find(f"{_NS}v") is not None
+        has_empty_result = stored_type == "str" and element.find(f"{_SHEET_NAMESPACE}v") is not None
         if value is None and is_formula and not has_empty_result:
             raise ParameterError(
                 f"cell {cell.reference} in sheet {excerpt(sheet.name)} of {self._name} has a formula without a result",
@@ -155,25 +157,33 @@ class Workbook:
 
     def _number_formats(self) -> list[str]:
         """Return the number format of each cell style."""
-        codes, used = BUILTIN_FORMATS | _ASIAN_FORMATS, []
-        for parent, element in self._elements(ARC_STYLE, limits.WORKBOOK_TEXT_BYTES, depth=3):
-            if parent.tag == f"{_NS}numFmts":
+        codes, used = BUILTIN_FORMATS | _ASIAN_DATE_FORMATS, []
+        for parent, element in self._stream_xml_elements(ARC_STYLE, limits.WORKBOOK_TEXT_BYTES, depth=3):
+            if parent.tag == f"{_SHEET_NAMESPACE}numFmts":
                 codes[int(element.attrib["numFmtId"])] = element.get("formatCode", "")
-            elif parent.tag == f"{_NS}cellXfs":
+            elif parent.tag == f"{_SHEET_NAMESPACE}cellXfs":
                 used.append(int(element.get("numFmtId", "0")))
         return [codes.get(one, "") for one in used]
 
     def _shared_strings(self, part: str) -> list[str]:
         """Return the workbook's shared strings, without their formatting and their phonetic guides."""
         return [
-            _decoded(
-                "".join(one.text or "" for one in (*item.findall(f"{_NS}t"), *item.findall(f"{_NS}r/{_NS}t")))
+            _unescape_text(
+                "".join(
+                    one.text or ""
+                    for one in (
+                        *item.findall(f"{_SHEET_NAMESPACE}t"),
+                        *item.findall(f"{_SHEET_NAMESPACE}r/{_SHEET_NAMESPACE}t"),
+                    )
+                )
             )
-            for _, item in self._elements(part, limits.WORKBOOK_TEXT_BYTES, depth=2)
-            if item.tag == f"{_NS}si"
+            for _, item in self._stream_xml_elements(part, limits.WORKBOOK_TEXT_BYTES, depth=2)
+            if item.tag == f"{_SHEET_NAMESPACE}si"
         ]
 
-    def _elements(self, part: str, limit_bytes: int, *, depth: int) -> Iterator[tuple[Element, Element]]:
+    def _stream_xml_elements(
+        self, part: str, limit_bytes: int, *, depth: int
+    ) -> Iterator[tuple[Element, Element]]:
         """Stream an XML file of the workbook, and yield each element at `depth` with its parent.
 
         The root has depth 1. Each element is freed after it was yielded.
@@ -183,16 +193,18 @@ class Workbook:
         parents, held_bytes = list[Element](), 0
         with self._archive.open(part) as file:
             while block := file.read(_BLOCK_BYTES):
-                self._advance(file.tell() / size)
+                self._on_progress(file.tell() / size)
                 if not parents and b"<!DOCTYPE" in block:
                     raise ValueError(f"{part} has a document type, which could define entities")
-                if (held_bytes := held_bytes + len(block)) > _ELEMENT_BYTES:
+                if (held_bytes := held_bytes + len(block)) > _MAX_XML_ELEMENT_BYTES:
                     what = f"a row or text in {self._name}"
-                    raise LimitExceeded(what, held_bytes, _ELEMENT_BYTES, "bytes", "Save the sheet as CSV.")
+                    raise LimitExceeded(
+                        what, held_bytes, _MAX_XML_ELEMENT_BYTES, "bytes", "Save the sheet as CSV."
+                    )
                 parser.feed(block)
                 for event, element in parser.read_events():
                     if event == "start":
-                        if not parents and not element.tag.startswith(_NS):
+                        if not parents and not element.tag.startswith(_SHEET_NAMESPACE):
                             raise ValueError("it is in the Strict Open XML format, or in an unknown one")
                         parents.append(element)
                         continue
@@ -210,14 +222,16 @@ class Workbook:
         The declared size can be trusted, because `zipfile` reads no more than that.
         """
         info = self._archive.getinfo(part)
-        limit_bytes = min(limit_bytes, max(_ELEMENT_BYTES, limits.WORKBOOK_EXPANSION * info.compress_size))
+        limit_bytes = min(
+            limit_bytes, max(_MAX_XML_ELEMENT_BYTES, limits.WORKBOOK_EXPANSION * info.compress_size)
+        )
         if info.file_size > limit_bytes:
             what = f"the uncompressed size of {excerpt(part)} in {self._name}"
             raise LimitExceeded(what, info.file_size, limit_bytes, "bytes", "Save the sheet as CSV.")
         return info.file_size
 
 
-def _decoded(text: str) -> str:
+def _unescape_text(text: str) -> str:
     """Decode Excel's escapes, such as `_x000D_`. Two escapes can form a UTF-16 surrogate pair."""
     if "_x" not in text:
         return text
@@ -232,4 +246,6 @@ def _translating_read_errors(name: str) -> Generator[None]:
         raise
     except _MALFORMED_ERRORS as error:
         reason = " ".join(str(error).split())[:200]
-        raise ParameterError(f"cannot read {name} as an Excel workbook: {reason!r}", _SAVE_AGAIN) from error
+        raise ParameterError(
+            f"cannot read {name} as an Excel workbook: {reason!r}", _SAVE_AGAIN_ADVICE
+        ) from error

@@ -20,8 +20,8 @@ from raylite.router.query.router import Router
 
 T = TypeVar("T")
 
-_CLOSE_SECONDS: Final = 2.0
-_RESTARTS: Final = 8
+_CLOSE_TIMEOUT_SECONDS: Final = 2.0
+_MAX_RESTARTS: Final = 8
 """The number of times that a transfer can start again. Each move or failover of its primary uses one."""
 _RETRY: Final = Backoff(0.02, 1.0)
 
@@ -123,7 +123,7 @@ async def run_with_restarts(
     A query waits for the primary in between. A transfer therefore outlasts the same moves, failovers and
     hibernations as a query, and fails with the same errors.
     """
-    for failures in range(_RESTARTS):
+    for failures in range(_MAX_RESTARTS):
         with contextlib.suppress(Unreachable, NotPrimary, NoQuorum):
             return await transfer()
         await asyncio.sleep(_RETRY.delay(failures, machine.here.random()))
@@ -143,12 +143,12 @@ async def closing_transfer(peer: TransferPeer, transfer: str) -> AsyncGenerator[
     try:
         yield
     finally:
-        request = peer.router.request(peer.actor, CloseTransfer(transfer), _CLOSE_SECONDS)
+        request = peer.router.request(peer.actor, CloseTransfer(transfer), _CLOSE_TIMEOUT_SECONDS)
         with contextlib.suppress(Error):  # the actor abandons an idle transfer by itself
             await asyncio.shield(request)
 
 
-async def in_parallel(jobs: Iterable[Coroutine[object, object, None]]) -> None:
+async def run_in_parallel(jobs: Iterable[Coroutine[object, object, None]]) -> None:
     """Run the jobs a few at a time, starting them in order. The first failure cancels the others."""
     running: set[asyncio.Task[None]] = set()
     loop = asyncio.get_running_loop()
@@ -179,7 +179,7 @@ async def _wait_for_first(running: set[asyncio.Task[None]]) -> set[asyncio.Task[
     return waiting
 
 
-async def on_thread(work: Callable[[], T], stop: Stop | None = None) -> T:
+async def run_on_thread(work: Callable[[], T], stop: Stop | None = None) -> T:
     """Run a function on a thread, and return its result.
 
     If the caller is cancelled, this cancels `stop` and waits for the function, so that no work is left running. Pass no

@@ -18,26 +18,28 @@ import apsw
 import msgspec
 
 from raylite.actors.features.files.functions import add_file_functions
-from raylite.actors.features.vectors.files import take_indexes
+from raylite.actors.features.vectors.files import remove_vector_indexes
 from raylite.actors.sqlite.apsw_types import Connection, typed_connection
-from raylite.actors.sqlite.errors import translate
+from raylite.actors.sqlite.errors import translate_error
 from raylite.policies.errors import Interrupted, NotAllowed, ParameterError
-from raylite.policies.features.vectors import CREATE_REQUESTS, REQUESTS, IndexRequest
+from raylite.policies.features.vectors import CREATE_REQUESTS_TABLE_SQL, REQUESTS_TABLE, IndexRequest
 from raylite.policies.query import Value
-from raylite.policies.sql.tokens import TokenKind, quoted, tokens_of
+from raylite.policies.sql.tokens import TokenKind, quoted, tokens_of_kinds
 from raylite.router.features.files.transfer.formats import Selection
 from raylite.router.features.files.transfer.literals import literal, text_literal
 
-_TABLES: Final = "SELECT name, sql FROM sqlite_schema WHERE type = 'table' AND sql NOT NULL ORDER BY rowid"
-_TABLE_KINDS: Final = "SELECT name, type, wr FROM pragma_table_list WHERE schema = 'main'"
-_OTHER_OBJECTS: Final = (
+_TABLES_SQL: Final = (
+    "SELECT name, sql FROM sqlite_schema WHERE type = 'table' AND sql NOT NULL ORDER BY rowid"
+)
+_TABLE_KINDS_SQL: Final = "SELECT name, type, wr FROM pragma_table_list WHERE schema = 'main'"
+_INDEXES_TRIGGERS_VIEWS_SQL: Final = (
     "SELECT tbl_name, sql FROM sqlite_schema WHERE sql NOT NULL "
     "AND type IN ('index', 'trigger', 'view') ORDER BY type COLLATE NOCASE DESC, rowid"
 )
-_SEQUENCE: Final = "sqlite_sequence"
-_STATISTICS: Final = "sqlite_stat1"
+_SEQUENCE_TABLE: Final = "sqlite_sequence"
+_STATISTICS_TABLE: Final = "sqlite_stat1"
 """The only statistics table that is dumped. The others exist only in some builds of SQLite."""
-_UNIQUE: Final = "CREATE UNIQUE INDEX"
+_UNIQUE_INDEX_PREFIX: Final = "CREATE UNIQUE INDEX"
 _ROWID_NAMES: Final = ("rowid", "_rowid_", "oid")
 _PROGRESS_STEPS: Final = 100_000
 
@@ -77,57 +79,58 @@ def dump(
     try:
         add_file_functions(opened)
         connection.set_progress_handler(should_stop, _PROGRESS_STEPS)
-        indexes = take_indexes(connection) or []
-        yield from _statements(connection, selection)
-        yield from _vector_indexes(indexes, selection)
+        indexes = remove_vector_indexes(connection) or []
+        yield from _dump_statements(connection, selection)
+        yield from _vector_index_statements(indexes, selection)
     except apsw.InterruptError as error:
         raise Interrupted("the export") from error
     except apsw.Error as error:
-        raise translate(error, str(database)) from error
+        raise translate_error(error, str(database)) from error
     finally:
         connection.close(True)
 
 
-def _statements(connection: Connection, selection: Selection) -> Iterator[str]:
+def _dump_statements(connection: Connection, selection: Selection) -> Iterator[str]:
     tables = _selected_tables(connection, selection)
     stored = [one for one in tables if one.kind != "virtual"]
     virtual = [one for one in tables if one.kind == "virtual"]
     others = [
         _with_semicolon(str(sql))
-        for table, sql in connection.execute(_OTHER_OBJECTS)
+        for table, sql in connection.execute(_INDEXES_TRIGGERS_VIEWS_SQL)
         if selection.schema and selection.has(str(table))
     ]
     yield "PRAGMA defer_foreign_keys=TRUE;"
-    if selection.data and _has_orphans(connection, stored, is_whole=selection.schema):
+    if selection.data and _violates_foreign_keys(connection, stored, is_whole=selection.schema):
         yield "PRAGMA foreign_keys=OFF;"
     violates_checks = selection.data and any(_violates_check(connection, one) for one in stored)
     if violates_checks:
         yield "PRAGMA ignore_check_constraints=ON;"
     if selection.schema:
-        yield from map(_create_table, stored if selection.data else tables)
-    yield from (one for one in others if one.startswith(_UNIQUE))
+        yield from map(_create_table_sql, stored if selection.data else tables)
+    yield from (one for one in others if one.startswith(_UNIQUE_INDEX_PREFIX))
     if selection.data:
         for table in stored:
             # A full-text index can refer to the rowids of an ordinary table.
             yield from _insert_statements(connection, table, keeps_rowids=bool(virtual))
-        yield from _sequence(connection, stored)
-        yield from _virtual_tables(virtual)
+        yield from _autoincrement_statements(connection, stored)
+        yield from _virtual_table_statements(virtual)
     if violates_checks:
         yield "PRAGMA ignore_check_constraints=OFF;"
-    yield from (one for one in others if not one.startswith(_UNIQUE))
+    yield from (one for one in others if not one.startswith(_UNIQUE_INDEX_PREFIX))
 
 
 def _selected_tables(connection: Connection, selection: Selection) -> list[_Table]:
     kinds = {
-        name: (str(kind), not without_rowid) for name, kind, without_rowid in connection.execute(_TABLE_KINDS)
+        name: (str(kind), not without_rowid)
+        for name, kind, without_rowid in connection.execute(_TABLE_KINDS_SQL)
     }
-    tables = [_Table(str(name), str(sql), *kinds[name]) for name, sql in connection.execute(_TABLES)]
+    tables = [_Table(str(name), str(sql), *kinds[name]) for name, sql in connection.execute(_TABLES_SQL)]
     known = {one.name.lower() for one in tables}
     if missing := sorted(one for one in selection.tables if one.lower() not in known):
         raise ParameterError(f"there is no table {missing[0]!r} to export")
     selected = []
     for table in tables:
-        if table.name.startswith("sqlite_") and not (table.name == _STATISTICS and selection.schema):
+        if table.name.startswith("sqlite_") and not (table.name == _STATISTICS_TABLE and selection.schema):
             continue
         if table.kind == "shadow" and selection.has(table.owner):
             if selection.data:  # otherwise CREATE VIRTUAL TABLE creates it
@@ -142,7 +145,7 @@ def _selected_tables(connection: Connection, selection: Selection) -> list[_Tabl
     return selected
 
 
-def _has_orphans(connection: Connection, tables: Sequence[_Table], *, is_whole: bool) -> bool:
+def _violates_foreign_keys(connection: Connection, tables: Sequence[_Table], *, is_whole: bool) -> bool:
     """Return whether the rows would fail a foreign key check. If `is_whole`, no other table exists in the target."""
     names = {one.name.lower() for one in tables}
     for table in tables:
@@ -167,8 +170,8 @@ def _violates_check(connection: Connection, table: _Table) -> bool:
     return any("CHECK constraint failed" in str(problem) for (problem,) in problems)
 
 
-def _create_table(table: _Table) -> str:
-    if table.name == _STATISTICS:
+def _create_table_sql(table: _Table) -> str:
+    if table.name == _STATISTICS_TABLE:
         return "ANALYZE sqlite_schema;"
     # As in the sqlite3 shell, a table with a quoted name is created only if it does not exist.
     if table.sql.startswith(('CREATE TABLE "', "CREATE TABLE '")):
@@ -178,13 +181,13 @@ def _create_table(table: _Table) -> str:
 
 def _with_semicolon(sql: str) -> str:
     """Add a semicolon outside any trailing comment. A carriage return in a comment would end that comment on import."""
-    for comment in tokens_of(sql, TokenKind.COMMENT) if "\r" in sql else ():
+    for comment in tokens_of_kinds(sql, TokenKind.COMMENT) if "\r" in sql else ():
         if comment.text.startswith("--") and "\r" in (text := comment.text.rstrip("\r")):
             sql = sql[: comment.start] + text.replace("\r", " ") + sql[comment.start + len(text) :]
     return next((text for text in (f"{sql};", f"{sql}\n;", f"{sql}*/;") if apsw.complete(text)), f"{sql};")
 
 
-def _virtual_tables(tables: Sequence[_Table]) -> Iterator[str]:
+def _virtual_table_statements(tables: Sequence[_Table]) -> Iterator[str]:
     if not tables:
         return
     yield "PRAGMA writable_schema=ON;"
@@ -194,32 +197,34 @@ def _virtual_tables(tables: Sequence[_Table]) -> Iterator[str]:
     yield "PRAGMA writable_schema=RESET;"
 
 
-def _vector_indexes(indexes: Sequence[IndexRequest], selection: Selection) -> Iterator[str]:
+def _vector_index_statements(indexes: Sequence[IndexRequest], selection: Selection) -> Iterator[str]:
     """Yield the SQL that rebuilds the vector indexes. A trained model derives from the rows, so it counts as data."""
     selected = [one for one in indexes if selection.schema and selection.has(one.table)]
     if selected:
-        yield f"{CREATE_REQUESTS};"
+        yield f"{CREATE_REQUESTS_TABLE_SQL};"
     for index in selected:
-        values = msgspec.structs.astuple(index if selection.data else index.untrained())
-        yield f"INSERT OR REPLACE INTO {REQUESTS} VALUES({','.join(map(literal, values))});"
+        values = msgspec.structs.astuple(index if selection.data else index.without_model())
+        yield f"INSERT OR REPLACE INTO {REQUESTS_TABLE} VALUES({','.join(map(literal, values))});"
 
 
-def _sequence(connection: Connection, tables: Sequence[_Table]) -> Iterator[str]:
+def _autoincrement_statements(connection: Connection, tables: Sequence[_Table]) -> Iterator[str]:
     """Yield the SQL that restores the AUTOINCREMENT counters of these tables, and of no others."""
-    if not list(connection.execute("SELECT 1 FROM sqlite_schema WHERE name = ?", (_SEQUENCE,))):
+    if not list(connection.execute("SELECT 1 FROM sqlite_schema WHERE name = ?", (_SEQUENCE_TABLE,))):
         return
     selected = {one.name for one in tables}
-    counters = [row for row in connection.execute(f"SELECT name, seq FROM {_SEQUENCE}") if row[0] in selected]
+    counters = [
+        row for row in connection.execute(f"SELECT name, seq FROM {_SEQUENCE_TABLE}") if row[0] in selected
+    ]
     if counters:
-        yield f"DELETE FROM {_SEQUENCE} WHERE name IN ({', '.join(literal(name) for name, _ in counters)});"
+        yield f"DELETE FROM {_SEQUENCE_TABLE} WHERE name IN ({', '.join(literal(name) for name, _ in counters)});"
     for name, counter in counters:
-        yield f'INSERT INTO "{_SEQUENCE}" ("name","seq") VALUES({literal(name)},{literal(counter)});'
+        yield f'INSERT INTO "{_SEQUENCE_TABLE}" ("name","seq") VALUES({literal(name)},{literal(counter)});'
 
 
 def _insert_statements(connection: Connection, table: _Table, *, keeps_rowids: bool) -> Iterator[str]:
     columns = list(connection.execute("SELECT name, hidden, pk FROM pragma_table_xinfo(?)", (table.name,)))
     names = [str(name) for name, is_generated, _ in columns if not is_generated]
-    if keeps_rowids and table.has_rowid and table.name != _STATISTICS:
+    if keeps_rowids and table.has_rowid and table.name != _STATISTICS_TABLE:
         index = "SELECT 1 FROM pragma_index_list(?) WHERE origin = 'pk'"
         has_alias = any(is_key for *_, is_key in columns) and not list(
             connection.execute(index, (table.name,))

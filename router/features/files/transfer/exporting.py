@@ -12,26 +12,32 @@ from pathlib import Path
 from typing import Final
 
 from raylite.actors.platform.stop import Stop
-from raylite.actors.platform.transfer_files import digest_of, translated
+from raylite.actors.platform.transfer_files import compute_file_digest, translate_file_errors
 from raylite.policies import limits
 from raylite.policies.errors import Error, Unavailable, Unreachable
-from raylite.policies.features.transfer import ExportPart, Kind, OpenExport, ReadExport, TransferOpened
-from raylite.policies.sql.splitting import EXPORT_END, EXPORT_START
+from raylite.policies.features.transfer import (
+    ExportPart,
+    OpenExport,
+    ReadExport,
+    TransferFormat,
+    TransferOpened,
+)
+from raylite.policies.sql.splitting import EXPORT_END_MARK, EXPORT_START_MARK
 from raylite.router.features.files.transfer.common import (
     Exported,
     ProgressCallback,
     Step,
     TransferPeer,
     closing_transfer,
-    in_parallel,
-    on_thread,
+    run_in_parallel,
+    run_on_thread,
     run_with_restarts,
 )
 from raylite.router.features.files.transfer.formats import Selection, is_gzip_name
-from raylite.router.features.files.transfer.local_files import Destination, compressing
+from raylite.router.features.files.transfer.local_files import ExportDestination, compressing
 from raylite.router.query.router import Router
 
-_REPORT_BYTES: Final = 1 << 20
+_PROGRESS_INTERVAL_BYTES: Final = 1 << 20
 _BUFFER_BYTES: Final = 1 << 20
 
 
@@ -50,24 +56,24 @@ class Exporter:
         self, router: Router, database_id: str, bookmark: str, stop: Stop, progress: ProgressCallback
     ) -> None:
         self._router, self._database_id, self._bookmark = router, database_id, bookmark
-        self._stop, self._progress = stop, progress
+        self._stop, self._on_progress = stop, progress
 
-    async def run(self, path: Path, kind: Kind, selection: Selection) -> Exported:
+    async def run(self, path: Path, kind: TransferFormat, selection: Selection) -> Exported:
         """Export to a file or a stream. Nothing is written there until the whole export is on this machine."""
-        with Destination(path, self._stop) as destination:
+        with ExportDestination(path, self._stop) as destination:
             ready = image = destination.temporary()
             actor, bookmark = await run_with_restarts(
                 self._router, self._database_id, self._stop, partial(self._fetch, image)
             )
-            if kind is Kind.SQL:
+            if kind is TransferFormat.SQL:
                 ready = destination.temporary()
-                await on_thread(partial(self._write_sql, image, ready, selection), self._stop)
+                await run_on_thread(partial(self._write_sql, image, ready, selection), self._stop)
             else:
-                await on_thread(partial(self._finish_sqlite_file, image), self._stop)
+                await run_on_thread(partial(self._finish_sqlite_file, image), self._stop)
             if is_gzip_name(path):
                 plain, ready = ready, destination.temporary()
-                await on_thread(partial(self._compress, plain, ready), self._stop)
-            size = await on_thread(partial(destination.deliver, ready), self._stop)
+                await run_on_thread(partial(self._compress, plain, ready), self._stop)
+            size = await run_on_thread(partial(destination.deliver, ready), self._stop)
         return Exported(str(path), size, bookmark, actor)
 
     async def _fetch(self, image: Path) -> tuple[str, str]:
@@ -88,14 +94,14 @@ class Exporter:
         async with closing_transfer(peer, opened.transfer):
             digest = await self._wait_for_server_copy(peer, opened)
             await self._download(peer, opened, image)
-        await on_thread(partial(self._verify_digest, peer.actor, image, digest), self._stop)
+        await run_on_thread(partial(self._verify_digest, peer.actor, image, digest), self._stop)
         return opened.bookmark
 
     async def _wait_for_server_copy(self, peer: TransferPeer, opened: TransferOpened) -> str:
         """Wait until the server has copied the snapshot to its disk, and return the file's digest."""
         while True:
             part = await peer.ask(ReadExport(opened.transfer, opened.size), ExportPart)
-            self._progress(Step("copying on the server", part.copied, opened.size))
+            self._on_progress(Step("copying on the server", part.copied, opened.size))
             if part.digest:
                 return part.digest
 
@@ -108,16 +114,16 @@ class Exporter:
             if len(part.data) != min(limits.TRANSFER_PART_BYTES, opened.size - offset):
                 reason = f"the export chunk at offset {offset} has the wrong size ({len(part.data)} bytes)"
                 raise Unreachable(peer.actor, reason)
-            await on_thread(partial(_write_at, image, part.data, offset))
+            await run_on_thread(partial(_write_at, image, part.data, offset))
             done += len(part.data)
-            self._progress(Step("fetching", done, opened.size))
+            self._on_progress(Step("fetching", done, opened.size))
 
-        await on_thread(partial(_create_empty, image))
-        await in_parallel(read(offset) for offset in range(0, opened.size, limits.TRANSFER_PART_BYTES))
+        await run_on_thread(partial(_create_empty, image))
+        await run_in_parallel(read(offset) for offset in range(0, opened.size, limits.TRANSFER_PART_BYTES))
 
     def _verify_digest(self, actor: str, image: Path, digest: str) -> None:
-        with translated(image):
-            found = digest_of(image, self._stop.check)
+        with translate_file_errors(image):
+            found = compute_file_digest(image, self._stop.check)
         if found != digest:
             raise Unreachable(actor, "the exported data failed its checksum after the download")
 
@@ -125,14 +131,14 @@ class Exporter:
         from raylite.router.features.files.transfer.dump import dump  # noqa: PLC0415 - it imports SQLite
 
         done = reported = 0
-        with translated(text), text.open("xb", buffering=_BUFFER_BYTES) as file:
+        with translate_file_errors(text), text.open("xb", buffering=_BUFFER_BYTES) as file:
             statements = dump(image, selection, lambda: self._stop.is_due)
-            for statement in chain([EXPORT_START], statements, [EXPORT_END]):
+            for statement in chain([EXPORT_START_MARK], statements, [EXPORT_END_MARK]):
                 done += file.write(statement.encode() + b"\n")
-                if done - reported >= _REPORT_BYTES:
+                if done - reported >= _PROGRESS_INTERVAL_BYTES:
                     reported = done
                     self._stop.check()
-                    self._progress(Step("writing SQL", done, 0))
+                    self._on_progress(Step("writing SQL", done, 0))
 
     def _finish_sqlite_file(self, image: Path) -> None:
         from raylite.router.features.files.transfer import sqlite_files  # noqa: PLC0415 - it imports SQLite
@@ -142,7 +148,7 @@ class Exporter:
 
     def _compress(self, source: Path, target: Path) -> None:
         with (
-            translated(target),
+            translate_file_errors(target),
             source.open("rb") as plain,
             target.open("xb") as file,
             compressing(file) as packed,
@@ -151,15 +157,15 @@ class Exporter:
             while block := plain.read(_BUFFER_BYTES):
                 self._stop.check()
                 packed.write(block)
-                self._progress(Step("compressing", plain.tell(), size))
+                self._on_progress(Step("compressing", plain.tell(), size))
 
 
 def _create_empty(path: Path) -> None:
-    with translated(path):
+    with translate_file_errors(path):
         path.write_bytes(b"")
 
 
 def _write_at(path: Path, data: bytes, offset: int) -> None:
-    with translated(path), path.open("r+b") as file:
+    with translate_file_errors(path), path.open("r+b") as file:
         file.seek(offset)
         file.write(data)

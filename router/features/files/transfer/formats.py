@@ -9,28 +9,28 @@ from typing import Final
 import msgspec
 
 from raylite.policies.errors import ParameterError
-from raylite.policies.features.transfer import Kind
-from raylite.policies.sql.tokens import first_word, is_empty
+from raylite.policies.features.transfer import TransferFormat
+from raylite.policies.sql.tokens import first_word, is_empty_sql
 
-_SQLITE: Final = {".db", ".db3", ".s3db", ".sl3", ".sqlite", ".sqlite3"}
-_GZIP: Final = {".gz", ".gzip"}
-_UNSUPPORTED: Final = {
+_SQLITE_SUFFIXES: Final = {".db", ".db3", ".s3db", ".sl3", ".sqlite", ".sqlite3"}
+_GZIP_SUFFIXES: Final = {".gz", ".gzip"}
+_UNSUPPORTED_SUFFIXES: Final = {
     ".arrow", ".avro", ".csv", ".duckdb", ".feather", ".html", ".json", ".jsonl", ".md", ".ndjson", ".ods", ".orc",
     ".parquet", ".pdf", ".pq", ".psv", ".tab", ".tsv", ".xls", ".xlsx", ".xml", ".yaml", ".yml",
 }  # fmt: skip
-_OTHER_COMPRESSION: Final = {
+_UNSUPPORTED_COMPRESSION_SUFFIXES: Final = {
     ".7z", ".br", ".bz2", ".lz4", ".lzma", ".rar", ".tar", ".tgz", ".xz", ".zip", ".zst", ".zstd",
 }  # fmt: skip
 
 _SQLITE_MAGIC: Final = b"SQLite format 3\0"
-_ARCHIVES: Final = {
+_ARCHIVE_SIGNATURES: Final = {
     b"PK\3\4": "a ZIP archive or a spreadsheet",
     b"BZh": "a bzip2 file",
     b"\xfd7zXZ\0": "an xz file",
     b"\x28\xb5\x2f\xfd": "a Zstandard file",
     b"7z\xbc\xaf\x27\x1c": "a 7-Zip archive",
 }
-_TABLE_FORMATS: Final = {
+_TABLE_FORMAT_PATTERNS: Final = {
     "Parquet": re.compile(r"PAR1"),
     "JSON": re.compile(r"\s*[\[{]"),
     "CSV": re.compile(r"[^\r\n]*,"),
@@ -66,59 +66,59 @@ class Selection(msgspec.Struct, frozen=True):
 
 def is_gzip_name(path: Path) -> bool:
     """Return whether the name asks for gzip compression."""
-    return path.suffix.lower() in _GZIP
+    return path.suffix.lower() in _GZIP_SUFFIXES
 
 
-def export_kind(path: Path, requested: str | None) -> Kind:
+def choose_export_kind(path: Path, requested: str | None) -> TransferFormat:
     """Return the requested format, or else the one that the suffix implies. Raise `ParameterError` if unsupported."""
     suffix = (Path(path.stem) if is_gzip_name(path) else path).suffix.lower()
-    if suffix in _OTHER_COMPRESSION:
+    if suffix in _UNSUPPORTED_COMPRESSION_SUFFIXES:
         raise ParameterError(
             f"cannot export to {path}: raylite does not write {suffix} files",
             "Use a name that ends in .gz, or a pipe: `raylite export NAME --output - | zstd`.",
         )
-    if requested in (Kind.SQL, Kind.SQLITE):
-        return Kind(requested)
+    if requested in (TransferFormat.SQL, TransferFormat.SQLITE):
+        return TransferFormat(requested)
     if requested is not None:
         raise ParameterError(
             f"the export format must be 'sql' or 'sqlite', not {requested!r}",
             "A single table can also be exported as 'csv', 'tsv', 'json', 'jsonl' or 'parquet'.",
         )
-    if suffix in _UNSUPPORTED:
+    if suffix in _UNSUPPORTED_SUFFIXES:
         raise ParameterError(
             f"cannot export to {path}: raylite does not write {suffix} files of a whole database",
             "Use a name that ends in .sql for SQL, or in .db for a SQLite file.",
         )
-    return Kind.SQLITE if suffix in _SQLITE else Kind.SQL
+    return TransferFormat.SQLITE if suffix in _SQLITE_SUFFIXES else TransferFormat.SQL
 
 
-def import_kind(name: str, head: bytes, encoding: str) -> Kind:
+def detect_import_kind(name: str, head: bytes, encoding: str) -> TransferFormat:
     """Return the format of a file that starts with `head`. Raise `ParameterError` if it has another known format."""
     if head.startswith(_SQLITE_MAGIC):
-        return Kind.SQLITE
-    for magic, description in _ARCHIVES.items():
+        return TransferFormat.SQLITE
+    for magic, description in _ARCHIVE_SIGNATURES.items():
         if head.startswith(magic):
             raise ParameterError(
                 f"{name} is {description}, not SQL",
                 "Unpack an archive first; raylite decompresses only gzip. "
                 "Load an .xlsx file into a table with `--table TABLE`, or with `db.load(table, path)` in Python.",
             )
-    if found := _table_format(name, head[:_SNIFFED_BYTES].decode(encoding, "replace")):
+    if found := _guess_table_format(name, head[:_SNIFFED_BYTES].decode(encoding, "replace")):
         raise ParameterError(
             f"{name} looks like {found}, not SQL",
             "Load it into a table with `raylite import NAME --file FILE --table TABLE`, "
             "or with `db.load(table, path)` in Python.",
         )
-    return Kind.SQL
+    return TransferFormat.SQL
 
 
-def _table_format(name: str, text: str) -> str | None:
+def _guess_table_format(name: str, text: str) -> str | None:
     """Guess the format of text that cannot be SQL. A misspelled keyword is left for SQLite to report."""
     has_keyword = first_word(text) in _STATEMENT_KEYWORDS and not _CSV_HEADER.match(text)
-    if has_keyword or is_empty(text) or text.lstrip().startswith(("--", "/*")):
+    if has_keyword or is_empty_sql(text) or text.lstrip().startswith(("--", "/*")):
         return None
     suffix = Path(name).suffix.lower()
     if suffix == ".sql":
         return None
-    guesses = (found for found, pattern in _TABLE_FORMATS.items() if pattern.match(text))
+    guesses = (found for found, pattern in _TABLE_FORMAT_PATTERNS.items() if pattern.match(text))
     return _TABLE_SUFFIXES.get(suffix) or next(guesses, None)

@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 
 from raylite.actors.platform.stop import Stop
-from raylite.actors.platform.transfer_files import digest_of, translated
+from raylite.actors.platform.transfer_files import compute_file_digest, translate_file_errors
 from raylite.policies import limits
 from raylite.policies.errors import (
     NoReply,
@@ -20,12 +20,12 @@ from raylite.policies.errors import (
     Unreachable,
 )
 from raylite.policies.features.transfer import (
-    UNNAMED,
+    UNNAMED_FILE_LABEL,
     ImportCommitted,
     ImportProgress,
-    Kind,
     OpenImport,
     RunImport,
+    TransferFormat,
     TransferOpened,
     TransferReply,
     WatchImport,
@@ -38,12 +38,12 @@ from raylite.router.features.files.transfer.common import (
     Step,
     TransferPeer,
     closing_transfer,
-    in_parallel,
-    on_thread,
+    run_in_parallel,
+    run_on_thread,
     run_with_restarts,
 )
 from raylite.router.features.files.transfer.input_files import prepare
-from raylite.router.features.files.transfer.local_files import regular_input, temporary_folder
+from raylite.router.features.files.transfer.local_files import ensure_regular_file, temporary_folder
 from raylite.router.query.router import Router
 
 
@@ -51,7 +51,7 @@ class Importer:
     """Runs one import. `stop` holds its deadline and cancellation, and `progress` receives progress reports."""
 
     def __init__(self, router: Router, database_id: str, stop: Stop, progress: ProgressCallback) -> None:
-        self._router, self._database_id, self._stop, self._progress = router, database_id, stop, progress
+        self._router, self._database_id, self._stop, self._on_progress = router, database_id, stop, progress
 
     async def run(self, path: Path, name: str | None = None) -> ImportedFile:
         """Import a SQL or SQLite file. Error messages call it `name`, which defaults to its path.
@@ -73,18 +73,20 @@ class Importer:
         """Return the size of the decompressed input, and the primary's response."""
         stop = self._stop
         with temporary_folder() as folder:
-            path = await on_thread(partial(regular_input, path, folder, stop, self._progress), stop)
-            path, kind, size = await on_thread(partial(prepare, path, name, folder, stop.check), stop)
-            if kind is Kind.SQLITE:
-                await on_thread(partial(_copy_database, path, name, folder / "database", stop), stop)
+            path = await run_on_thread(
+                partial(ensure_regular_file, path, folder, stop, self._on_progress), stop
+            )
+            path, kind, size = await run_on_thread(partial(prepare, path, name, folder, stop.check), stop)
+            if kind is TransferFormat.SQLITE:
+                await run_on_thread(partial(_copy_database, path, name, folder / "database", stop), stop)
                 path = folder / "database"
             return size, await self.send(path, kind, name, keeps_results=keeps_results)
 
     async def send(
-        self, path: Path, kind: Kind, name: str = UNNAMED, *, keeps_results: bool = False
+        self, path: Path, kind: TransferFormat, name: str = UNNAMED_FILE_LABEL, *, keeps_results: bool = False
     ) -> ImportCommitted:
         """Upload a regular file unchanged, and have the primary apply it."""
-        size, digest = await on_thread(partial(self._size_and_digest, path), self._stop)
+        size, digest = await run_on_thread(partial(self._size_and_digest, path), self._stop)
         name = name.encode(errors="replace").decode()
 
         async def attempt() -> ImportCommitted:
@@ -102,15 +104,15 @@ class Importer:
 
         async def write(offset: int) -> None:
             nonlocal done
-            data = await on_thread(partial(_read_part, path, offset), self._stop)
+            data = await run_on_thread(partial(_read_part, path, offset), self._stop)
             try:
                 await peer.send(WriteImport(opened.transfer, offset, data))
             except NoReply as error:
                 raise Unreachable(f"cannot upload the import file to {peer.actor}", error.reason) from error
             done += len(data)
-            self._progress(Step("sending", done, opened.size))
+            self._on_progress(Step("sending", done, opened.size))
 
-        await in_parallel(write(offset) for offset in range(0, opened.size, limits.TRANSFER_PART_BYTES))
+        await run_in_parallel(write(offset) for offset in range(0, opened.size, limits.TRANSFER_PART_BYTES))
 
     async def _apply(self, peer: TransferPeer, request: RunImport, size: int) -> ImportCommitted:
         """Have the primary apply the uploaded file. From here on, a lost response means an unknown outcome."""
@@ -139,7 +141,7 @@ class Importer:
         try:
             await asyncio.wait((asked, running), return_when=asyncio.FIRST_COMPLETED)
             if asked.done() and asked.exception() is None:
-                self._progress(Step("applying", asked.result().done, size))
+                self._on_progress(Step("applying", asked.result().done, size))
             elif asked.done():
                 await asyncio.wait((running,), timeout=limits.TRANSFER_HOLD_SECONDS)
         finally:
@@ -148,12 +150,12 @@ class Importer:
 
     def _size_and_digest(self, path: Path) -> tuple[int, str]:
         """Return the file's size and digest."""
-        with translated(path):
-            return path.stat().st_size, digest_of(path, self._stop.check)
+        with translate_file_errors(path):
+            return path.stat().st_size, compute_file_digest(path, self._stop.check)
 
 
 def _read_part(path: Path, offset: int) -> bytes:
-    with translated(path), path.open("rb", buffering=0) as file:
+    with translate_file_errors(path), path.open("rb", buffering=0) as file:
         return os.pread(file.fileno(), limits.TRANSFER_PART_BYTES, offset)
 
 

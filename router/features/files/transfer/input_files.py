@@ -14,14 +14,14 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import BinaryIO, Final, NamedTuple
 
-from raylite.actors.platform.transfer_files import translated
+from raylite.actors.platform.transfer_files import translate_file_errors
 from raylite.policies import limits
 from raylite.policies.errors import LimitExceeded, ParameterError
-from raylite.policies.features.transfer import Kind
+from raylite.policies.features.transfer import TransferFormat
 from raylite.policies.sql.splitting import file_statements
 from raylite.router.features.files.transfer import pipes
-from raylite.router.features.files.transfer.formats import import_kind
-from raylite.router.features.files.transfer.local_files import GZIP_ERRORS, decompressing
+from raylite.router.features.files.transfer.formats import detect_import_kind
+from raylite.router.features.files.transfer.local_files import GZIP_ERRORS, decompressing_reader
 
 _BLOCK_BYTES: Final = 1 << 20
 
@@ -30,7 +30,7 @@ class PreparedInput(NamedTuple):
     """A regular, uncompressed file that the primary can read. `size` is in bytes."""
 
     path: Path
-    kind: Kind
+    kind: TransferFormat
     size: int
 
 
@@ -48,13 +48,13 @@ def prepare(path: Path, name: str, folder: Path, check: Callable[[], None]) -> P
         LimitExceeded: The content is too large to import.
     """
     with _translating_read_errors(name), path.open("rb") as file:
-        content = _Content(file, name)
+        content = _DecompressedInput(file, name)
         if content.is_verbatim:
             size = os.fstat(file.fileno()).st_size
             _check_size(name, size)
             return PreparedInput(path, content.kind, size)
         copy, size = folder / "converted", 0
-        with translated(copy), copy.open("xb") as target:
+        with translate_file_errors(copy), copy.open("xb") as target:
             for block in content.blocks():
                 check()
                 size += target.write(block)
@@ -83,8 +83,8 @@ def read_utf8(path: Path, limit_bytes: int) -> bytes:
                 raise too_large
     if not data and pipes.is_stream(path):
         raise ParameterError(f"no data was read from {name}", "Check the command that writes to the pipe.")
-    content = _Content(io.BytesIO(data), name)
-    if content.kind is Kind.SQLITE:
+    content = _DecompressedInput(io.BytesIO(data), name)
+    if content.kind is TransferFormat.SQLITE:
         raise ParameterError(f"{name} is a SQLite database, not SQL", "Use `raylite import` to import it.")
     data = bytearray()
     for block in content.blocks():
@@ -104,7 +104,7 @@ def read_sql(path: Path) -> str:
     return "".join(one.sql for one in file_statements(file, pipes.display_name(path)))
 
 
-class _Content:
+class _DecompressedInput:
     """The decompressed content of a seekable file.
 
     Attributes:
@@ -115,11 +115,11 @@ class _Content:
     def __init__(self, file: BinaryIO, name: str) -> None:
         self._name = name
         with _translating_read_errors(name):
-            self._file = decompressing(file)
+            self._file = decompressing_reader(file)
             self._head = self._file.read(_BLOCK_BYTES)
         # SQL starts with an ASCII character, as JSON does, so the same rule finds UTF-16 without a byte order mark.
         self._encoding = json.detect_encoding(self._head)
-        self.kind = import_kind(name, self._head, self._encoding)
+        self.kind = detect_import_kind(name, self._head, self._encoding)
         self.is_verbatim = self._file is file and self._encoding.startswith("utf-8")
 
     def blocks(self) -> Iterator[bytes]:
@@ -157,4 +157,6 @@ def _translating_read_errors(name: str) -> Generator[None]:
 
 def _check_size(name: str, size: int) -> None:
     if size > limits.TRANSFER_BYTES:
-        raise LimitExceeded(f"the size of {name}", size, limits.TRANSFER_BYTES, "bytes", pipes.SPLIT_IMPORT)
+        raise LimitExceeded(
+            f"the size of {name}", size, limits.TRANSFER_BYTES, "bytes", pipes.SPLIT_IMPORT_ADVICE
+        )

@@ -7,7 +7,7 @@ from typing import Final
 
 from raylite.policies.query import Value
 
-_ESCAPED_CHARACTERS: Final = 1 << 20
+_MAX_ESCAPED_TEXT_CHARACTERS: Final = 1 << 20
 """The longest text whose line ends are escaped. Longer text is written in hexadecimal, to respect a value's limit."""
 
 
@@ -31,20 +31,20 @@ def text_literal(data: bytes) -> str:
     try:
         value = data.decode()
     except UnicodeDecodeError:
-        return _cast(data)
+        return _hex_text_literal(data)
     if "\0" in value:
-        return _cast(data)
+        return _hex_text_literal(data)
     sql = "'" + value.replace("'", "''") + "'"
     for character, name in (("\n", "\\n"), ("\r", "\\r")):
         if character in value:
-            if len(value) > _ESCAPED_CHARACTERS:
-                return _cast(data)
+            if len(value) > _MAX_ESCAPED_TEXT_CHARACTERS:
+                return _hex_text_literal(data)
             placeholder = _unused_placeholder(value, name)
             sql = f"replace({sql.replace(character, placeholder)},'{placeholder}',char({ord(character)}))"
     return sql
 
 
-def _cast(data: bytes) -> str:
+def _hex_text_literal(data: bytes) -> str:
     return f"CAST(X'{data.hex()}' AS TEXT)"
 
 

@@ -14,7 +14,7 @@ from typing import BinaryIO, Final, Self, cast
 from raylite.actors.platform import machine
 from raylite.actors.platform.machine import token_hex
 from raylite.actors.platform.stop import Stop
-from raylite.actors.platform.transfer_files import translated
+from raylite.actors.platform.transfer_files import translate_file_errors
 from raylite.policies.errors import ParameterError
 from raylite.router.features.files.transfer import pipes
 from raylite.router.features.files.transfer.common import ProgressCallback
@@ -30,7 +30,7 @@ def compressing(file: BinaryIO) -> BinaryIO:
     return cast("BinaryIO", gzip.GzipFile("", "wb", _GZIP_LEVEL, file, mtime=0))
 
 
-def decompressing(file: BinaryIO) -> BinaryIO:
+def decompressing_reader(file: BinaryIO) -> BinaryIO:
     """Return a reader of the content of a gzip file, or `file` itself if it is not compressed. Blocks."""
     is_gzip = file.read(len(_GZIP_MAGIC)) == _GZIP_MAGIC
     file.seek(0)
@@ -44,7 +44,7 @@ def temporary_folder() -> Generator[Path]:
         yield Path(folder)
 
 
-def regular_input(path: Path, folder: Path, stop: Stop, progress: ProgressCallback) -> Path:
+def ensure_regular_file(path: Path, folder: Path, stop: Stop, progress: ProgressCallback) -> Path:
     """Return a regular file with an input's content. A pipe or standard input is first copied into `folder`. Blocks."""
     if not (pipes.is_stream(path) or pipes.descriptor_of(path) == 0):
         return path
@@ -52,7 +52,7 @@ def regular_input(path: Path, folder: Path, stop: Stop, progress: ProgressCallba
     return folder / "input"
 
 
-class Destination:
+class ExportDestination:
     """The file or pipe that an export goes to. Nothing is written there until the whole export is on this machine.
 
     The end of the `with` block deletes the temporary files. After an error, an existing file is unchanged.
@@ -61,21 +61,21 @@ class Destination:
     def __init__(self, path: Path, stop: Stop) -> None:
         self._path, self._stop = path, stop
         self._is_stream = pipes.is_stream(path) or pipes.descriptor_of(path) is not None
-        self._temporaries = contextlib.ExitStack()
+        self._temporary_files = contextlib.ExitStack()
 
     def __enter__(self) -> Self:
         if self._is_stream:
-            self._target = self._temporaries.enter_context(temporary_folder()) / "output"
+            self._target = self._temporary_files.enter_context(temporary_folder()) / "output"
         else:
-            self._target = _regular_target(self._path)
+            self._target = _resolve_export_path(self._path)
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._temporaries.close()
+        self._temporary_files.close()
 
     def temporary(self) -> Path:
-        """Return an unused path for a temporary file, on the destination's file system. See `temporary_beside`."""
-        return self._temporaries.enter_context(temporary_beside(self._target))
+        """Return an unused path for a temporary file, on the destination's file system. See `temporary_path_beside`."""
+        return self._temporary_files.enter_context(temporary_path_beside(self._target))
 
     def deliver(self, temporary: Path) -> int:
         """Move a complete temporary file to the destination, or copy it to the pipe. Return its size. Blocks."""
@@ -86,7 +86,7 @@ class Destination:
 
 
 @contextlib.contextmanager
-def temporary_beside(path: Path) -> Generator[Path]:
+def temporary_path_beside(path: Path) -> Generator[Path]:
     """Yield an unused path in the same folder as `path`, and delete any file at that path at the end.
 
     Raises:
@@ -109,7 +109,7 @@ def temporary_beside(path: Path) -> Generator[Path]:
 
 def publish(temporary: Path, path: Path) -> int:
     """Flush a temporary file with fsync, rename it atomically to `path`, and return its size. Blocks."""
-    with translated(path):
+    with translate_file_errors(path):
         with temporary.open("rb") as file:
             machine.here.sync(file.fileno())
             size = os.fstat(file.fileno()).st_size
@@ -122,7 +122,7 @@ def publish(temporary: Path, path: Path) -> int:
     return size
 
 
-def _regular_target(path: Path) -> Path:
+def _resolve_export_path(path: Path) -> Path:
     """Return the file that an export replaces. Symbolic links are followed, so that they stay links."""
     target = Path(os.path.realpath(path))
     if not os.path.isdir(target.parent):

@@ -15,23 +15,23 @@ from typing import Final
 
 from raylite.actors.platform import machine
 from raylite.actors.platform.stop import Stop
-from raylite.actors.platform.transfer_files import translated
+from raylite.actors.platform.transfer_files import translate_file_errors
 from raylite.policies import limits
 from raylite.policies.errors import LimitExceeded, ParameterError
 from raylite.router.features.files.transfer.common import ProgressCallback, Step
 
 STDIN: Final = Path("/dev/stdin")
 STDOUT: Final = Path("/dev/stdout")
-SPLIT_IMPORT: Final = "Split the data into smaller SQL files, and import them one at a time."
+SPLIT_IMPORT_ADVICE: Final = "Split the data into smaller SQL files, and import them one at a time."
 
 _POLL_SECONDS: Final = 0.05
 _READ_BYTES: Final = 1 << 20
-_MAX_LINKS: Final = 40
+_MAX_SYMLINKS: Final = 40
 
 
 def descriptor_of(path: Path) -> int | None:
     """Return the descriptor of this process that a path such as /dev/stdout or /dev/fd/63 names, or None."""
-    for _ in range(_MAX_LINKS):
+    for _ in range(_MAX_SYMLINKS):
         # The entries of /dev/fd are links on Linux, but not on macOS.
         is_in_table = os.path.realpath(path.parent) == os.path.realpath("/dev/fd")
         if is_in_table and path.name.isdecimal() and os.path.lexists(path):
@@ -63,7 +63,7 @@ def receive(stream: Path, target: Path, stop: Stop, progress: ProgressCallback) 
     except OSError as error:
         raise ParameterError(f"the import input {stream} cannot be read: {error.strerror}") from error
     try:
-        with translated(target), target.open("xb") as file:
+        with translate_file_errors(target), target.open("xb") as file:
             while True:
                 _wait_until_ready(descriptor, stop, writing=False)
                 block = os.read(descriptor, _READ_BYTES)
@@ -72,7 +72,11 @@ def receive(stream: Path, target: Path, stop: Stop, progress: ProgressCallback) 
                 size += len(block)
                 if size > limits.TRANSFER_BYTES:
                     raise LimitExceeded(
-                        f"the import input from {stream}", size, limits.TRANSFER_BYTES, "bytes", SPLIT_IMPORT
+                        f"the import input from {stream}",
+                        size,
+                        limits.TRANSFER_BYTES,
+                        "bytes",
+                        SPLIT_IMPORT_ADVICE,
                     )
                 file.write(block)
                 progress(Step("reading", size, 0))

@@ -10,20 +10,20 @@ import apsw
 
 from raylite.actors.features.feed.store import remove_feed
 from raylite.actors.features.files.functions import add_file_functions
-from raylite.actors.features.files.sqlite_file import IMPORT_INTACT
-from raylite.actors.features.vectors.files import reduce_indexes
+from raylite.actors.features.files.sqlite_file import CORRUPT_FILE_ADVICE
+from raylite.actors.features.vectors.files import replace_indexes_with_requests
 from raylite.actors.platform.stop import Stop
-from raylite.actors.platform.transfer_files import translated
+from raylite.actors.platform.transfer_files import translate_file_errors
 from raylite.actors.sqlite.apsw_types import typed_connection
-from raylite.actors.sqlite.errors import translate
+from raylite.actors.sqlite.errors import translate_error
 from raylite.actors.sqlite.snapshot import Snapshot
 from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.policies.errors import Corrupt, Interrupted, ParameterError, StatementError
-from raylite.router.features.files.transfer.local_files import temporary_beside
+from raylite.router.features.files.transfer.local_files import temporary_path_beside
 
 _PROGRESS_STEPS: Final = 100_000
-_PAGE_SIZE: Final = slice(16, 18)
-_RESERVED_BYTES: Final = slice(20, 21)
+_PAGE_SIZE_FIELD: Final = slice(16, 18)
+_RESERVED_BYTES_FIELD: Final = slice(20, 21)
 
 
 def copy_database(path: Path, name: str, target: Path, stop: Stop) -> None:
@@ -32,15 +32,17 @@ def copy_database(path: Path, name: str, target: Path, stop: Stop) -> None:
     Raises:
         ParameterError: The database is corrupt, or has an unfinished transaction.
     """
-    with translated(path), path.open("rb") as file:
-        header = file.read(_RESERVED_BYTES.stop)
+    with translate_file_errors(path), path.open("rb") as file:
+        header = file.read(_RESERVED_BYTES_FIELD.stop)
     try:
-        if int.from_bytes(header[_PAGE_SIZE]) == PAGE_SIZE and header[_RESERVED_BYTES] == b"\0":
+        if int.from_bytes(header[_PAGE_SIZE_FIELD]) == PAGE_SIZE and header[_RESERVED_BYTES_FIELD] == b"\0":
             Snapshot(path).copy(target, lambda _: stop.check())
         else:
-            _rebuild(path, target, stop)
+            _rewrite_with_standard_pages(path, target, stop)
     except Corrupt as error:
-        raise ParameterError(f"the SQLite file {name} is corrupt: {error.reason}", IMPORT_INTACT) from error
+        raise ParameterError(
+            f"the SQLite file {name} is corrupt: {error.reason}", CORRUPT_FILE_ADVICE
+        ) from error
     except StatementError as error:
         if error.code != apsw.SQLITE_READONLY_ROLLBACK:
             raise
@@ -58,7 +60,7 @@ def drop_feed(path: Path) -> None:
             connection.pragma("journal_mode", "OFF")
             remove_feed(typed_connection(connection))
     except apsw.Error as error:
-        raise translate(error, str(path)) from error
+        raise translate_error(error, str(path)) from error
 
 
 def make_portable(path: Path, stop: Stop) -> None:
@@ -68,29 +70,29 @@ def make_portable(path: Path, stop: Stop) -> None:
     try:
         connection.set_progress_handler(lambda: stop.is_due, _PROGRESS_STEPS)
         add_file_functions(opened)
-        if reduce_indexes(connection):
+        if replace_indexes_with_requests(connection):
             # The indexes took about half of the file. Unlike VACUUM, this keeps all rowids.
-            with temporary_beside(path) as compact:
+            with temporary_path_beside(path) as compact:
                 connection.execute("VACUUM INTO ?", (str(compact.absolute()),))
                 connection.close()
-                with translated(path):
+                with translate_file_errors(path):
                     compact.replace(path)
     except apsw.InterruptError as error:
         raise Interrupted("the export") from error
     except apsw.Error as error:
-        raise translate(error, str(path)) from error
+        raise translate_error(error, str(path)) from error
     finally:
         connection.close(True)
 
 
-def _rebuild(path: Path, target: Path, stop: Stop) -> None:
+def _rewrite_with_standard_pages(path: Path, target: Path, stop: Stop) -> None:
     """Rewrite the database with raylite's page size and no reserved bytes."""
     try:
         source = apsw.Connection(
             str(path.absolute()), flags=apsw.SQLITE_OPEN_READWRITE | apsw.SQLITE_OPEN_URI
         )
     except apsw.Error as error:
-        raise translate(error, str(path)) from error
+        raise translate_error(error, str(path)) from error
     try:
         source.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
         source.config(apsw.SQLITE_DBCONFIG_TRUSTED_SCHEMA, 0)
@@ -102,6 +104,6 @@ def _rebuild(path: Path, target: Path, stop: Stop) -> None:
     except apsw.InterruptError as error:
         raise Interrupted("the import") from error
     except apsw.Error as error:
-        raise translate(error, str(path)) from error
+        raise translate_error(error, str(path)) from error
     finally:
         source.close(True)

@@ -20,11 +20,11 @@ from raylite.policies import limits
 from raylite.router.cli.shell import dot_commands, terminal
 from raylite.router.cli.shell.completion import ShellCompleter
 from raylite.router.cli.shell.connection import ShellConnection, TransactionState
-from raylite.router.cli.shell.interpreter import Interpreter
+from raylite.router.cli.shell.interpreter import ShellInterpreter
 from raylite.router.cli.shell.printer import Printer
 from raylite.router.client.process import process
 from raylite.router.execution.background import background
-from raylite.router.query.request import Request
+from raylite.router.query.request import QueryRequest
 
 pytestmark = pytest.mark.xdist_group("shell")
 
@@ -57,7 +57,7 @@ def shop(system, tmp_path, monkeypatch):
 @pytest.fixture
 def shell(shop):
     """An interactive shell without its terminal."""
-    made = Interpreter(ShellConnection(shop), Printer(io.StringIO(), "csv"), is_interactive=True)
+    made = ShellInterpreter(ShellConnection(shop), Printer(io.StringIO(), "csv"), is_interactive=True)
     yield made
     made.close()
 
@@ -128,7 +128,7 @@ def test_rows_are_printed_before_the_query_ends_and_stopping_the_output_stops_it
     monkeypatch.setattr(limits, "CURSOR_BATCH_BYTES", 4096)
     monkeypatch.setattr(limits, "CURSOR_LEASE_SECONDS", 600.0)
     stdout = Head()
-    script = Interpreter(ShellConnection(shop), Printer(stdout, "table"), is_interactive=False)
+    script = ShellInterpreter(ShellConnection(shop), Printer(stdout, "table"), is_interactive=False)
     with suppress(BrokenPipeError):
         script.run_text(ENDLESS.replace("max(i) FROM n", "i FROM n WHERE i < 20000"))
     assert stdout.getvalue().split() == ["i", "----", "1"]
@@ -256,7 +256,7 @@ def test_help_describes_every_command_within_80_columns(shop):
 def test_transaction_survives_a_failed_statement(shop, shell):
     shell.run_text("BEGIN; INSERT INTO t VALUES (1); INSERT INTO t VALUES (1); INSERT INTO t VALUES (2);")
     assert (shell.connection.state, values(shop)) == (TransactionState.OPEN, [])
-    assert "Other writes wait" in terminal._status(shell)
+    assert "Other writes wait" in terminal._transaction_status_line(shell)
     shell.run_text("SAVEPOINT s; INSERT INTO t VALUES (3); ROLLBACK TO s; COMMIT;")
     assert (shell.connection.state, values(shop)) == (TransactionState.NONE, [1])
 
@@ -264,8 +264,8 @@ def test_transaction_survives_a_failed_statement(shop, shell):
 async def expire_transaction():
     transactions = primary()._dispatcher.transactions
     (transaction,) = transactions._open.values()
-    transaction.timer.cancel()
-    transactions._time_out(transaction, transaction.idle_until)
+    transaction.timeout_timer.cancel()
+    transactions._time_out(transaction, transaction.idle_deadline)
 
 
 @pytest.mark.parametrize("end", ["ROLLBACK;", "COMMIT;"])
@@ -350,7 +350,7 @@ def test_write_that_outruns_ctrl_c_is_reported_as_committed(shop, shell, capsys,
     sql = "INSERT INTO t VALUES (1)"
     with shop.transaction() as blocker:
         blocker.execute("SELECT 1")
-        monkeypatch.setattr(Request, "cancel", lambda request: blocker.rollback())
+        monkeypatch.setattr(QueryRequest, "cancel", lambda request: blocker.rollback())
         with ctrl_c_during(sql):
             shell.run_text(sql)
     assert "Its changes were committed" in capsys.readouterr().err

@@ -6,8 +6,8 @@ import raylite
 from raylite.router.cli.ui import difference
 from raylite.router.cli.ui.schema_tab import read_schema
 from raylite.router.cli.ui.sql_tab import run_sql
-from raylite.router.cli.ui.table_sql import Filter, Sort, describe, fetch, list_tables
-from raylite.router.cli.ui.values import SHOWN_LENGTH, editable_text
+from raylite.router.cli.ui.table_sql import RowFilter, SortOrder, describe, fetch, list_tables
+from raylite.router.cli.ui.values import MAX_CELL_LENGTH, editable_text
 
 BIG = 2**53 + 1
 
@@ -34,14 +34,14 @@ def test_sorting_and_paging_cover_the_whole_table(db):
     rows = [(n, n % 100) for n in range(700)]
     db.prepare("INSERT INTO many VALUES (?, ?)").run_many(rows)
     pages = [
-        fetch(db, table.page((), Sort(1, descending=True), 100, offset)) for offset in range(0, 700, 100)
+        fetch(db, table.page((), SortOrder(1, descending=True), 100, offset)) for offset in range(0, 700, 100)
     ]
     assert [(n, balance) for page in pages for _, n, balance in page] == sorted(
         rows, key=lambda row: row[::-1]
     )[::-1]
-    filters = [Filter(table.columns[1], "≥", "90"), Filter(table.columns[0], "≠", "91")]
+    filters = [RowFilter(table.columns[1], "≥", "90"), RowFilter(table.columns[0], "≠", "91")]
     assert fetch(db, table.count(filters)) == [[69]]
-    assert fetch(db, table.page(filters, Sort(0), 2, 1)) == [[92, 92, 92], [93, 93, 93]]
+    assert fetch(db, table.page(filters, SortOrder(0), 2, 1)) == [[92, 92, 92], [93, 93, 93]]
 
 
 def test_filters_distinguish_types_and_have_no_wildcards(db):
@@ -54,7 +54,7 @@ def test_filters_distinguish_types_and_have_no_wildcards(db):
         ("=", "x'01FF'"): [b"\x01\xff"], ("=", str(BIG)): [BIG], ("≠", "1"): [None, "", *values[3:]],
     }  # fmt: skip
     for (operator, text), rows in expected.items():
-        assert fetch(db, table.rows([Filter(table.columns[0], operator, text)])) == [[one] for one in rows]
+        assert fetch(db, table.rows([RowFilter(table.columns[0], operator, text)])) == [[one] for one in rows]
 
 
 def test_odd_names_are_quoted_and_a_column_named_rowid_is_not_the_key(db):
@@ -63,7 +63,7 @@ def test_odd_names_are_quoted_and_a_column_named_rowid_is_not_the_key(db):
     assert ([one.name for one in table.columns], everything(db, table)) == (columns, [])
     for values in ({"RowId": 1, columns[2]: "b"}, {"RowId": 1, columns[2]: "a"}, {}):
         fetch(db, table.insert(values))
-    first, second = fetch(db, table.page([Filter(table.columns[2], "is not NULL")], Sort(2), 9, 0))
+    first, second = fetch(db, table.page([RowFilter(table.columns[2], "is not NULL")], SortOrder(2), 9, 0))
     fetch(db, table.update(first, columns[2], b"\x00"))
     fetch(db, table.delete(second))
     assert everything(db, table) == [[1, None, b"\x00", 7], [None, None, None, 7]]
@@ -72,7 +72,7 @@ def test_odd_names_are_quoted_and_a_column_named_rowid_is_not_the_key(db):
 def test_each_key_of_a_table_without_rowid_names_one_row(db):
     script = "CREATE TABLE keyed (v, n, k COLLATE NOCASE, PRIMARY KEY (k COLLATE BINARY, n)) WITHOUT ROWID"
     table = create(db, "keyed", script)
-    keys = [("a", BIG), ("A", BIG), ("a", BIG - 1), (b"a", BIG), ("k" * 3 * SHOWN_LENGTH, 0)]
+    keys = [("a", BIG), ("A", BIG), ("a", BIG - 1), (b"a", BIG), ("k" * 3 * MAX_CELL_LENGTH, 0)]
     for k, n in keys:
         fetch(db, table.insert({"k": k, "n": n}))
     for number, row in enumerate(fetch(db, table.page((), None, 9, 0))):
@@ -107,7 +107,7 @@ def test_views_and_virtual_tables_are_listed_and_generated_columns_are_marked(db
     listed, search = list_tables(db), describe(db, "search")
     assert (listed["doubled"], listed["search"], "search_data" in listed) == ("view", "virtual", False)
     assert (view.key, describe(db, "shadowed").key) == ((), ())
-    assert fetch(db, view.page([Filter(view.columns[1], ">", "3")], Sort(1), 9, 0)) == [[2, 4]]
+    assert fetch(db, view.page([RowFilter(view.columns[1], ">", "3")], SortOrder(1), 9, 0)) == [[2, 4]]
     assert [one.is_generated for one in describe(db, "base").columns] == [False, True]
     fetch(db, search.insert({"body": "old"}))
     fetch(db, search.update([1, "old"], "body", "new"))
@@ -118,12 +118,12 @@ def test_views_and_virtual_tables_are_listed_and_generated_columns_are_marked(db
 
 def test_page_cuts_long_values_and_a_cut_value_is_read_only(db):
     table = create(db, "long", "CREATE TABLE long (v)")
-    values = ["x" * 50_000, bytes(50_000), "a\0" + "b" * 50_000, "é" * SHOWN_LENGTH]
+    values = ["x" * 50_000, bytes(50_000), "a\0" + "b" * 50_000, "é" * MAX_CELL_LENGTH]
     for one in values:  # a string with a NUL character cannot be bound
         mark, bound = ("CAST(? AS TEXT)", one.encode()) if isinstance(one, str) else ("?", one)
         db.execute(f"INSERT INTO long VALUES ({mark})", [bound])
     shown = [value for _, value in fetch(db, table.page((), None, 9, 0))]
-    assert max(map(len, shown)) == SHOWN_LENGTH + 1
+    assert max(map(len, shown)) == MAX_CELL_LENGTH + 1
     assert [editable_text(one, is_text=True) for one in shown] == [None, None, None, values[3]]
     assert everything(db, table) == [[one] for one in values]
     for row in fetch(db, table.page((), None, 9, 0)):
@@ -164,8 +164,8 @@ def test_comparison_survives_a_new_column_and_invents_no_change_at_its_limit(db,
     db.exec("DELETE FROM c WHERE a = 'w'; ALTER TABLE c ADD b; UPDATE c SET b = 1 WHERE a = 'x'")
     db.exec("INSERT INTO c VALUES (5, 6)")
     deleted, changed = ["deleted", "w", None], ["changed", "x", "NULL → 1"]
-    assert difference.compare(db.at(bookmark), db, "c").rows == [deleted, ["added", 5, 6], changed]
+    assert difference.compare_table(db.at(bookmark), db, "c").rows == [deleted, ["added", 5, 6], changed]
     monkeypatch.setattr(difference, "COMPARED_ROWS", 3)
-    assert difference.compare(db.at(bookmark), db, "c") == difference.Difference(
+    assert difference.compare_table(db.at(bookmark), db, "c") == difference.TableDifference(
         ["a", "b"], [deleted, changed], True
     )

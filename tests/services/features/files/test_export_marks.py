@@ -9,17 +9,17 @@ import pytest
 from tests.services.local_cli import cli, refusal
 
 import raylite
-from raylite.policies.sql.splitting import EXPORT_END, EXPORT_START, file_statements
+from raylite.policies.sql.splitting import EXPORT_END_MARK, EXPORT_START_MARK, file_statements
 
 SCHEMA = f"""
 CREATE TABLE t (a INTEGER PRIMARY KEY AUTOINCREMENT, b
-{EXPORT_END}
-{EXPORT_START}
+{EXPORT_END_MARK}
+{EXPORT_START_MARK}
 );
 CREATE TRIGGER tr AFTER DELETE ON t BEGIN SELECT 1; END;
-INSERT INTO t VALUES (1, 'Zoë; 😀'), (2, '{EXPORT_END}');
+INSERT INTO t VALUES (1, 'Zoë; 😀'), (2, '{EXPORT_END_MARK}');
 """
-ROWS = [(1, "Zoë; 😀"), (2, EXPORT_END)]
+ROWS = [(1, "Zoë; 😀"), (2, EXPORT_END_MARK)]
 
 
 @pytest.fixture(scope="module")

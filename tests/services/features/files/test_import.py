@@ -28,9 +28,9 @@ from raylite.policies.errors import (
 )
 from raylite.policies.features.transfer import (
     CloseTransfer,
-    Kind,
     OpenImport,
     RunImport,
+    TransferFormat,
     TransferOpened,
     WriteImport,
 )
@@ -208,7 +208,7 @@ def test_an_import_whose_program_is_gone_holds_up_nobody(tmp_path: Path) -> None
 def test_what_does_not_fit_is_refused_at_once(tmp_path: Path) -> None:
     async def case(system: LocalSystem, driver: Driver) -> None:
         def opening(size: int) -> OpenImport:
-            return OpenImport(system.database_id, Kind.SQL, size)
+            return OpenImport(system.database_id, TransferFormat.SQL, size)
 
         with pytest.raises(LimitExceeded):
             await driver.request(PRIMARY, opening(limits.TRANSFER_BYTES + 1), 10)

@@ -18,7 +18,7 @@ from raylite.actors.registry.registry import Registry
 from raylite.actors.startup.data_directory import DataDirectory, DirectoryContents
 from raylite.policies.errors import NotAllowed, Unreachable, UnsupportedVersion
 from raylite.policies.quorum import Members
-from raylite.policies.system import Node, Site
+from raylite.policies.system import FollowerSite, Node
 from raylite.policies.versions import DATA_FORMAT, PROTOCOL, RELEASE, unknown_format
 from raylite.router.cli.lifecycle import cluster
 
@@ -115,13 +115,15 @@ def test_ray_connection_error_is_a_complete_message(
 def test_node_check_and_guard_load_in_a_release_with_other_modules(tmp_path):
     (tmp_path / "raylite.py").touch()
     program = "import pickle, sys; task, _ = pickle.load(sys.stdin.buffer); print(task('any', b''))"
-    sent = cloudpickle.dumps((compatibility.checked_task(), compatibility.guarded(Registry)))
+    sent = cloudpickle.dumps(
+        (compatibility.version_checked_task(), compatibility.protocol_guarded_class(Registry))
+    )
     printed = subprocess.check_output([sys.executable, "-c", program], input=sent, cwd=tmp_path, timeout=60)
     assert printed == b"('raylite 0.1.0', None)\n"
 
 
 def test_work_runs_only_on_a_node_of_the_same_version():
-    task, work = compatibility.checked_task(), pickle.dumps(partial(abs, -1))
+    task, work = compatibility.version_checked_task(), pickle.dumps(partial(abs, -1))
     assert task(compatibility.VERSION, work) == (compatibility.VERSION, 1)
     assert task("another", work) == (compatibility.VERSION, None)
 
@@ -131,14 +133,14 @@ def test_call_without_a_protocol_does_not_reach_the_service():
         async def create(self, name):
             self.append(name)
 
-    actor = compatibility.guarded(Service)(Service, compatibility.refusal_of_unversioned)
+    actor = compatibility.protocol_guarded_class(Service)(Service, compatibility.refusal_of_unversioned)
     with pytest.raises(NotAllowed, match=f"{RELEASE} from raylite 0.1.0"):
         asyncio.run(actor.create("old"))
     asyncio.run(actor.create("new", protocol=PROTOCOL))
     assert actor.service == ["new"]
 
 
-SITES = [Site("follower:0", GOOD, "enam"), Site("follower:1", OTHER, "weur")]
+SITES = [FollowerSite("follower:0", GOOD, "enam"), FollowerSite("follower:1", OTHER, "weur")]
 
 
 def second_node_answers(monkeypatch, answer):
@@ -165,7 +167,7 @@ def test_later_node_of_another_version_is_reported_and_gets_no_actors(monkeypatc
     failed = {}
     assert list(nodes.scan_disks(nodes.live_nodes(), "", failed)) == [GOOD]
     assert "raylite 0.1.0" in failed[OTHER]
-    assert OTHER not in str(scheduling.on_held_nodes(sites=SITES))
+    assert OTHER not in str(scheduling.options_for_held_nodes(sites=SITES))
     second_node_answers(monkeypatch, (compatibility.VERSION, DirectoryContents()))
     nodes.scan_disks(nodes.live_nodes(), "", {})
-    assert OTHER in str(scheduling.on_held_nodes(sites=SITES))
+    assert OTHER in str(scheduling.options_for_held_nodes(sites=SITES))

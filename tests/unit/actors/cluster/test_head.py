@@ -24,7 +24,7 @@ def outage(monkeypatch):
         state.probed.set()
         state.returned.wait()
 
-    monkeypatch.setattr(head, "watch", head.HeadWatch(probe, lambda: state.now))
+    monkeypatch.setattr(head, "watch", head.HeadNodeMonitor(probe, lambda: state.now))
     yield state
     state.returned.set()
 
@@ -33,16 +33,16 @@ def test_requests_fail_at_once_while_the_head_is_down(outage, monkeypatch):
     monkeypatch.setattr(limits, "HEAD_SLOW_SECONDS", 0.0)
 
     async def main():
-        blocked = [asyncio.create_task(head.via_head(outage.returned.wait)) for _ in range(3)]
+        blocked = [asyncio.create_task(head.run_head_request(outage.returned.wait)) for _ in range(3)]
         await asyncio.to_thread(outage.probed.wait, 60)
-        head.watch.suspect()
+        head.watch.start_probe()
         outage.now += limits.HEAD_DOWN_SECONDS
         with pytest.raises(Unreachable, match="the head node has not responded for 10 s"):
-            await head.via_head(pytest.fail, "the request was sent")
+            await head.run_head_request(pytest.fail, "the request was sent")
         (probe,) = outage.probes
         outage.returned.set()
         await asyncio.gather(*blocked, asyncio.to_thread(probe.join))
-        assert await head.via_head(int, "7") == 7
+        assert await head.run_head_request(int, "7") == 7
 
     asyncio.run(main())
 
@@ -53,7 +53,7 @@ def test_first_connection_gets_the_endpoint_from_the_routing_actor(outage, monke
 
     monkeypatch.setattr(handle_cache, "cache", {"routing": object(), "primary:known": object()})
     assert asyncio.run(ray_peers(call).endpoint("primary:shop")) == ("primary:shop", "endpoint")
-    head.watch.suspect()
+    head.watch.start_probe()
     outage.now += limits.HEAD_SLOW_SECONDS
     assert asyncio.run(ray_peers(call).endpoint("primary:shop")) == ("routing", "endpoint_of", "primary:shop")
     assert asyncio.run(ray_peers(call).endpoint("primary:known")) == ("primary:known", "endpoint")
@@ -68,7 +68,7 @@ def test_late_reply_of_the_registry_does_not_wait_for_the_head(monkeypatch):
             await asyncio.Event().wait()
 
         monkeypatch.setattr(ray_calls, "_check_registry", check_that_needs_the_head)
-        assert await asyncio.wait_for(ray_calls._unless_it_hangs(None, reply), 30) == "the reply"
+        assert await asyncio.wait_for(ray_calls._await_registry_reply(None, reply), 30) == "the reply"
 
     monkeypatch.setattr(limits, "REGISTRY_WAIT_SECONDS", 0.0)
     asyncio.run(main())

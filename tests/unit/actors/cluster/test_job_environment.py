@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raylite.actors.cluster import job_environment
-from raylite.actors.cluster.job_environment import inherited, overrides, system_environment
+from raylite.actors.cluster.job_environment import inherited_fields, overrides, system_environment
 
 FILES = {"working_dir": "gcs://job.zip", "py_modules": ["gcs://module.zip"]}
 CREDENTIALS = {"env_vars": {"AWS_SECRET_ACCESS_KEY": "secret"}}
@@ -51,4 +51,4 @@ def test_later_job_starts_actors_with_the_systems_environment():
 
 def test_warning_names_no_value():
     environment = CREDENTIALS | {"pip": {"packages": ["x"]}, "_ray_commit": "1", "config": {"a": 1}}
-    assert inherited(environment) == ["env_vars (AWS_SECRET_ACCESS_KEY)", "pip"]
+    assert inherited_fields(environment) == ["env_vars (AWS_SECRET_ACCESS_KEY)", "pip"]

@@ -82,7 +82,7 @@ def test_who_starts_a_system_whose_followers_run_elsewhere_takes_nothing_from_th
     with pytest.raises(Unreachable, match="is running raylite in this data directory"):
         raylite.local(tmp_path)
     journal.close()
-    directory.await_journals()
+    directory.wait_for_journal_locks()
 
 
 def test_what_was_opened_in_a_system_that_was_left_says_so_at_once(tmp_path: Path) -> None:

@@ -101,7 +101,7 @@ def test_loopback_applies_only_while_the_embedded_node_starts(monkeypatch):
         ("localhost:6379", {"localhost:6379"}, "127.0.0.1:6379"),
         ("127.0.0.1:6379", {"127.0.0.1:6379", f"{OUTWARD}:6379"}, f"{OUTWARD}:6379"),
         ("127.0.0.1:6379", {f"{OUTWARD}:6379"}, f"{OUTWARD}:6379"),
-        (ray_node.joinable("127.0.0.1:6379"), set(), "127.0.0.1:6379"),
+        (ray_node.joinable_address("127.0.0.1:6379"), set(), "127.0.0.1:6379"),
         ("192.0.2.11:6379", set(), "192.0.2.11:6379"),
     ],
 )

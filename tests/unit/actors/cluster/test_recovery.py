@@ -9,11 +9,11 @@ import msgspec
 import pytest
 from tests.unit.cold_world import Log, new_run
 
-from raylite.actors.cluster.recovery import begin, take_over, unlisted_databases
+from raylite.actors.cluster.recovery import begin, take_over_cold_storage, unlisted_databases
 from raylite.actors.cold import marker
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.folder_store import open_store
-from raylite.actors.cold.marker import Marker
+from raylite.actors.cold.marker import OwnerMarker
 from raylite.actors.follower.ownership import JournalOwner
 from raylite.actors.startup.data_directory import DataDirectory, DirectoryContents
 from raylite.policies.errors import Corrupt, ForeignDirectory, NotAllowed, Unreachable
@@ -30,7 +30,7 @@ def cold(tmp_path: Path) -> str:
     """The address of a store that has some of system `old`'s catalogue."""
     address = str(tmp_path / "cold")
     store = open_store(address)
-    marker.claim(store, Marker(OLD.system_id, REGISTRY))
+    marker.claim(store, OwnerMarker(OLD.system_id, REGISTRY))
     archive = Archive(store, REGISTRY)
     archive.bootstrap(new_run())
     with Log(tmp_path / "log") as log:
@@ -66,10 +66,10 @@ def test_another_system_comes_after_that_of_the_store_and_is_decided_once(tmp_pa
     assert data.cold() == cold
     assert begin(data, cold, ()) == record
     other = directory(tmp_path / "other")
-    assert begin(other, cold, (data.contents(),)) == record, "begun from another node"
+    assert begin(other, cold, (data.read_contents(),)) == record, "begun from another node"
     assert data.ensure_record() == record, "any later start goes on with it"
-    take_over(record, cold)
-    take_over(record, cold)
+    take_over_cold_storage(record, cold)
+    take_over_cold_storage(record, cold)
     assert begin(data, cold, ()) == record
     assert unlisted_databases(cold, [REGISTRY]) == []
     assert unlisted_databases(cold, []) == [REGISTRY]
@@ -77,9 +77,9 @@ def test_another_system_comes_after_that_of_the_store_and_is_decided_once(tmp_pa
 
 def test_of_two_that_begin_at_once_one_gets_the_store(tmp_path: Path, cold: str) -> None:
     first, second = (begin(directory(tmp_path / name), cold, ()) for name in ("first", "second"))
-    take_over(second, cold)
+    take_over_cold_storage(second, cold)
     with pytest.raises(ForeignDirectory, match=second.system_id):
-        take_over(first, cold)
+        take_over_cold_storage(first, cold)
 
 
 def test_where_anything_of_a_system_is_left_it_is_refused_and_nothing_changes(
@@ -87,7 +87,7 @@ def test_where_anything_of_a_system_is_left_it_is_refused_and_nothing_changes(
 ) -> None:
     data, node = directory(tmp_path / "data"), old_directory(tmp_path / "node")
     before = sorted(Path(cold).rglob("*"))
-    for here, elsewhere in ((data, [node.contents()]), (node, [])):
+    for here, elsewhere in ((data, [node.read_contents()]), (node, [])):
         with pytest.raises(NotAllowed, match=r"system old \(follower journals found: 2\)") as refused:
             begin(here, cold, elsewhere)
         assert "--discard-followers old" in str(refused.value)
@@ -95,7 +95,7 @@ def test_where_anything_of_a_system_is_left_it_is_refused_and_nothing_changes(
     bare.store_metadata(OLD, None, 0)
     with pytest.raises(NotAllowed):
         begin(bare, cold, ())
-    assert data.contents() == DirectoryContents()
+    assert data.read_contents() == DirectoryContents()
     assert sorted(Path(cold).rglob("*")) == before
 
 
@@ -104,28 +104,28 @@ def test_without_a_catalogue_there_is_nothing_to_rebuild(tmp_path: Path) -> None
     store = open_store(address)
     with pytest.raises(Unreachable, match="marker file that identifies raylite's cold storage was not found"):
         begin(data, address, ())
-    marker.claim(store, Marker("old"))
+    marker.claim(store, OwnerMarker("old"))
     with pytest.raises(Corrupt, match="does not say where the catalogue of databases is stored"):
         begin(data, address, ())
     (tmp_path / "store" / marker.NAME).unlink()
-    marker.claim(open_store(address), Marker("old", REGISTRY))
+    marker.claim(open_store(address), OwnerMarker("old", REGISTRY))
     with pytest.raises(Corrupt, match="catalogue of databases is missing, because it was never uploaded"):
         begin(data, address, ())
-    assert data.contents() == DirectoryContents()
+    assert data.read_contents() == DirectoryContents()
 
 
 def test_what_is_moved_aside_is_that_system_s_and_is_all_there_still(tmp_path: Path, cold: str) -> None:
     node = old_directory(tmp_path / "node")
-    node.set_aside("another")
-    assert node.contents().record == OLD
-    node.set_aside(OLD.system_id)
-    assert node.contents() == DirectoryContents()
+    node.move_system_aside("another")
+    assert node.read_contents().record == OLD
+    node.move_system_aside(OLD.system_id)
+    assert node.read_contents() == DirectoryContents()
     (aside,) = node.path.glob("aside-old-*")
     assert (aside / "followers" / "4" / "journal").read_text() == "what was acknowledged"
-    assert DataDirectory(aside).contents().record == OLD
+    assert DataDirectory(aside).read_contents().record == OLD
     record = begin(node, cold, ())
-    node.set_aside(OLD.system_id)
-    assert node.contents().record == record, "what was begun stays"
+    node.move_system_aside(OLD.system_id)
+    assert node.read_contents().record == record, "what was begun stays"
 
 
 class Cut(Exception):
@@ -151,12 +151,12 @@ def test_moving_aside_that_is_cut_anywhere_is_done_by_the_next_attempt(tmp_path:
         cut = CutDirectory(path)
         cut.left = at
         with pytest.raises(Cut):
-            cut.set_aside(OLD.system_id)
+            cut.move_system_aside(OLD.system_id)
         node = DataDirectory(path)
         if at < 5:
             with pytest.raises(NotAllowed):
                 begin(node, cold, ())
-        node.set_aside(OLD.system_id)
+        node.move_system_aside(OLD.system_id)
         begin(node, cold, ())
         moved = {os.path.basename(one) for aside in path.glob("aside-*") for one in aside.iterdir()}
         assert moved == {"databases", "followers", "followers.json", "registry.json", "system.json"}

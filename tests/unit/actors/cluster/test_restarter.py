@@ -9,7 +9,7 @@ import pytest
 
 from raylite.actors.cluster import launch, ray_actors, restarter
 from raylite.actors.cluster.restarter import Recipe, Restarter
-from raylite.policies.restarts import Cause
+from raylite.policies.restarts import RestartCause
 
 
 class FakeRay:
@@ -56,7 +56,7 @@ class FakeRay:
 
     def restarter(self):
         made = Restarter(lambda name, cause, _: self.reports.append((name, cause)), self)
-        made.scan()
+        made.scan_recipes()
         return made
 
 
@@ -73,7 +73,11 @@ def ray(monkeypatch):
 
 @pytest.mark.parametrize(
     ("reason", "cause"),
-    [("NODE_OUT_OF_MEMORY", Cause.MEMORY), ("SYSTEM_ERROR", Cause.CRASH), ("NODE_DIED", Cause.NODE_LOST)],
+    [
+        ("NODE_OUT_OF_MEMORY", RestartCause.MEMORY),
+        ("SYSTEM_ERROR", RestartCause.CRASH),
+        ("NODE_DIED", RestartCause.NODE_LOST),
+    ],
 )
 def test_failed_actor_is_restarted_each_time_with_the_cause(ray, reason, cause):
     watching = ray.restarter()
@@ -82,7 +86,7 @@ def test_failed_actor_is_restarted_each_time_with_the_cause(ray, reason, cause):
         ray.die("primary:shop", reason)
         watching.check()
         assert "primary:shop" in ray.names
-        watching.scan()
+        watching.scan_recipes()
     assert (ray.created, ray.reports, len(ray.store)) == ([SHOP] * 3, [("primary:shop", cause)] * 2, 1)
 
 
@@ -109,8 +113,8 @@ def test_actor_that_keeps_failing_at_its_start_is_restarted_ever_later(ray, monk
         while "primary:shop" not in ray.names:
             assert restarter.has_recipe("primary:shop", ray)
             ray.now += 0.25
-            watching.scan()
-        watching.scan()
+            watching.scan_recipes()
+        watching.scan_recipes()
         return ray.now - died
 
     assert [delay(1) for _ in range(9)] == [0, 0.5, 1, 2, 4, 8, 16, 30, 30]
@@ -120,7 +124,7 @@ def test_actor_that_keeps_failing_at_its_start_is_restarted_ever_later(ray, monk
 def test_new_restarter_restarts_what_died_before_it(ray):
     ray.die("primary:shop", "NODE_OUT_OF_MEMORY")
     ray.restarter()
-    assert ("primary:shop" in ray.names, ray.reports) == (True, [("primary:shop", Cause.MEMORY)])
+    assert ("primary:shop" in ray.names, ray.reports) == (True, [("primary:shop", RestartCause.MEMORY)])
 
 
 def test_actor_that_another_process_started_first_is_only_reported(ray):
@@ -142,7 +146,7 @@ def test_cancel_keeps_only_that_dead_actor_from_returning(ray):
 def test_cancel_during_a_restart_ends_the_successor(ray):
     ray.die("primary:shop", "SYSTEM_ERROR")
     ray.before_create = lambda: restarter.cancel("primary:shop", ray)
-    ray.restarter().scan()
+    ray.restarter().scan_recipes()
     assert (ray.names, ray.store, ray.reports) == ({}, {}, [])
 
 
@@ -157,7 +161,7 @@ def test_broken_recipe_does_not_hold_up_the_others(ray):
 
 def test_new_registry_sees_an_actor_that_awaits_its_restart(ray, monkeypatch):
     """Otherwise the primary of a database that was deleted just before would return, and nothing would stop it."""
-    monkeypatch.setattr(restarter.RayActors, "keys", staticmethod(ray.keys))
+    monkeypatch.setattr(restarter.RayRestarterBackend, "keys", staticmethod(ray.keys))
     monkeypatch.setattr(ray_actors, "named", lambda _: [])
     ray.die("primary:shop", "NODE_DIED")
     assert asyncio.run(launch.RayCluster(None, None).copies()) == ["primary:shop"]
@@ -179,9 +183,9 @@ def test_each_start_chooses_its_environment_and_reuses_the_class(monkeypatch):
 
 def test_ray_restarts_only_the_routing_actor(monkeypatch):
     fake = FakeRay()
-    monkeypatch.setattr(restarter.RayActors, "create", lambda _, recipe: fake.create(recipe))
-    monkeypatch.setattr(restarter.RayActors, "put", staticmethod(fake.put))
-    monkeypatch.setattr(restarter.RayActors, "id_of", str)
+    monkeypatch.setattr(restarter.RayRestarterBackend, "create", lambda _, recipe: fake.create(recipe))
+    monkeypatch.setattr(restarter.RayRestarterBackend, "put", staticmethod(fake.put))
+    monkeypatch.setattr(restarter.RayRestarterBackend, "id_of", str)
     monkeypatch.setattr(ray_actors, "find", fake.follow)
     for name in ("routing", "follower:0", "follower:0"):
         ray_actors.NamedActor(FakeRay, name, {}).remote()

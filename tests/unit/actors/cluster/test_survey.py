@@ -12,10 +12,10 @@ from hypothesis import strategies as st
 from raylite.actors.cluster import nodes, ray_actors
 from raylite.actors.cluster.survey import (
     choose_sites,
-    duplicate_journals,
+    duplicate_journal_errors,
+    exclude_foreign_disks,
     next_follower_number,
     run_survey,
-    without_foreign,
 )
 from raylite.actors.startup.data_directory import DirectoryContents, JournalDirectory
 from raylite.policies.errors import Corrupt
@@ -25,10 +25,10 @@ from raylite.policies.quorum import Member, Members
 from raylite.policies.regions import Regions
 from raylite.policies.system import (
     RECORD_VERSION,
+    FollowerSite,
     Node,
     RegistryPlan,
     Settings,
-    Site,
     SystemRecord,
     follower_number,
 )
@@ -50,7 +50,7 @@ def _journal(number: int, disk: str) -> JournalDirectory:
     return JournalDirectory(number, "system", f"{disk}/followers/{number}", disk)
 
 
-def _homes(sites: Sequence[Site]) -> dict[int, str]:
+def _homes(sites: Sequence[FollowerSite]) -> dict[int, str]:
     return {follower_number(site.follower): site.node for site in sites}
 
 
@@ -98,7 +98,9 @@ def test_a_number_is_never_used_again() -> None:
     assert next_follower_number({"a": DirectoryContents(members=members)}, ()) == 7
     assert next_follower_number({"a": DirectoryContents(journals=(_journal(11, "a"),))}, ()) == 12
     assert (
-        next_follower_number({"a": DirectoryContents(next_follower=9)}, [Site("follower:20", "b", "enam")])
+        next_follower_number(
+            {"a": DirectoryContents(next_follower=9)}, [FollowerSite("follower:20", "b", "enam")]
+        )
         == 21
     )
 
@@ -120,9 +122,9 @@ def test_a_journal_on_two_disks_is_refused() -> None:
 def test_a_node_that_joins_with_a_copy_of_a_follower_that_runs_holds_up_nobody() -> None:
     nodes = _nodes("enam", "weur")
     held = _held(nodes, [0, 1], [1, 2])
-    sites = choose_sites(nodes, held, [Site("follower:1", "node-0", "enam")], ())
+    sites = choose_sites(nodes, held, [FollowerSite("follower:1", "node-0", "enam")], ())
     assert _homes(sites) | {0: "node-0", 1: "node-0", 2: "node-1"} == _homes(sites)
-    assert [one.where for one in duplicate_journals(held)] == ["follower:1"]
+    assert [one.where for one in duplicate_journal_errors(held)] == ["follower:1"]
 
 
 def test_a_node_with_another_systems_files_is_left_out_and_named() -> None:
@@ -134,7 +136,7 @@ def test_a_node_with_another_systems_files_is_left_out_and_named() -> None:
     held["node-1"] = DirectoryContents(record=theirs)
     held["node-2"] = DirectoryContents(journals=(JournalDirectory(7, "third", "path", "inode"),))
     held["node-3"] = DirectoryContents(record=ours)
-    usable, problems = without_foreign(held, ours)
+    usable, problems = exclude_foreign_disks(held, ours)
     assert set(usable) == {"node-0", "node-3"}
     assert [("(other)" in one, "(third)" in one) for one in problems] == [(True, False), (False, True)]
 
@@ -148,7 +150,7 @@ def test_nodes_of_one_machine_may_share_a_directory() -> None:
         "node-1": 2,
         "node-2": 2,
     }
-    running = [Site(f"follower:{number}", "node-2", "apac") for number in range(6)]
+    running = [FollowerSite(f"follower:{number}", "node-2", "apac") for number in range(6)]
     homes = _homes(choose_sites(nodes, held, running, ()))
     assert {homes[number] for number in range(6)} == {"node-2"}
 
@@ -233,7 +235,7 @@ def test_a_registry_that_ray_starts_anew_knows_who_has_come_since_its_first_star
     record = SystemRecord(RECORD_VERSION, "system", "registry", "secret")
     there = _nodes("enam")
     held = {there[0].id: DirectoryContents(record, None, 6, (_journal(0, "node-0"),))}
-    first, late = Site("follower:0", "node-0", "enam"), Site("follower:5", "lost", "weur")
+    first, late = FollowerSite("follower:0", "node-0", "enam"), FollowerSite("follower:5", "lost", "weur")
     kept: list[RegistryPlan] = []
 
     def holdings(*_: object) -> dict[str, DirectoryContents]:
@@ -258,7 +260,9 @@ def test_a_follower_that_is_still_starting_is_not_given_a_second_one_beside_it()
     """Its journal says whose it is only once it has opened, and another node may join meanwhile."""
     nodes = _nodes("enam", "enam", "weur", "weur", "apac", "enam", "weur")
     held = _held(nodes, [0], [1], [2], [3], [4], [], [])
-    known = [Site(f"follower:{number}", f"node-{number}", nodes[number].region) for number in range(6)]
+    known = [
+        FollowerSite(f"follower:{number}", f"node-{number}", nodes[number].region) for number in range(6)
+    ]
     sites = choose_sites(nodes, held, known, ())
     assert _homes(sites) == {number: f"node-{number}" for number in range(6)}
     left = [one for one in nodes if one.id != "node-5"]

@@ -131,7 +131,7 @@ class Cluster:
 
 
 def choices(**options):
-    found = scheduling.on_held_nodes(**options)
+    found = scheduling.options_for_held_nodes(**options)
     selectors = [one["label_selector"][nodes.NODE_LABEL] for one in (found, *found["fallback_strategy"])]
     return [set(re.fullmatch(r"in\((.+)\)", one)[1].split(",")) for one in selectors]
 
@@ -216,7 +216,7 @@ def test_draining_node_is_made_up_for_at_once_and_runs_no_task(monkeypatch):
     cluster.drain("w0")
     assert (cluster.followers, cluster.tasks["w0"]) == ({"head": 2, "w1": 3}, tasks)
     assert cluster.surveyor.draining == {"w0"}
-    assert "w0" in {site.node for site in asyncio.run(cluster.surveyor.present_sites())}
+    assert "w0" in {site.node for site in asyncio.run(cluster.surveyor.sites_on_live_nodes())}
     assert choices(node="w0") == [{"w1"}, {"w1"}, {"w1", "head"}]
 
 
@@ -302,6 +302,6 @@ def test_start_without_a_usable_node_names_the_label(monkeypatch):
 )
 def test_node_is_read_from_rays_record(labels, resources, traits):
     record = {"NodeID": "a", "NodeManagerAddress": "10.0.0.1", "Labels": labels, "Resources": resources}
-    assert nodes.node_from(record) == Node("a", "local", address="10.0.0.1", **traits)
-    assert nodes.node_from(record, {"a"}).draining
-    assert nodes.node_from(record, (), {"a"}).autoscaled
+    assert nodes.node_from_record(record) == Node("a", "local", address="10.0.0.1", **traits)
+    assert nodes.node_from_record(record, {"a"}).draining
+    assert nodes.node_from_record(record, (), {"a"}).autoscaled

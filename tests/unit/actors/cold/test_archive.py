@@ -26,11 +26,11 @@ from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.names import SegmentName
 from raylite.actors.cold.restore import restore
 from raylite.actors.cold.snapshot import SnapshotUpload
-from raylite.actors.storage.files import RealFiles
+from raylite.actors.storage.files import RealFileSystem
 from raylite.actors.storage.wal_format import EMPTY_DATABASE
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.errors import BookmarkError, Corrupt, Unreachable
-from raylite.policies.limits import COLD_CHUNK_BYTES, COLD_RUN_SECONDS
+from raylite.policies.limits import COLD_CHUNK_BYTES, COLD_SNAPSHOT_TIMEOUT_SECONDS
 from raylite.policies.quorum import Member, Members
 
 COUNT = 24
@@ -94,9 +94,9 @@ def test_every_entry_can_be_restored_byte_for_byte(
 
 def test_a_restore_also_tells_time_epochs_and_members(archive: Archive, log: Log, tmp_path: Path) -> None:
     upload(archive, log, [10, COUNT])
-    early = restore(archive, log.position(5), RealFiles(), tmp_path / "r")
+    early = restore(archive, log.position(5), RealFileSystem(), tmp_path / "r")
     assert (early.epochs, early.members, early.time_us) == (((1, 1),), None, log.entries[4].time_us)
-    late = restore(archive, log.end, RealFiles(), tmp_path / "r")
+    late = restore(archive, log.end, RealFileSystem(), tmp_path / "r")
     assert late.epochs == ((1, 1), (3, 11))
     assert late.members == Members((Member("follower:0", "a"), Member("follower:1", "b")))
 
@@ -127,7 +127,7 @@ def test_a_position_inside_an_entry_is_no_bookmark_to_restore(
     inside = archive.upload(log.position(large), log.entries[large].chunks[:1]).last
     for _ in range(2):
         with pytest.raises(BookmarkError):
-            restore(archive, inside, RealFiles(), tmp_path / "r")
+            restore(archive, inside, RealFileSystem(), tmp_path / "r")
         upload(archive, log, [COUNT], large)
 
 
@@ -227,7 +227,7 @@ def test_a_chunk_that_is_known_to_be_corrupt_is_written_again(
 
 def test_a_snapshot_that_takes_too_long_is_given_up(archive: Archive, log: Log) -> None:
     upload(archive, log, [10])
-    now = iter([0.0, COLD_RUN_SECONDS + 1])
+    now = iter([0.0, COLD_SNAPSHOT_TIMEOUT_SECONDS + 1])
     with pytest.raises(Unreachable, match="uploading a snapshot timed out after"):
         snapshot_at(archive, log, 10, SnapshotUpload("f" * 16, lambda: next(now)))
     assert [name.bookmark for name, _ in archive.snapshots()] == [log.start]
@@ -325,7 +325,7 @@ def test_a_restore_goes_round_what_is_corrupt(archive: Archive, log: Log, tmp_pa
     upload(archive, log, [5, 10, COUNT])
     snapshot_at(archive, log, 6)
     newest = snapshot_at(archive, log, 12)
-    (second,) = (name for name, _ in archive.segments() if name.last == log.position(10))
+    (second,) = (name for name, _ in archive.list_segments() if name.last == log.position(10))
     name = {"manifest": newest.state.name, "chunk": newest.chunks[0].name, "segment": second}[what]
     damage(store_of(archive), str(name))
     if what == "segment":

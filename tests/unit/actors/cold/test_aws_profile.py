@@ -9,7 +9,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 
 from raylite.actors.cold.aws_profile import store_options
-from raylite.actors.cold.object_store import open_remote
+from raylite.actors.cold.object_store import open_remote_store
 from raylite.policies.errors import Error, ParameterError
 
 
@@ -46,7 +46,7 @@ def put(tmp_path, monkeypatch):
         (tmp_path / ".aws/credentials").write_text(credentials)
         for name, value in variables.items():
             monkeypatch.setenv(name, value)
-        open_remote.__wrapped__("s3://bucket/prefix", 20).put("object", b"1")
+        open_remote_store.__wrapped__("s3://bucket/prefix", 20).put("object", b"1")
         return server.signers.pop()
 
     yield run

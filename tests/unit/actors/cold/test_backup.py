@@ -11,7 +11,7 @@ from tests.unit.cold_world import DATABASE, Crash, Log, MemoryStore, begun, rest
 from raylite.actors.cold import marker
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.backup import copy_store, verify_backup
-from raylite.actors.cold.marker import Marker
+from raylite.actors.cold.marker import OwnerMarker
 from raylite.actors.features.extensions import READER_EXTENSIONS
 from raylite.policies.errors import ForeignDirectory, Unreachable
 
@@ -31,7 +31,7 @@ def silent(_done: int, _size: int) -> None:
 
 def original(log: Log) -> MemoryStore:
     store = MemoryStore()
-    marker.claim(store, Marker("first", DATABASE))
+    marker.claim(store, OwnerMarker("first", DATABASE))
     archive = begun(store)
     upload(archive, log, [3, 6])
     snapshot_at(archive, log, 6)
@@ -99,7 +99,7 @@ def test_what_cold_storage_has_lost_stays_in_a_backup(log: Log, tmp_path: Path) 
 def test_a_system_copies_over_no_other_one_not_even_its_successor(log: Log) -> None:
     source = original(log)
     successor = source.copy()
-    marker.take_over(successor, Marker("second", DATABASE), "first")
+    marker.take_over(successor, OwnerMarker("second", DATABASE), "first")
     for one, other in ((source, successor), (successor, source)):
         before = dict(other.objects)
         with pytest.raises(ForeignDirectory):

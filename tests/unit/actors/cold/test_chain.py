@@ -120,7 +120,7 @@ def test_a_chain_leads_to_an_entry_exactly_if_there_is_a_way(world: tuple[Pool, 
     for start in wholes.values():
         ways = reachable(pool, start)
         for goal in wholes.values():
-            chain = ChainFinder(pool, pool.__getitem__).chain_to(start, goal)
+            chain = ChainFinder(pool, pool.__getitem__).find_chain_to(start, goal)
             assert (chain is not None) == (goal.digest in ways)
             if chain is not None:
                 check(chain, pool)
@@ -136,7 +136,7 @@ def test_segments_split_without_overlap_are_not_looked_into() -> None:
 
     segments = ChainFinder(pool, look)
     assert len(segments.longest_chain(log[0].bookmark).ranges) == 1000
-    chain = segments.chain_to(log[0].bookmark, log[1500].bookmark)
+    chain = segments.find_chain_to(log[0].bookmark, log[1500].bookmark)
     assert chain is not None
     assert len(chain.ranges) == 500
 

@@ -9,11 +9,11 @@ import pytest
 from tests.unit.cold_world import DATABASE, Crash, Log, MemoryStore, begun, restored, snapshot_at, upload
 
 from raylite.actors.cold.archive import Archive
-from raylite.actors.cold.fork import fork, fork_base
+from raylite.actors.cold.fork import fork, fork_start_position
 from raylite.actors.cold.names import pin_name
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.errors import BookmarkError, Unreachable
-from raylite.policies.limits import COLD_RUN_SECONDS
+from raylite.policies.limits import COLD_SNAPSHOT_TIMEOUT_SECONDS
 
 FORK = "f02cf02c"
 COUNT = 16
@@ -49,7 +49,7 @@ def test_a_fork_begins_as_its_parent_was(parent: Archive, log: Log, tmp_path: Pa
     before = objects(parent)
     made = fork(parent, FORK, log.position(count), clock)
     archive = Archive(parent.store, FORK)
-    base = fork_base(FORK, log.position(count))
+    base = fork_start_position(FORK, log.position(count))
     assert made.state.bookmark == base
     assert restored(archive, base, tmp_path / "fork") == log.entries[count - 1].image
     added = objects(parent) - before
@@ -87,7 +87,7 @@ def test_a_fork_of_a_fork_needs_what_both_have(parent: Archive, log: Log, tmp_pa
     own.fill(100)
     upload(archive, own, [2])
     second = fork(archive, "5ec0", own.position(2), clock)
-    assert second.owners == {DATABASE, FORK}
+    assert second.ancestor_ids == {DATABASE, FORK}
     assert len(second.tails) == 2
     for owner in (DATABASE, FORK):
         assert parent.store.read(pin_name(owner, "5ec0")) is not None
@@ -96,10 +96,10 @@ def test_a_fork_of_a_fork_needs_what_both_have(parent: Archive, log: Log, tmp_pa
 
 
 def test_a_fork_s_bookmarks_are_its_own_and_its_base_is_no_origin(log: Log) -> None:
-    base = fork_base(FORK, log.end)
+    base = fork_start_position(FORK, log.end)
     assert base.history == origin(FORK).history != log.end.history
     assert base > origin(FORK)
-    assert base.digest not in (origin(FORK).digest, fork_base(FORK, log.position(1)).digest)
+    assert base.digest not in (origin(FORK).digest, fork_start_position(FORK, log.position(1)).digest)
 
 
 def test_making_a_fork_again_gives_the_same(parent: Archive, log: Log) -> None:
@@ -114,7 +114,7 @@ def test_what_is_not_archived_cannot_be_forked(parent: Archive, log: Log) -> Non
 
 
 def test_a_fork_that_took_too_long_is_given_up(parent: Archive, log: Log) -> None:
-    now = iter([0.0, COLD_RUN_SECONDS + 1])
+    now = iter([0.0, COLD_SNAPSHOT_TIMEOUT_SECONDS + 1])
     with pytest.raises(Unreachable, match="for a fork timed out after"):
         fork(parent, FORK, log.position(9), lambda: next(now))
     assert Archive(parent.store, FORK).inspect() is None

@@ -16,8 +16,8 @@ from raylite.actors.cold.restore import restore
 from raylite.actors.cold.snapshot import FilePages
 from raylite.actors.core.idempotency import IdempotencyKeys, encode_outcomes
 from raylite.actors.storage.directory import DatabaseDirectory
-from raylite.actors.storage.files import RealFiles
-from raylite.actors.storage.generation import Generation
+from raylite.actors.storage.files import RealFileSystem
+from raylite.actors.storage.generation import DatabaseGeneration
 from raylite.policies.query import KEY_BYTES
 
 KEY, LATER = b"k" * KEY_BYTES, b"l" * KEY_BYTES
@@ -34,7 +34,7 @@ def log(tmp_path: Path) -> Iterator[Log]:
 
 
 def restored(archive: Archive, log: Log, path: Path) -> SnapshotState:
-    return restore(archive, log.end, RealFiles(), path)
+    return restore(archive, log.end, RealFileSystem(), path)
 
 
 def keys_of(state: SnapshotState) -> IdempotencyKeys:
@@ -59,8 +59,8 @@ def test_a_file_that_is_made_from_cold_storage_begins_with_them(log: Log, tmp_pa
     archive = begun()
     upload(archive, log, [len(log.entries)])
     directory = DatabaseDirectory.claim(tmp_path / "primary", 0)
-    generation = Generation.begin(directory, DATABASE)
-    generation.set_applied(msgspec.structs.replace(log.start, digest=b"of another." + b"!"))
+    generation = DatabaseGeneration.begin(directory, DATABASE)
+    generation.set_applied_position(msgspec.structs.replace(log.start, digest=b"of another." + b"!"))
     made = catch_up(archive, generation)
     assert made.applied == log.end
     assert made.keys.outcome(KEY) == b"it was done"

@@ -81,7 +81,7 @@ def forged(struct_: msgspec.Struct, magic: bytes, data: st.DataObject) -> bytes:
 def test_a_manifest_is_read_as_it_was_written() -> None:
     store = MemoryStore()
     assert write_manifest(store, FORKED) == FORKED
-    assert FORKED.owners == {PARENT}
+    assert FORKED.ancestor_ids == {PARENT}
     assert FORKED.objects == {str(one.name) for one in FORKED.chunks} | {str(SEGMENT)}
     assert (FORKED.snapshot_chunk_bytes, FORKED.tail_bytes) == (5900, 4000)
 

@@ -11,7 +11,7 @@ import pytest
 from raylite.actors.cold import connections, marker, pools
 from raylite.actors.cold.access import ArchiveAccess, ArchiveWorker
 from raylite.actors.cold.folder_store import open_store
-from raylite.actors.platform.executor import DaemonExecutor, Lane
+from raylite.actors.platform.executor import DaemonExecutor, ExecutorLane
 from raylite.policies.errors import ForeignDirectory, Unreachable
 
 
@@ -31,9 +31,9 @@ def test_forked_child_does_not_count_on_the_threads_of_its_parent():
 
 def test_hanging_lane_occupies_one_thread():
     pool, release = DaemonExecutor(2, "test"), threading.Event()
-    hanging = Lane(pool)
+    hanging = ExecutorLane(pool)
     futures = [hanging.submit(release.wait, 60) for _ in range(4)]
-    assert Lane(pool).submit(int, "1").result(30) == 1
+    assert ExecutorLane(pool).submit(int, "1").result(30) == 1
     release.set()
     assert all(future.result(30) for future in futures)
 
@@ -41,7 +41,7 @@ def test_hanging_lane_occupies_one_thread():
 def test_lanes_take_turns():
     pool, release, order = DaemonExecutor(1, "test"), threading.Event(), []
     pool.submit(release.wait, 30)
-    lanes = {"a": Lane(pool), "b": Lane(pool)}
+    lanes = {"a": ExecutorLane(pool), "b": ExecutorLane(pool)}
     futures = [lanes[name].submit(order.append, name) for name in "aaabb"]
     release.set()
     for future in futures:
@@ -53,7 +53,7 @@ def test_at_most_two_restore_checks_run_at_once():
     running, most = [], []
 
     async def drill():
-        async with pools.restore_check_turn():
+        async with pools.acquire_restore_check_slot():
             running.append(None)
             most.append(len(running))
             await asyncio.sleep(0.005)
@@ -69,17 +69,17 @@ def test_at_most_two_restore_checks_run_at_once():
 def test_marker_check_is_shared_until_it_expires(tmp_path, monkeypatch):
     address, now = str(tmp_path), [100.0]
     monkeypatch.setattr(connections, "boottime", lambda: now[0])
-    marker.claim(open_store(address), marker.Marker("old"))
+    marker.claim(open_store(address), marker.OwnerMarker("old"))
     store = connections.connect(address, "old")
-    marker.take_over(open_store(address), marker.Marker("new"), "old")
+    marker.take_over(open_store(address), marker.OwnerMarker("new"), "old")
     assert connections.connect(address, "old") is store
-    now[0] += connections.MARKER_SECONDS
+    now[0] += connections.MARKER_CACHE_SECONDS
     with pytest.raises(ForeignDirectory):
         connections.connect(address, "old")
 
 
 def test_running_job_sends_no_request_after_the_fence(tmp_path):
-    marker.claim(open_store(str(tmp_path)), marker.Marker("system"))
+    marker.claim(open_store(str(tmp_path)), marker.OwnerMarker("system"))
     access = ArchiveAccess(SimpleNamespace(cold=str(tmp_path), system_id="system"), "database")
 
     def job():
@@ -89,5 +89,5 @@ def test_running_job_sends_no_request_after_the_fence(tmp_path):
         store.put("objects/after", b"")
 
     with pytest.raises(Unreachable, match="the primary stopped"):
-        asyncio.run(ArchiveWorker(access, pools.maintenance()).run_in_thread(job))
+        asyncio.run(ArchiveWorker(access, pools.create_maintenance_lane()).run_in_thread(job))
     assert [path.name for path in (tmp_path / "objects").iterdir()] == ["before"]

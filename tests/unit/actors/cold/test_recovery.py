@@ -21,8 +21,13 @@ from tests.unit.cold_world import (
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.fork import fork
 from raylite.actors.cold.names import rescue_folder
-from raylite.actors.cold.recovery import RescueStore, archive_recovery_entry, plan_recovery, rebuilt_base
-from raylite.actors.core.history import History
+from raylite.actors.cold.recovery import (
+    RescueStore,
+    archive_recovery_entry,
+    plan_recovery,
+    recovered_log_base,
+)
+from raylite.actors.core.history import LogHistory
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.errors import BookmarkError, Corrupt
 from raylite.policies.limits import RECOVERY_EPOCHS
@@ -47,7 +52,7 @@ def log(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Log]:
 
 
 def position_of(rebuilt: Rebuilt) -> Bookmark:
-    return rebuilt_base(rebuilt, MEMBERS).position
+    return recovered_log_base(rebuilt, MEMBERS).position
 
 
 @pytest.mark.parametrize("snapshot", [0, 3])
@@ -63,7 +68,7 @@ def test_it_goes_on_after_the_newest_entry_that_is_archived_far_above_all_epochs
     assert found.epochs == ((1, 1), (2, 5), (5, 9))
     assert found.epoch == 5 + RECOVERY_EPOCHS
     archive_recovery_entry(archive, found, new_run())
-    base = rebuilt_base(found, MEMBERS)
+    base = recovered_log_base(found, MEMBERS)
     assert (base.position.epoch, base.position.sequence) == (found.epoch, 11)
     assert base.epochs == (*found.epochs, (found.epoch, 11))
     assert base.members == MEMBERS
@@ -197,8 +202,8 @@ def test_a_log_without_the_snapshot_before_it_is_corruption_and_no_empty_databas
 def test_bookmarks_up_to_the_last_upload_stand_and_later_ones_are_called_lost(log: Log) -> None:
     archive = begun()
     upload(archive, log, [6])
-    base = rebuilt_base(plan_recovery(archive), MEMBERS)
-    history = History(base.position, base.epochs)
+    base = recovered_log_base(plan_recovery(archive), MEMBERS)
+    history = LogHistory(base.position, base.epochs)
     for count in range(1, 7):
         history.check(log.position(count))
     for count in range(7, COUNT + 1):
@@ -220,5 +225,5 @@ def test_a_second_rebuild_goes_on_above_the_first(log: Log) -> None:
     second = plan_recovery(archive)
     assert second.bookmark == str(position_of(first))
     assert second.epoch == first.epoch + RECOVERY_EPOCHS
-    base = rebuilt_base(second, MEMBERS)
+    base = recovered_log_base(second, MEMBERS)
     assert [epoch for epoch, _ in base.epochs] == [1, 2, first.epoch, second.epoch]

@@ -29,11 +29,11 @@ from raylite.actors.cold import marker
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.fork import fork
 from raylite.actors.cold.manifest import SnapshotState
-from raylite.actors.cold.marker import Marker
+from raylite.actors.cold.marker import OwnerMarker
 from raylite.actors.cold.names import folder, pin_name
-from raylite.actors.cold.retention import Retention, delete_archive, orphaned_forks
+from raylite.actors.cold.retention import RetentionPass, delete_archive, find_orphaned_forks
 from raylite.actors.core import messages as m
-from raylite.actors.registry.lifecycle.removal import ColdRemoval, FollowerRemoval
+from raylite.actors.registry.lifecycle.removal import ColdStorageRemover, FollowerDataRemover
 from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.catalogue import DatabaseEntry, Fork
@@ -116,7 +116,7 @@ def remove_now(store: MemoryStore, database_id: str) -> bool:
 
 def sweep(store: MemoryStore, database_id: str = DATABASE) -> None:
     store.settle()
-    assert not Retention(Archive(store, database_id), lambda: store.time).delete_expired().problem
+    assert not RetentionPass(Archive(store, database_id), lambda: store.time).delete_expired().problem
 
 
 # One database
@@ -218,7 +218,7 @@ def test_interrupted_after_any_write_nothing_that_others_need_is_gone_and_the_ne
                 sweep(store, one)
         assert [remove_now(store, one) for one in gone] == done
         family.check(store, tmp_path, set(gone))
-        orphaned_forks(store, {*family.ends}, store.time)  # which removes pins that a cut has left
+        find_orphaned_forks(store, {*family.ends}, store.time)  # which removes pins that a cut has left
         assert {one for one in store.objects if "/forks/" in one} == {
             one for one in whole.objects if "/forks/" in one
         }
@@ -277,16 +277,16 @@ def fork_now(store: MemoryStore, goal: Bookmark, made: list[bool]) -> None:
 
 def test_a_fork_that_nobody_knows_is_a_stray_once_nobody_can_be_about_to_make_it(store: MemoryStore) -> None:
     known = {DATABASE, CHILD, OTHER}
-    assert orphaned_forks(store, known, store.time) == {GRANDCHILD}
-    assert orphaned_forks(store, {*known, GRANDCHILD}, store.time) == set()
-    assert orphaned_forks(store, known, store.time - 2 * DAY) == set()
+    assert find_orphaned_forks(store, known, store.time) == {GRANDCHILD}
+    assert find_orphaned_forks(store, {*known, GRANDCHILD}, store.time) == set()
+    assert find_orphaned_forks(store, known, store.time - 2 * DAY) == set()
 
 
 def test_a_pin_of_a_fork_of_which_there_is_nothing_else_goes(store: MemoryStore) -> None:
     store.put(pin_name(OTHER, "aaaa"), b"pin")
-    assert orphaned_forks(store, {OTHER}, store.time) == set()
+    assert find_orphaned_forks(store, {OTHER}, store.time) == set()
     assert pin_name(OTHER, "aaaa") in store.objects, "it may be about to be made"
-    assert orphaned_forks(store, {OTHER, "aaaa"}, store.time + COLD_GRACE_SECONDS) == set()
+    assert find_orphaned_forks(store, {OTHER, "aaaa"}, store.time + COLD_GRACE_SECONDS) == set()
     assert pin_name(OTHER, "aaaa") not in store.objects
 
 
@@ -300,11 +300,13 @@ class World:
         self.database = CatalogueDatabase(path / "catalogue")
         self.catalogue = self.database.catalogue
         self.store = MemoryStore()
-        marker.claim(self.store, Marker("system"))
+        marker.claim(self.store, OwnerMarker("system"))
         settings = Settings("system", str(path), b"", Regions(), cold="memory")
-        self.removal = FollowerRemoval(self.catalogue, dropped, cold=True)
+        self.removal = FollowerDataRemover(self.catalogue, dropped, cold=True)
         self.off_seconds = 0.0
-        self.cold = ColdRemoval(self.catalogue, self.removal, settings, self.now_us, lambda _: self.store)
+        self.cold = ColdStorageRemover(
+            self.catalogue, self.removal, settings, self.now_us, lambda _: self.store
+        )
 
     def now_us(self) -> int:
         return int((self.store.time + self.off_seconds) * 1e6)
@@ -347,16 +349,16 @@ def test_objects_go_a_retention_after_the_deletion_and_the_note_when_followers_w
         world.store.time += COLD_RETENTION_SECONDS - 1
         await world.removal.run(["follower:0"], world.now_us())
         await world.look()
-        assert (await world.notes(), world.removal.due) == ([OTHER], True)
+        assert (await world.notes(), world.removal.has_pending_tombstones) == ([OTHER], True)
         await world.removal.run(["follower:0"], world.now_us())
-        assert not world.removal.due, "followers have nothing, cold storage has"
+        assert not world.removal.has_pending_tombstones, "followers have nothing, cold storage has"
         assert of(world.store, OTHER)
         world.store.time += 1
         await world.look()
         assert not of(world.store, OTHER)
         assert await world.notes() == []
         await world.catalogue.delete(await world.make(CHILD), world.now_us())
-        world.removal.due = True
+        world.removal.has_pending_tombstones = True
         world.store.time += COLD_RETENTION_SECONDS
         await world.look()
         assert not of(world.store, CHILD)
@@ -376,7 +378,7 @@ def test_nothing_goes_while_clocks_disagree_or_the_store_is_another_s(tmp_path: 
             await world.look()
             assert "stay in cold storage until the wrong clock is corrected" in world.cold.problem
         world.off_seconds = 0.0
-        marker.take_over(world.store, Marker("successor"), "system")
+        marker.take_over(world.store, OwnerMarker("successor"), "system")
         await world.look()
         assert "belongs to system successor" in world.cold.problem
         assert of(world.store, OTHER)
@@ -413,9 +415,9 @@ def test_a_fork_that_was_never_made_is_noted_and_cannot_be_made_any_more(tmp_pat
         assert await world.notes() == []
         await world.catalogue.insert(DatabaseEntry(GRANDCHILD, "made", None, "enam", (), "auto", 1, begun))
         world.store.time += COLD_GRACE_SECONDS
-        world.removal.due = False
+        world.removal.has_pending_tombstones = False
         await world.look()
-        assert (await world.notes(), world.removal.due) == ([CHILD], True)
+        assert (await world.notes(), world.removal.has_pending_tombstones) == ([CHILD], True)
         with pytest.raises(NotAllowed, match=r"creating the fork .* after its deadline"):
             await world.catalogue.insert(DatabaseEntry(CHILD, "late", None, "enam", (), "auto", 1, begun))
         assert [one.name for one in await world.catalogue.all()] == [DATABASE, "made"]
@@ -444,7 +446,7 @@ def test_what_is_not_kept_any_more_does_not_come_back_empty(tmp_path: Path) -> N
     async def case(world: World) -> None:
         entry = await world.make(DATABASE)
         await world.catalogue.delete(entry, world.now_us())
-        former = await world.catalogue.last_deleted(DATABASE)
+        former = await world.catalogue.find_last_deleted(DATABASE)
         assert former is not None
         assert (await world.cold.fork(former, CHILD)).parent == DATABASE
         world.store.time += COLD_RETENTION_SECONDS
@@ -471,7 +473,7 @@ def test_nothing_is_removed_while_cold_storage_holds_another_catalogue(tmp_path)
     async def case(world):
         await world.catalogue.delete(await world.make(OTHER), world.now_us())
         world.store.time += COLD_RETENTION_SECONDS
-        world.cold._is_foreign = lambda: asyncio.sleep(0, True)
+        world.cold._has_foreign_archive = lambda: asyncio.sleep(0, True)
         await world.look()
         assert of(world.store, OTHER)
         assert "conflicting history of the catalogue" in world.cold.problem

@@ -34,16 +34,16 @@ from raylite.actors.cold.folder_store import open_store
 from raylite.actors.cold.fork import fork
 from raylite.actors.cold.manifest import SnapshotState
 from raylite.actors.cold.past import PastStateCache
-from raylite.actors.cold.restore import map_ahead, restore, restore_by_plan
-from raylite.actors.cold.retention import Retention
+from raylite.actors.cold.restore import map_with_read_ahead, restore, restore_by_plan
+from raylite.actors.cold.retention import RetentionPass
 from raylite.actors.cold.snapshot import FilePages
 from raylite.actors.cold.timeline import entry_at_time
 from raylite.actors.core.chunk import ChunkHeader, ChunkPages, EntryKind, encode
 from raylite.actors.platform import machine
 from raylite.actors.sqlite.connection import connect
 from raylite.actors.storage.directory import DatabaseDirectory, remove_restored_files
-from raylite.actors.storage.files import RealFiles
-from raylite.actors.storage.generation import Generation
+from raylite.actors.storage.files import RealFileSystem
+from raylite.actors.storage.generation import DatabaseGeneration
 from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import BookmarkError, Corrupt, StorageFull, Unreachable
@@ -83,7 +83,7 @@ def image_source(log: Log, count: int) -> ImagePages:
 # Files
 
 
-class Failing(RealFiles):
+class Failing(RealFileSystem):
     """Fails a call from its `at`-th on, as a disk without room does. synced: sizes at each sync."""
 
     def __init__(self, name: str = "", at: int = 0) -> None:
@@ -164,7 +164,7 @@ def test_a_restore_that_is_interrupted_leaves_no_file_that_looks_corrupt(
     assert isinstance(store, MemoryStore)
     store.fail = lambda _operation, name: Unreachable("cold storage", "cut") if "/chunks/" in name else None
     with pytest.raises(Unreachable):
-        restore(archive, log.end, RealFiles(), tmp_path / "r")
+        restore(archive, log.end, RealFileSystem(), tmp_path / "r")
     assert (tmp_path / "r").read_bytes() == b""
 
 
@@ -190,7 +190,7 @@ def test_pages_beyond_the_database_are_corruption(tmp_path: Path) -> None:
     held = archive.inspect()
     assert held is not None
     with pytest.raises(Corrupt, match="outside the range 1 to 2"):
-        restore(archive, held.newest.bookmark, RealFiles(), tmp_path / "r")
+        restore(archive, held.newest.bookmark, RealFileSystem(), tmp_path / "r")
 
 
 def test_a_plan_that_does_not_lead_to_its_goal_gives_no_state(
@@ -199,14 +199,16 @@ def test_a_plan_that_does_not_lead_to_its_goal_gives_no_state(
     plan = archive.plan(log.end)
     short = SegmentChain(plan.chain.start, plan.chain.ranges[:-1], plan.chain.end_key)
     with pytest.raises(Corrupt, match="ended at a different bookmark"):
-        restore_by_plan(archive, RestorePlan(plan.goal, plan.manifest, short), RealFiles(), tmp_path / "r")
+        restore_by_plan(
+            archive, RestorePlan(plan.goal, plan.manifest, short), RealFileSystem(), tmp_path / "r"
+        )
 
 
 def test_reads_ahead_come_in_order_and_an_error_comes_in_its_place() -> None:
-    assert list(map_ahead(lambda one: one * 2, range(20), 3)) == [one * 2 for one in range(20)]
+    assert list(map_with_read_ahead(lambda one: one * 2, range(20), 3)) == [one * 2 for one in range(20)]
     taken: list[int] = []
     with pytest.raises(ValueError, match="seven"):
-        taken.extend(map_ahead(seven, range(20), 3))
+        taken.extend(map_with_read_ahead(seven, range(20), 3))
     assert taken == list(range(7))
 
 
@@ -228,7 +230,7 @@ def test_a_file_that_is_not_of_its_state_s_size_is_refused(log: Log, tmp_path: P
 
 def test_a_snapshot_can_be_made_of_a_restored_file(archive: Archive, log: Log, tmp_path: Path) -> None:
     """So snapshots need nothing of the writer: cold storage makes them out of itself."""
-    state = restore(archive, log.position(10), RealFiles(), tmp_path / "r")
+    state = restore(archive, log.position(10), RealFileSystem(), tmp_path / "r")
     with FilePages(tmp_path / "r", state) as pages:
         made = archive.snapshot(pages, new_run())
     assert made.state == state
@@ -239,7 +241,7 @@ def test_a_snapshot_can_be_made_of_a_restored_file(archive: Archive, log: Log, t
 
 
 def test_a_past_is_built_once_and_then_found(archive: Archive, log: Log, tmp_path: Path) -> None:
-    past = PastStateCache(tmp_path / "past", RealFiles(), lambda: 1000.0)
+    past = PastStateCache(tmp_path / "past", RealFileSystem(), lambda: 1000.0)
     path = past.file(archive, log.position(6))
     assert path.read_bytes() == log.entries[5].image
     store = archive.store
@@ -255,14 +257,14 @@ def test_a_cache_of_pasts_removes_what_was_not_used_for_longest(
 ) -> None:
     now = [1000.0]
     size = sum(len(log.entries[count - 1].image) for count in (3, 4))
-    past = PastStateCache(tmp_path / "past", RealFiles(), lambda: now[0], size)
+    past = PastStateCache(tmp_path / "past", RealFileSystem(), lambda: now[0], size)
     paths: dict[int, Path] = {}
     for count in (3, 4, 3, 2):
         now[0] += 1
         paths[count] = past.file(archive, log.position(count))
     assert paths[3].exists()
     assert not paths[4].exists()
-    tiny = PastStateCache(tmp_path / "past", RealFiles(), lambda: now[0], 1)
+    tiny = PastStateCache(tmp_path / "past", RealFileSystem(), lambda: now[0], 1)
     assert tiny.file(archive, log.position(5)).exists(), "what was asked for stays"
     assert len(os.listdir(tmp_path / "past")) == 1
     remove_restored_files(tmp_path / "past", "another")
@@ -296,7 +298,7 @@ def test_what_was_left_half_built_goes_and_is_never_handed_out(
     archive: Archive, log: Log, tmp_path: Path
 ) -> None:
     now = 10_000.0
-    past = PastStateCache(tmp_path / "past", RealFiles(), lambda: now)
+    past = PastStateCache(tmp_path / "past", RealFileSystem(), lambda: now)
     with pytest.raises(StorageFull):
         PastStateCache(tmp_path / "past", Failing("fdatasync"), lambda: now).file(archive, log.position(6))
     assert os.listdir(tmp_path / "past") == []
@@ -315,15 +317,15 @@ def test_a_copy_that_may_hold_more_than_cold_storage_goes_on_from_what_it_has(
     archive = begun()
     upload(archive, log, [3, 5])
     directory = DatabaseDirectory.claim(tmp_path / "copy", 0)
-    generation = catch_up_to(archive, Generation.begin(directory, DATABASE), log.position(3))
-    generation.set_goal(log.end)
+    generation = catch_up_to(archive, DatabaseGeneration.begin(directory, DATABASE), log.position(3))
+    generation.set_goal_position(log.end)
     assert catch_up(archive, generation) is generation
     assert (generation.applied, generation.goal) == (log.position(5), log.end)
     directory.release()
 
 
 def test_another_database_s_bookmark_gives_no_file(archive: Archive, log: Log, tmp_path: Path) -> None:
-    past = PastStateCache(tmp_path / "past", RealFiles(), lambda: 1000.0)
+    past = PastStateCache(tmp_path / "past", RealFileSystem(), lambda: 1000.0)
     past.file(archive, log.position(6))
     other = Archive(archive.store, "07e2")
     with pytest.raises(BookmarkError, match="another database"):
@@ -357,7 +359,7 @@ def test_a_whole_life_on_a_real_store(
     made = fork(again, "f02c", log.position(9), lambda: 0.0)
     image = restored(Archive(store, "f02c"), made.state.bookmark, tmp_path / "r")
     assert image == log.entries[8].image
-    swept = Retention(again, store.now).delete_expired()
+    swept = RetentionPass(again, store.now).delete_expired()
     assert (swept.snapshots, swept.segments, swept.snapshot_chunks, swept.problem) == (0, 0, 0, "")
 
 
@@ -380,7 +382,7 @@ def test_a_bucket_that_is_not_there_and_a_server_that_is_gone_are_no_empty_archi
 def test_a_forged_bookmark_is_refused(archive: Archive, log: Log, tmp_path: Path) -> None:
     forged = Bookmark(1, 6, log.start.history, bytes(12))
     with pytest.raises(BookmarkError):
-        restore(archive, forged, RealFiles(), tmp_path / "r")
+        restore(archive, forged, RealFileSystem(), tmp_path / "r")
     assert not (tmp_path / "r").exists()
 
 

@@ -27,7 +27,7 @@ from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.fork import fork
 from raylite.actors.cold.manifest import SnapshotState, read_manifest
 from raylite.actors.cold.names import pin_name
-from raylite.actors.cold.retention import Retention, RetentionResult
+from raylite.actors.cold.retention import RetentionPass, RetentionResult
 from raylite.actors.cold.snapshot import write_snapshot
 from raylite.actors.cold.timeline import entry_at_time, restorable_range
 from raylite.actors.storage.wal_format import EMPTY_DATABASE, PAGE_SIZE
@@ -70,9 +70,9 @@ def store(lived: MemoryStore) -> MemoryStore:
     return lived.copy()
 
 
-def retention(store: MemoryStore, database_id: str = DATABASE, off: float = 0.0) -> Retention:
+def retention(store: MemoryStore, database_id: str = DATABASE, off: float = 0.0) -> RetentionPass:
     store.settle()
-    return Retention(Archive(store, database_id), lambda: store.time + off)
+    return RetentionPass(Archive(store, database_id), lambda: store.time + off)
 
 
 def check_kept(store: MemoryStore, log: Log, path: Path, days: int = 30) -> None:
@@ -100,7 +100,7 @@ def test_what_is_below_the_newest_snapshot_that_is_old_enough_goes(
     assert swept.kept_from == str(archive.snapshots()[0][0])
     assert archive.snapshots()[0][0].bookmark == log.position(15 * PER_DAY)
     assert (swept.snapshots, swept.segments, swept.problem) == (3, 15, "")
-    assert len(archive.segments()) == DAYS - 15
+    assert len(archive.list_segments()) == DAYS - 15
     assert restorable_range(archive).oldest.bookmark == log.position(15 * PER_DAY)
     check_kept(store, log, tmp_path / "r")
     with pytest.raises(BookmarkError):
@@ -117,7 +117,9 @@ def test_a_second_retention_pass_finds_nothing_and_reads_no_chunk_again(store: M
             reads.append(name)
 
     store.fail = note
-    again = Retention(Archive(store, DATABASE), lambda: store.time, checked=keeper.checked).delete_expired()
+    again = RetentionPass(
+        Archive(store, DATABASE), lambda: store.time, checked=keeper.checked
+    ).delete_expired()
     assert (again.snapshots, again.segments, again.snapshot_chunks, again.problem) == (0, 0, 0, "")
     assert reads == []
 
@@ -168,7 +170,7 @@ def test_a_clock_that_jumps_ahead_removes_nothing_that_is_young(
     store: MemoryStore, log: Log, tmp_path: Path
 ) -> None:
     """Of a folder on this machine both clocks are one. Everything but the newest state was gone for good."""
-    keeper = Retention(Archive(store, DATABASE), lambda: store.time)
+    keeper = RetentionPass(Archive(store, DATABASE), lambda: store.time)
     assert keeper.delete_expired() == RetentionResult(), (
         "nobody knows yet for how long the clock has been right"
     )
@@ -186,7 +188,7 @@ def test_a_clock_that_jumps_ahead_removes_nothing_that_is_young(
 
 def test_a_retention_shorter_than_the_grace_is_refused(store: MemoryStore) -> None:
     with pytest.raises(ParameterError, match="is shorter than the minimum of 24 hours"):
-        Retention(Archive(store, DATABASE), lambda: store.time, COLD_GRACE_SECONDS - 1)
+        RetentionPass(Archive(store, DATABASE), lambda: store.time, COLD_GRACE_SECONDS - 1)
 
 
 def test_a_run_that_is_under_way_keeps_its_chunks(store: MemoryStore) -> None:
@@ -220,7 +222,7 @@ def test_nothing_goes_unless_the_snapshot_that_stays_was_read_whole(store: Memor
 
 
 def test_nothing_goes_while_the_log_has_a_gap(store: MemoryStore) -> None:
-    (name, _) = Archive(store, DATABASE).segments()[-3]
+    (name, _) = Archive(store, DATABASE).list_segments()[-3]
     for manifest, _ in Archive(store, DATABASE).snapshots()[-1:]:
         store.objects.pop(str(manifest))
     store.objects.pop(str(name))
@@ -269,7 +271,7 @@ def test_what_a_fork_needs_no_more_goes_with_its_pin(store: MemoryStore, log: Lo
     snapshot = archive.snapshot(
         ImagePages(SnapshotState(FORK, own.end, own.time_us, len(image) // PAGE_SIZE), image), new_run()
     )
-    assert snapshot.owners == set()
+    assert snapshot.ancestor_ids == set()
     store.time += COLD_RETENTION_SECONDS + DAY
     assert retention(store, FORK).delete_expired().snapshots == 1
     assert pin_name(DATABASE, FORK) in store.objects

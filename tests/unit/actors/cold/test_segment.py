@@ -23,7 +23,7 @@ from raylite.actors.cold.names import (
 )
 from raylite.actors.cold.segment import MAGIC, EncodedSegment, SegmentIndex, decode_segment, encode_segment
 from raylite.actors.cold.segment_reader import SegmentReader
-from raylite.actors.core.chunk import ChunkHeader, ChunkPages, EntryKind, describe_all, encode
+from raylite.actors.core.chunk import ChunkHeader, ChunkPages, EntryKind, encode, parse_chunks_metadata
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.errors import Corrupt, ParameterError, UnsupportedVersion
 
@@ -79,7 +79,7 @@ def test_what_is_encoded_is_read_back_and_verified(stretch: tuple[Bookmark, list
     assert found == chunks
     assert contents == segment.index
     assert [one.position for one in contents.log_chunks] == [
-        one.position for one in describe_all(after, chunks)
+        one.position for one in parse_chunks_metadata(after, chunks)
     ]
     assert SegmentName.parse(str(segment.name)) == segment.name
 

@@ -13,8 +13,8 @@ from obstore.exceptions import PermissionDeniedError, UnauthenticatedError
 from tests.unit.cold_world import MemoryStore
 from tests.unit.s3_server import Server
 
-from raylite.actors.cold.folder_store import FolderStore, FolderSyncs, open_store
-from raylite.actors.cold.marker import Marker, check, claim, read, take_over
+from raylite.actors.cold.folder_store import FolderStore, FsyncCalls, open_store
+from raylite.actors.cold.marker import OwnerMarker, check, claim, read, take_over
 from raylite.actors.cold.object_store import DeadlineRunner, translate_error
 from raylite.actors.cold.store import Store, fetch_range
 from raylite.policies.errors import (
@@ -122,35 +122,35 @@ def test_of_many_that_write_one_name_each_finds_the_same_object(store: Store) ->
 def test_a_store_belongs_to_one_system_and_each_node_looks_whether_it_sees_it(store: Store) -> None:
     with pytest.raises(Unreachable, match="is not shared with this node"):
         check(store, "mine")
-    claim(store, Marker("mine", "registry"))
-    claim(store, Marker("mine", "another"))
+    claim(store, OwnerMarker("mine", "registry"))
+    claim(store, OwnerMarker("mine", "another"))
     check(store, "mine")
-    assert read(store) == Marker("mine", "registry")
+    assert read(store) == OwnerMarker("mine", "registry")
     with pytest.raises(ForeignDirectory, match="belongs to system mine"):
         check(store, "other")
     with pytest.raises(ForeignDirectory, match="belongs to system mine"):
-        claim(store, Marker("other"))
+        claim(store, OwnerMarker("other"))
 
 
 def test_one_system_comes_after_another_and_the_last_one_s_it_is(store: Store) -> None:
-    claim(store, Marker("first", "registry"))
+    claim(store, OwnerMarker("first", "registry"))
     for _ in range(2):
-        take_over(store, Marker("second", "registry"), "first")
+        take_over(store, OwnerMarker("second", "registry"), "first")
     for late in ("first", "third"):
         with pytest.raises(ForeignDirectory, match="belongs to system second"):
-            take_over(store, Marker(late), "first")
-    take_over(store, Marker("third", "registry"), "second")
+            take_over(store, OwnerMarker(late), "first")
+    take_over(store, OwnerMarker("third", "registry"), "second")
     check(store, "third")
     with pytest.raises(ForeignDirectory, match="belongs to system third"):
         check(store, "first")
     with pytest.raises(ForeignDirectory, match="belongs to system third"):
-        claim(store, Marker("first"))
+        claim(store, OwnerMarker("first"))
 
 
 # The folder
 
 
-class Recorded(FolderSyncs):
+class Recorded(FsyncCalls):
     """Real syncs, of which one may fail, with what was there at each."""
 
     def __init__(self, root: Path, fails: str = "", error: int = errno.EIO) -> None:
@@ -216,7 +216,7 @@ def test_a_name_whose_folder_does_not_sync_is_taken_back_but_not_that_of_others(
 def test_nothing_is_believed_of_a_folder_without_its_marker_nor_written_there(tmp_path: Path) -> None:
     """As when a disk is unmounted: its folder is an empty one then."""
     store, away = open_store(str(tmp_path / "cold")), tmp_path / "away"
-    claim(store, Marker("mine"))
+    claim(store, OwnerMarker("mine"))
     store.put("a/one", b"data")
     (tmp_path / "cold").rename(away)
     (tmp_path / "cold").mkdir()

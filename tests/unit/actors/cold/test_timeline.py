@@ -82,7 +82,7 @@ def test_an_hour_has_all_that_makes_it_hard(hour: Hour) -> None:
     assert times[-1] - times[0] > 1200 * 1_000_000
     assert len(set(times)) < len(times), "some entries have the same time"
     assert len(hour.archive.snapshots()) > 3
-    assert len(hour.archive.segments()) > 10
+    assert len(hour.archive.list_segments()) > 10
     assert len({one.position.epoch for one in hour.log.entries}) > 1
 
 

@@ -16,8 +16,8 @@ from tests.unit.cold_world import DATABASE, Log, MemoryStore, begun, restored
 from raylite.actors.cold.archive import Archive
 from raylite.actors.cold.names import SegmentName
 from raylite.actors.cold.upload_schedule import InspectArchive, UploadSchedule, UploadSegment
-from raylite.actors.cold.uploader import Uploader, until_clock_set_back
-from raylite.actors.core.chunk import describe_all
+from raylite.actors.cold.uploader import Uploader, chunks_before_clock_regression
+from raylite.actors.core.chunk import parse_chunks_metadata
 from raylite.actors.core.entry_writer import EntryWriter
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.errors import Corrupt, Error, StorageFull, Unreachable
@@ -41,7 +41,7 @@ def looked() -> UploadSchedule:
     """Uploads of a database of which nothing waits."""
     core = UploadSchedule()
     assert core.begin(0.0) == InspectArchive()
-    core.inspected(position(5), position(5), 0, 0.0)
+    core.on_inspected(position(5), position(5), 0, 0.0)
     return core
 
 
@@ -53,13 +53,13 @@ def test_first_it_finds_out_what_is_archived() -> None:
     core.committed(10, 0.0)
     assert core.begin(0.0) == InspectArchive()
     assert core.begin(100.0) is None, "one attempt at a time"
-    core.inspected(position(5), position(5), 10, 0.0)
+    core.on_inspected(position(5), position(5), 10, 0.0)
     assert core.archived == position(5)
 
 
 def test_little_waits_for_its_time_and_much_for_nothing() -> None:
     core = looked()
-    assert core.next_at() is None
+    assert core.next_attempt_at() is None
     core.committed(10, 3.0)
     core.committed(10, 9.0)
     assert core.begin(2.9 + COLD_SEGMENT_SECONDS) is None
@@ -77,7 +77,7 @@ def test_what_comes_during_an_upload_waits_from_then_on() -> None:
     core.uploaded(position(6), position(6), 10, drained=True)
     assert core.state(13.0).waiting_bytes == 30
     assert core.state(13.0).waiting_seconds == 1.0
-    assert core.next_at() == 12.0 + COLD_SEGMENT_SECONDS
+    assert core.next_attempt_at() == 12.0 + COLD_SEGMENT_SECONDS
 
 
 def test_what_an_upload_did_not_take_is_due_at_once() -> None:
@@ -96,7 +96,7 @@ def test_a_miscount_is_mended_when_nothing_more_is_there() -> None:
     core.begin(10.0)
     core.uploaded(position(6), position(6), 100, drained=True)
     assert core.state(10.0).waiting_bytes == 0
-    assert core.next_at() is None
+    assert core.next_attempt_at() is None
 
 
 def test_a_failure_is_tried_again_after_waits_that_grow_to_a_bound_and_said() -> None:
@@ -107,13 +107,13 @@ def test_a_failure_is_tried_again_after_waits_that_grow_to_a_bound_and_said() ->
         assert core.begin(now) is not None
         core.failed("the disk is on fire", now, 1.0)
         assert core.state(now).problem == "the disk is on fire"
-        at = core.next_at()
+        at = core.next_attempt_at()
         assert at is not None
         waits.append(at - now)
         now = at
         if number % 2:
             assert core.begin(now) == InspectArchive(), "the failed attempt may have left something"
-            core.inspected(position(5), position(5), 10, now)
+            core.on_inspected(position(5), position(5), 10, now)
     assert waits[:4] == [COLD_RETRY_SECONDS * 2**n for n in range(4)]
     assert waits[-1] == COLD_LONGEST_RETRY_SECONDS
     assert core.begin(now) == UploadSegment(position(5), COLD_SEGMENT_BYTES // 4), "less may arrive in time"
@@ -131,7 +131,7 @@ def test_a_store_that_fails_stops_writes_only_above_the_bound() -> None:
     core.committed(1, 1.0)
     assert "no route" in str(core.refusal)
     core.begin(100.0)
-    core.inspected(position(9), position(9), 0, 100.0)
+    core.on_inspected(position(9), position(9), 0, 100.0)
     core.begin(100.0)
     core.uploaded(position(10), position(10), 2, drained=True)
     assert core.refusal is None
@@ -144,9 +144,9 @@ def test_in_a_hurry_little_is_uploaded_at_once_and_then_no_more() -> None:
     assert core.begin(0.0) is not None
     core.committed(1, 0.0)
     core.uploaded(position(6), position(6), 1, drained=True)
-    assert core.next_at() == COLD_SEGMENT_SECONDS
+    assert core.next_attempt_at() == COLD_SEGMENT_SECONDS
     core.expedite(position(6))
-    assert core.next_at() == COLD_SEGMENT_SECONDS, "that is held already"
+    assert core.next_attempt_at() == COLD_SEGMENT_SECONDS, "that is held already"
 
 
 @given(st.lists(st.tuples(st.sampled_from(["write", "time", "end", "fail"]), st.integers(1, 40 << 20))))
@@ -176,14 +176,14 @@ def test_nothing_waits_much_longer_than_it_may_while_the_store_works(steps: list
                 pass
         if not took and (todo := core.begin(now)):
             if isinstance(todo, InspectArchive):
-                core.inspected(position(sequence), position(sequence), sum(n for _, n in log), now)
+                core.on_inspected(position(sequence), position(sequence), sum(n for _, n in log), now)
             else:
                 took = len(log)
                 if not log:
                     core.uploaded(todo.after, None, 0, drained=True)
         if not core.state(now).problem and not took:
             assert core.waiting_bytes == sum(n for _, n in log)
-            at = core.next_at()
+            at = core.next_attempt_at()
             assert (at is None) == (not log)
             assert at is None or at <= log[0][0] + COLD_SEGMENT_SECONDS
 
@@ -235,7 +235,7 @@ class Committed:
 
     def newest(self) -> Bookmark:
         chunks = self.log.chunks(0, self.count)
-        return describe_all(self.log.start, chunks)[-1].position if chunks else self.log.start
+        return parse_chunks_metadata(self.log.start, chunks)[-1].position if chunks else self.log.start
 
     async def has(self, position: Bookmark) -> bool:
         return position.digest in self._positions()[0]
@@ -243,7 +243,7 @@ class Committed:
     def _positions(self) -> tuple[dict[bytes, int], list[bytes]]:
         chunks = self.log.chunks(0, self.count)
         positions = {self.log.start.digest: 0}
-        for number, one in enumerate(describe_all(self.log.start, chunks), 1):
+        for number, one in enumerate(parse_chunks_metadata(self.log.start, chunks), 1):
             positions[one.position.digest] = number
         return positions, chunks
 
@@ -296,7 +296,7 @@ def test_a_new_database_s_entries_are_uploaded_within_their_time(log: Log, tmp_p
         begun = virtual_loop.now()
         await world.wait(lambda: log.position(3) in world.held)
         assert COLD_SEGMENT_SECONDS <= virtual_loop.now() - begun < COLD_SEGMENT_SECONDS + 1
-        assert len(world.archive.segments()) == 1
+        assert len(world.archive.list_segments()) == 1
         await world.stop()
         assert restored(world.archive, log.position(3), tmp_path / "r") == log.entries[2].image
 
@@ -369,7 +369,7 @@ def test_a_corrupt_newest_segment_is_replaced_though_nobody_writes(log: Log, tmp
         world.confirm(3)
         await world.uploader.flush(log.position(3), 100)
         await world.stop()
-        ((name, _),) = world.archive.segments()
+        ((name, _),) = world.archive.list_segments()
         data = bytearray(world.store.objects[str(name)][0])
         data[-40] ^= 1
         world.store.change(str(name), bytes(data))
@@ -424,7 +424,7 @@ def test_the_newest_segment_is_made_durable_before_it_is_said_to_be_archived(log
 
         world.store.fail = fail
         await asyncio.sleep(100)
-        assert set(puts) == {str(name) for name, _ in following.archive.segments()}
+        assert set(puts) == {str(name) for name, _ in following.archive.list_segments()}
         assert not following.held
         await following.stop()
 
@@ -538,11 +538,11 @@ def test_a_store_that_fails_while_it_reads_back_holds_nothing_yet(log: Log) -> N
         )
         world.confirm(10)
         await asyncio.sleep(300)
-        assert len(world.archive.segments()) == 1
+        assert len(world.archive.list_segments()) == 1
         assert world.held[-1] == log.start
         world.store.fail = lambda _operation, _name: None
         await world.wait(lambda: world.held[-1] == log.position(10))
-        assert len(world.archive.segments()) == 1, "it was found, not uploaded again"
+        assert len(world.archive.list_segments()) == 1, "it was found, not uploaded again"
         await world.stop()
 
     run(work)
@@ -560,7 +560,7 @@ def test_a_successor_goes_on_where_the_archive_ends(log: Log, tmp_path: Path) ->
         assert second.held == [log.position(7)]
         await second.uploader.flush(log.position(20), 100)
         await second.stop()
-        assert len(second.archive.segments()) == 2
+        assert len(second.archive.list_segments()) == 2
         assert restored(second.archive, log.position(20), tmp_path / "r") == log.entries[19].image
 
     run(work)
@@ -599,7 +599,7 @@ def test_an_archive_of_another_log_is_a_problem_and_nothing_is_uploaded(log: Log
         wrong = World(log, world.store)
         wrong.confirm(5)
         await wrong.wait(lambda: "is not in this database's history" in wrong.uploader.state().problem)
-        assert len(wrong.archive.segments()) == 1
+        assert len(wrong.archive.list_segments()) == 1
         await wrong.stop()
 
     run(work)
@@ -633,14 +633,14 @@ def test_no_segment_has_a_time_that_falls_and_the_last_one_of_each_shows_it(
     clock = iter([one * 1_000_000 for one in times])
     writer = EntryWriter(1, START, 0, lambda: next(clock))
     chunks = [made.source for _ in times if isinstance((made := writer.empty()).source, bytes)]
-    assert until_clock_set_back(chunks, held * 1_000_000) == chunks[:first]
+    assert chunks_before_clock_regression(chunks, held * 1_000_000) == chunks[:first]
 
 
 def test_deferred_uploader_sends_no_request_until_it_is_due_or_flushed(log: Log) -> None:
     async def work() -> None:
         world, requests = World(log), list[str]()
         world.store.fail = lambda operation, _name: requests.append(operation)
-        world.uploader.schedule.defer(virtual_loop.now() + 10)
+        world.uploader.schedule.defer_inspection(virtual_loop.now() + 10)
         world.confirm(3)
         await asyncio.sleep(5)
         assert not requests

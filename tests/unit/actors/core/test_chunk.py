@@ -11,14 +11,14 @@ from raylite.actors.core.chunk import (
     ChunkHeader,
     ChunkPages,
     EntryKind,
+    consecutive_page_runs,
     decode_header,
     decode_members,
     decode_pages,
     describe,
-    describe_all,
     encode,
     encode_members,
-    page_runs,
+    parse_chunks_metadata,
 )
 from raylite.policies.bookmark import Bookmark, extend, origin
 from raylite.policies.errors import Corrupt
@@ -100,7 +100,7 @@ def test_any_bytes_are_refused_or_are_a_chunk_that_encodes_to_them(data: bytes) 
 @given(st.lists(st.integers(1, 12), unique=True).map(sorted))
 def test_runs_are_the_longest_stretches_of_pages_that_follow_each_other(numbers: list[int]) -> None:
     contents = [bytes([number] * 2) for number in numbers]
-    found = list(page_runs(ChunkPages(numbers, contents)))
+    found = list(consecutive_page_runs(ChunkPages(numbers, contents)))
     assert b"".join(one for _, one in found) == b"".join(contents)
     written = [first + index for first, one in found for index in range(len(one) // 2)]
     assert written == numbers
@@ -138,10 +138,10 @@ def test_pages_are_views_of_the_encoded_bytes() -> None:
 
 def test_a_place_covers_all_that_came_before() -> None:
     first, other, second = small(), small(content=b"another content!"), small(sequence=2)
-    one, two = describe_all(START, [first, second])
+    one, two = parse_chunks_metadata(START, [first, second])
     assert one.position == Bookmark(1, 1, START.history, extend(START.digest, first))
     assert two.position == Bookmark(1, 2, START.history, extend(one.position.digest, second))
-    assert describe_all(START, [other, second])[1].position != two.position
+    assert parse_chunks_metadata(START, [other, second])[1].position != two.position
 
 
 @pytest.mark.parametrize(("epoch", "sequence"), [(4, 8), (5, 6), (5, 9), (5, 0)])

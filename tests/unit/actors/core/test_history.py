@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raylite.actors.core.history import History
+from raylite.actors.core.history import LogHistory
 from raylite.policies.bookmark import Bookmark, extend, origin
 from raylite.policies.errors import BookmarkError
 from raylite.policies.limits import REMEMBERED_POSITIONS
@@ -25,7 +25,7 @@ def chain(after: Bookmark, epochs: list[int], salt: bytes = b"") -> list[Bookmar
     return positions
 
 
-def belongs(history: History, bookmark: Bookmark) -> bool:
+def belongs(history: LogHistory, bookmark: Bookmark) -> bool:
     try:
         history.check(bookmark)
     except BookmarkError:
@@ -41,7 +41,7 @@ def test_places_of_the_log_belong_and_those_of_another_branch_do_not(
     epochs: list[int], others: list[int], shared: int
 ) -> None:
     log = chain(START, epochs)
-    history = History(START)
+    history = LogHistory(START)
     for position in log:
         history.extend(position)
     root = log[: min(shared, len(log))]
@@ -58,7 +58,7 @@ def test_what_is_not_remembered_is_judged_by_the_epoch_of_its_sequence(
 ) -> None:
     log = chain(START, epochs)
     table = [(one, epochs.index(one) + 1) for one in sorted(set(epochs))]
-    history = History(log[-1], table)
+    history = LogHistory(log[-1], table)
     assert all(belongs(history, position) for position in [START, *log])
     bookmark = Bookmark(epoch, sequence, START.history, bytes(12))
     expected = sequence < len(log) and epochs[sequence - 1] == epoch
@@ -66,42 +66,42 @@ def test_what_is_not_remembered_is_judged_by_the_epoch_of_its_sequence(
 
 
 def test_another_database_s_bookmark_is_refused_wherever_it_points() -> None:
-    history = History(START)
+    history = LogHistory(START)
     with pytest.raises(BookmarkError, match="another database"):
         history.check(origin("another"))
     with pytest.raises(BookmarkError, match="another database"):
-        history.check_database(origin("another"))
+        history.check_same_database(origin("another"))
 
 
 def test_the_end_itself_needs_the_right_digest() -> None:
     (end,) = chain(START, [3])
-    assert belongs(History(end), end)
-    assert not belongs(History(end), msgspec.structs.replace(end, digest=bytes(12)))
+    assert belongs(LogHistory(end), end)
+    assert not belongs(LogHistory(end), msgspec.structs.replace(end, digest=bytes(12)))
 
 
 def test_a_copy_that_was_not_told_the_epochs_accepts_what_it_cannot_judge() -> None:
     log = chain(START, [1, 1, 2])
-    history = History(log[-1])
+    history = LogHistory(log[-1])
     assert all(belongs(history, position) for position in log)
-    history.learn_epochs([(1, 1), (2, 3)])
+    history.merge_epoch_table([(1, 1), (2, 3)])
     assert all(belongs(history, position) for position in log)
     assert not belongs(history, Bookmark(2, 2, START.history, bytes(12)))
 
 
 def test_a_table_that_is_told_late_takes_nothing_back() -> None:
     log = chain(START, [1, 1, 2, 3])
-    history = History(log[0], [(1, 1)])
+    history = LogHistory(log[0], [(1, 1)])
     for position in log[1:]:
         history.extend(position)
     assert history.epochs == ((1, 1), (2, 3), (3, 4))
-    history.learn_epochs([(1, 1), (2, 3)])
+    history.merge_epoch_table([(1, 1), (2, 3)])
     assert history.epochs == ((1, 1), (2, 3), (3, 4))
-    history.learn_epochs([])
+    history.merge_epoch_table([])
     assert history.epochs == ((1, 1), (2, 3), (3, 4))
 
 
 def test_the_number_of_remembered_digests_is_bounded() -> None:
-    history = History(START)
+    history = LogHistory(START)
     for sequence in range(1, REMEMBERED_POSITIONS + 2):
         history.extend(Bookmark(1, sequence, START.history, sequence.to_bytes(12)))
     forgotten, remembered = (Bookmark(1, sequence, START.history, bytes(12)) for sequence in (1, 2))

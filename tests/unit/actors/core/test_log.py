@@ -43,14 +43,14 @@ def check(index: LogIndex, chunks: Sequence[Chunk], gone: Sequence[Bookmark]) ->
     complete = complete_entries(chunks)
     assert index.chunks == list(chunks)
     assert index.tail == (complete[-1].position if complete else index.base)
-    assert index.tail_us == (complete[-1].time_us if complete else 0)
+    assert index.tail_timestamp_us == (complete[-1].time_us if complete else 0)
     assert index.members == members(chunks)
     assert index.epochs == epochs(chunks)
     assert [index.find(chunk.position) for chunk in chunks] == list(range(1, len(chunks) + 1))
     assert index.find(index.base) == 0
     assert all(index.find(position) is None for position in gone)
     counts = range(len(chunks) + 1)
-    assert [index.entry_boundary(count) for count in counts] == [
+    assert [index.round_down_to_entry(count) for count in counts] == [
         len(complete_entries(chunks[:count])) for count in counts
     ]
 
@@ -124,8 +124,8 @@ def test_a_log_that_was_never_told_whom_it_began_with_leaves_old_chunks_to_the_d
     entries = Entries()
     chunks = entries.make(origin(DATABASE), ["1/1{a,b,c}", *(f"1/{number}" for number in range(2, 30))])
     held = StoredLog(LogIndex(origin(DATABASE), None, chunks), chunks[-1].position)
-    held.index.locations += [RecordLocation(segment, 0, 1) for segment, _ in enumerate(chunks)]
-    held.unindex_before(20)
+    held.index.record_locations += [RecordLocation(segment, 0, 1) for segment, _ in enumerate(chunks)]
+    held.unindex_before_segment(20)
     assert len(held.index.chunks) == 9
     assert held.start is not None
     assert (held.base, held.start.members) == (origin(DATABASE), members_of("a,b,c"))

@@ -17,9 +17,9 @@ OVERDUE = 4 * RETRY_SECONDS
 def streaming(now: float = 0.0) -> PeerProgress:
     """A follower that agreed with everything below ordinal 3."""
     peer = PeerProgress("a/1", Member("a", "1"), START, now)
-    peer.probe(3, START, 1, now)
+    peer.start_probe(3, START, 1, now)
     peer.record_send(1, 0, now)
-    peer.acknowledge(1, now, leased=True)
+    peer.record_ack(1, now, leased=True)
     peer.stream_from(3, START)
     return peer
 
@@ -28,7 +28,7 @@ def busy(state: PeerState, now: float) -> PeerProgress:
     """A peer that was asked what it holds, or for which what it lacks is being read, since `now`."""
     peer = streaming()
     if state is PeerState.PROBING:
-        peer.probe(3, START, 9, now)
+        peer.start_probe(3, START, 9, now)
     else:
         peer.catch_up(START, now)
     return peer
@@ -38,46 +38,46 @@ def test_a_new_peer_is_away_and_is_sent_nothing() -> None:
     peer = PeerProgress("a/1", Member("a", "1"), START, 0.0)
     assert not peer.connected
     assert not peer.can_send(1 << 20)
-    assert not peer.is_current(5)
-    assert not peer.wants_heartbeat(100.0)
-    assert not peer.wants_fetch()
-    assert not peer.is_stuck(100.0)
+    assert not peer.is_sent_since_probe(5)
+    assert not peer.is_heartbeat_due(100.0)
+    assert not peer.should_retry_fetch()
+    assert not peer.is_reply_overdue(100.0)
 
 
 def test_the_lease_counts_from_when_the_answered_message_was_sent() -> None:
     peer = streaming(now=1.0)
-    assert peer.lease_start == 1.0
+    assert peer.lease_started_at == 1.0
     peer.record_send(2, 10, 2.0)
     peer.record_send(3, 10, 3.0)
-    peer.acknowledge(3, 9.0, leased=True)
-    assert peer.lease_start == 3.0
-    assert peer.heard_at == 9.0
+    peer.record_ack(3, 9.0, leased=True)
+    assert peer.lease_started_at == 3.0
+    assert peer.last_reply_at == 9.0
 
 
 def test_an_answer_that_renewed_no_lease_or_comes_twice_moves_no_lease() -> None:
     peer = streaming()
     peer.record_send(2, 10, 2.0)
-    peer.acknowledge(2, 2.5, leased=False)
-    peer.acknowledge(2, 2.6, leased=True)
-    peer.acknowledge(7, 2.7, leased=True)
-    assert peer.lease_start == 0.0
+    peer.record_ack(2, 2.5, leased=False)
+    peer.record_ack(2, 2.6, leased=True)
+    peer.record_ack(7, 2.7, leased=True)
+    assert peer.lease_started_at == 0.0
 
 
 def test_what_was_on_its_way_over_a_lost_connection_is_never_answered() -> None:
     peer = streaming()
     peer.record_send(2, 10, 5.0)
     peer.disconnect()
-    peer.probe(3, START, 3, 6.0)
-    peer.acknowledge(2, 6.0, leased=True)
-    assert peer.lease_start == 0.0
+    peer.start_probe(3, START, 3, 6.0)
+    peer.record_ack(2, 6.0, leased=True)
+    assert peer.lease_started_at == 0.0
 
 
 def test_an_answer_to_one_message_says_nothing_of_when_earlier_ones_renewed() -> None:
     peer = streaming()
     peer.record_send(2, 10, 2.0)
     peer.record_send(3, 10, 3.0)
-    peer.acknowledge(3, 4.0, leased=False)
-    assert peer.lease_start == 0.0
+    peer.record_ack(3, 4.0, leased=False)
+    assert peer.lease_started_at == 0.0
 
 
 def test_only_so_many_bytes_are_on_their_way() -> None:
@@ -87,7 +87,7 @@ def test_only_so_many_bytes_are_on_their_way() -> None:
     assert peer.can_send(100)
     peer.record_send(3, 60, 0.0)
     assert not peer.can_send(100)
-    peer.acknowledge(2, 0.1, leased=True)
+    peer.record_ack(2, 0.1, leased=True)
     assert peer.can_send(100)
     peer.disconnect()
     assert not peer.can_send(100)
@@ -98,87 +98,87 @@ def test_nothing_is_streamed_to_a_peer_of_which_it_is_not_known_what_it_holds(st
     peer = busy(state, 0.0)
     assert peer.state is state
     assert not peer.can_send(1 << 20)
-    assert not peer.wants_heartbeat(10.0)
+    assert not peer.is_heartbeat_due(10.0)
 
 
 def test_answers_to_what_was_sent_before_a_probe_are_not_expected() -> None:
     peer = streaming()
     peer.record_send(2, 10, 0.0)
-    peer.probe(3, START, 3, 0.0)
-    assert not peer.is_current(2)
-    assert peer.is_current(3)
+    peer.start_probe(3, START, 3, 0.0)
+    assert not peer.is_sent_since_probe(2)
+    assert peer.is_sent_since_probe(3)
     peer.disconnect()
-    assert not peer.is_current(3)
+    assert not peer.is_sent_since_probe(3)
 
 
 def test_what_was_read_for_a_peer_is_what_its_next_answer_should_be_to() -> None:
     peer = streaming()
     peer.catch_up(START, 1.0)
     peer.record_forward(5, START, 1.0)
-    assert (peer.position, peer.forwarded) == (START, START)
-    assert not peer.is_current(4)
-    assert peer.is_current(5)
+    assert (peer.position, peer.forwarded_position) == (START, START)
+    assert not peer.is_sent_since_probe(4)
+    assert peer.is_sent_since_probe(5)
     peer.stream_from(4, START)
-    assert (peer.position, peer.forwarded, peer.next) == (None, None, 4)
+    assert (peer.position, peer.forwarded_position, peer.next) == (None, None, 4)
 
 
 def test_a_peer_is_stuck_when_the_oldest_message_has_no_answer_and_nothing_else_was_heard() -> None:
     peer = streaming()
-    assert not peer.is_stuck(100.0)
+    assert not peer.is_reply_overdue(100.0)
     peer.record_send(2, 10, 1.0)
     peer.record_send(3, 10, 2.0)
-    assert not peer.is_stuck(0.99 + OVERDUE)
-    assert peer.is_stuck(1.01 + OVERDUE)
+    assert not peer.is_reply_overdue(0.99 + OVERDUE)
+    assert peer.is_reply_overdue(1.01 + OVERDUE)
     peer.record_reply(2.0)
-    assert not peer.is_stuck(1.99 + OVERDUE)
-    peer.acknowledge(2, 2.0, leased=True)
-    peer.acknowledge(3, 2.0, leased=True)
-    assert not peer.is_stuck(100.0)
+    assert not peer.is_reply_overdue(1.99 + OVERDUE)
+    peer.record_ack(2, 2.0, leased=True)
+    peer.record_ack(3, 2.0, leased=True)
+    assert not peer.is_reply_overdue(100.0)
 
 
 @pytest.mark.parametrize("state", [PeerState.PROBING, PeerState.CATCHING_UP])
 def test_a_question_or_a_read_that_is_not_answered_is_stuck_too(state: PeerState) -> None:
     peer = busy(state, 5.0)
-    assert not peer.is_stuck(4.99 + OVERDUE)
-    assert peer.is_stuck(5.01 + OVERDUE)
+    assert not peer.is_reply_overdue(4.99 + OVERDUE)
+    assert peer.is_reply_overdue(5.01 + OVERDUE)
 
 
 def test_a_heartbeat_is_due_when_nothing_was_sent_for_a_while() -> None:
     peer = streaming()
     peer.record_send(2, 10, 1.0)
-    assert not peer.wants_heartbeat(0.99 + HEARTBEAT_SECONDS)
-    assert peer.wants_heartbeat(1.01 + HEARTBEAT_SECONDS)
+    assert not peer.is_heartbeat_due(0.99 + HEARTBEAT_SECONDS)
+    assert peer.is_heartbeat_due(1.01 + HEARTBEAT_SECONDS)
 
 
 def test_a_read_that_came_to_nothing_is_tried_again_unless_the_disk_is_full() -> None:
     peer = streaming()
     peer.catch_up(START, 0.0)
-    assert not peer.wants_fetch()
+    assert not peer.should_retry_fetch()
     peer.record_failed_fetch()
-    assert peer.wants_fetch()
+    assert peer.should_retry_fetch()
     peer.record_disk_full(0.0)
-    assert not peer.wants_fetch()
-    assert peer.wants_heartbeat(1.0)
-    peer.acknowledge(9, 1.0, leased=True, has_space=True)
-    assert peer.wants_fetch()
+    assert not peer.should_retry_fetch()
+    assert peer.is_heartbeat_due(1.0)
+    peer.record_ack(9, 1.0, leased=True, has_space=True)
+    assert peer.should_retry_fetch()
 
 
 def test_a_full_peer_gets_nothing_until_it_says_that_there_is_room() -> None:
     peer = streaming()
     peer.record_disk_full(1.0)
-    assert (peer.low_space, peer.disk_full, peer.heard_at) == (True, True, 1.0)
+    assert (peer.has_low_space, peer.is_disk_full, peer.last_reply_at) == (True, True, 1.0)
     assert not peer.can_send(100)
-    peer.acknowledge(2, 2.0, leased=True, has_space=False)
-    assert (peer.low_space, peer.disk_full) == (True, True)
-    peer.acknowledge(3, 3.0, leased=True, has_space=True)
-    assert (peer.low_space, peer.disk_full) == (False, False)
+    peer.record_ack(2, 2.0, leased=True, has_space=False)
+    assert (peer.has_low_space, peer.is_disk_full) == (True, True)
+    peer.record_ack(3, 3.0, leased=True, has_space=True)
+    assert (peer.has_low_space, peer.is_disk_full) == (False, False)
     assert peer.can_send(100)
 
 
 def test_a_peer_with_little_room_is_still_sent_what_there_is() -> None:
     peer = streaming()
-    peer.acknowledge(2, 2.0, leased=True, has_space=False)
-    assert (peer.low_space, peer.disk_full) == (True, False)
+    peer.record_ack(2, 2.0, leased=True, has_space=False)
+    assert (peer.has_low_space, peer.is_disk_full) == (True, False)
     assert peer.can_send(100)
 
 

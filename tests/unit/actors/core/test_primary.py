@@ -8,7 +8,7 @@ from tests.scenarios.names import DATABASE, Entries, member_of, members_of
 
 from raylite.actors.core import messages as m
 from raylite.actors.core.gate import HeldResponse
-from raylite.actors.core.primary import Phase, PrimaryCore
+from raylite.actors.core.primary import PrimaryCore, PrimaryPhase
 from raylite.actors.core.progress import follower_peer_id
 from raylite.actors.core.sending import SendAppend
 from raylite.policies.bookmark import origin
@@ -16,7 +16,7 @@ from raylite.policies.errors import BookmarkError, NotPrimary, Overloaded
 from raylite.policies.limits import LEASE_DRIFT_SECONDS, WAITING_QUERIES
 
 MEMBERS = members_of("a,b,c")
-A, B, C = (follower_peer_id(member) for member in MEMBERS.everyone)
+A, B, C = (follower_peer_id(member) for member in MEMBERS.all_members)
 
 
 def reign(entries: Entries) -> PrimaryCore:
@@ -32,7 +32,7 @@ def reign(entries: Entries) -> PrimaryCore:
     for number, peer in enumerate((A, B), 1):
         core.received(peer, m.Appended(DATABASE, number, 1, first.position), 0.0)
     core.replayed()
-    assert core.phase is Phase.OPEN
+    assert core.phase is PrimaryPhase.OPEN
     return core
 
 
@@ -58,11 +58,11 @@ def test_who_is_refused_takes_no_place() -> None:
 
 def test_connections_are_needed_to_all_members_and_to_newcomers() -> None:
     core = PrimaryCore(DATABASE, "shop", MEMBERS, "directory", jitter=0.0)
-    assert core.contacts == MEMBERS.everyone
+    assert core.followers_to_connect == MEMBERS.all_members
     core = reign(Entries())
-    assert core.contacts == MEMBERS.everyone
+    assert core.followers_to_connect == MEMBERS.all_members
     core.change_members(members_of("a,b,d").current, 0.0)
-    assert core.contacts == (*MEMBERS.everyone, member_of("d"))
+    assert core.followers_to_connect == (*MEMBERS.all_members, member_of("d"))
 
 
 def test_a_newcomer_that_is_connected_from_an_earlier_membership_is_asked_at_once() -> None:
@@ -83,12 +83,12 @@ def test_what_is_committed_is_unknown_until_the_reign_has_a_log() -> None:
     assert core.committed is None
     assert core.queries is None
     assert core.fetched(A, m.NoSuchLog(DATABASE, 0), [], 0.0) == []
-    assert core.chunks_unavailable(A, 0, 0.0) == []
+    assert core.on_chunks_unavailable(A, 0, 0.0) == []
     assert core.change_members(MEMBERS.current, 0.0) == []
     entries = Entries()
     assert core.replicate(entries.make(entries.positions["0/0"], ["1/1"]), 0.0) == []
     core.replayed()
-    assert core.phase is Phase.TAKING_OVER
+    assert core.phase is PrimaryPhase.TAKING_OVER
     entries = Entries()
     core = reign(entries)
     assert core.committed == entries.positions["1/1"]
@@ -133,7 +133,7 @@ def test_promises_of_others_than_the_members_count_for_nothing() -> None:
     for peer in (A, "a/2", "x/x.1"):
         assert core.received(peer, m.Promised(DATABASE, 0, 1, start, start, start, MEMBERS), 0.0) == []
         assert core.connected("x/x.1", 0.0) == []
-    assert core.phase is Phase.TAKING_OVER
+    assert core.phase is PrimaryPhase.TAKING_OVER
 
 
 def test_gate_holds_every_admitted_query_including_transaction_steps() -> None:

@@ -79,7 +79,7 @@ def test_what_a_replica_shows_is_committed_and_in_its_file(data: st.DataObject) 
         assert log.published >= before
         assert log.published == before or log.published.sequence <= mark.sequence
         assert file.positions()[file.shown] == log.published
-        assert file.chunks[file.shown :] == log.unpublished
+        assert file.chunks[file.shown :] == log.unpublished_chunks
         assert log.tail == file.positions()[-1]
         assert log.history.end == log.published
 

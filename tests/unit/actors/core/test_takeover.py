@@ -15,7 +15,7 @@ from raylite.policies.quorum import Member, Members, is_quorum
 
 START = origin("db")
 OLD, BOTH, NEW = members_of("a,b,c"), members_of("a,b,c|c,d,e"), members_of("c,d,e")
-EVERYONE = BOTH.everyone
+EVERYONE = BOTH.all_members
 Log = tuple[Bookmark, Bookmark, Members, int]
 """A follower's tail, its confirmed mark, the members in its log, and what it promised last."""
 
@@ -54,7 +54,7 @@ def test_what_is_adopted_is_the_newest_of_a_quorum_s_logs(
     for _ in range(60):
         now += RETRY_SECONDS
         for ask in takeover.tick(now):
-            assert ask.member in takeover.members.everyone
+            assert ask.member in takeover.members.all_members
             assert ask.message.epoch == takeover.epoch
             answers.append((ask.member, answer(logs[ask.member], promised, ask.member, ask.message)))
         if not answers:
@@ -99,7 +99,7 @@ def check(
 
 def test_all_that_answer_lead_to_the_end() -> None:
     takeover = Takeover("db", OLD, "directory", jitter=0.0)
-    promised = {member: number for number, member in enumerate(OLD.everyone)}
+    promised = {member: number for number, member in enumerate(OLD.all_members)}
     log = position(1, 1), START, OLD, 0
     for _ in range(4):
         for ask in takeover.tick(0.0):
@@ -111,10 +111,10 @@ def test_all_that_answer_lead_to_the_end() -> None:
 def test_who_has_not_answered_is_asked_again_and_not_before_a_promise_may_have_waited() -> None:
     takeover = Takeover("db", OLD, "directory", jitter=0.0)
     asked = takeover.tick(10.0)
-    assert [ask.member for ask in asked] == list(OLD.everyone)
+    assert [ask.member for ask in asked] == list(OLD.all_members)
     assert takeover.tick(10.0 + 2 * DEFAULT_CONFIG.lease_seconds - 0.01) == []
     again = takeover.tick(10.0 + 2 * DEFAULT_CONFIG.lease_seconds)
-    assert [ask.member for ask in again] == list(OLD.everyone)
+    assert [ask.member for ask in again] == list(OLD.all_members)
     assert {ask.message.number for ask in again}.isdisjoint(ask.message.number for ask in asked)
 
 

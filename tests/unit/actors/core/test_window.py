@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raylite.actors.core.chunk import Chunk, EntryKind
-from raylite.actors.core.window import Window
+from raylite.actors.core.window import ChunkWindow
 from raylite.policies.bookmark import Bookmark, origin
 
 START = origin("db")
@@ -35,7 +35,7 @@ def test_a_window_is_the_end_of_a_list(
         chunk for sequence, shape in enumerate(shapes, 1) for chunk in entry(sequence, shape[0], shape[1])
     ]
     everything = everything[: len(everything) - missing]  # the last entry may be incomplete
-    window = Window(START)
+    window = ChunkWindow(START)
     for chunk in everything:
         window.add(chunk)
     check(window, everything)
@@ -53,7 +53,7 @@ def next_entry(chunks: list[Chunk], first: int) -> int:
     return next((end for end in range(first + 1, len(chunks) + 1) if chunks[end - 1].last), 1 << 30)
 
 
-def check(window: Window, everything: list[Chunk]) -> None:
+def check(window: ChunkWindow, everything: list[Chunk]) -> None:
     """The window tells what the list does."""
     positions = [START, *(chunk.position for chunk in everything)]
     inside = range(window.first, len(everything) + 1)
@@ -68,5 +68,5 @@ def check(window: Window, everything: list[Chunk]) -> None:
     assert list(window.run(window.first, window.end)) == everything[window.first :]
     for ordinal in inside:
         ends = [end for end in range(window.first + 1, ordinal + 1) if everything[end - 1].last]
-        assert window.entry_boundary(ordinal) == (ends[-1] if ends else window.first)
+        assert window.round_down_to_entry(ordinal) == (ends[-1] if ends else window.first)
         assert list(window.run(ordinal, window.end)) == everything[ordinal:]

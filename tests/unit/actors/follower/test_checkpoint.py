@@ -15,9 +15,9 @@ from tests.unit.log_model import entries, first_needed
 from raylite.actors.core.log_index import RecordLocation
 from raylite.actors.follower import checkpoint as log_checkpoint
 from raylite.actors.follower.checkpoint import (
-    AwaitedRecord,
     Checkpoint,
     CheckpointEntry,
+    ReplayStartRecord,
     decode,
 )
 from raylite.actors.follower.records import StoreJoined
@@ -34,7 +34,7 @@ kept = st.builds(
     st.none() | members,
     st.just(((1, 1), (3, 70))),
     st.integers(0, 1 << 50),
-    st.sampled_from(AwaitedRecord),
+    st.sampled_from(ReplayStartRecord),
     st.booleans(),
     st.booleans(),
 )

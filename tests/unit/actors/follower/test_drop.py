@@ -17,11 +17,15 @@ from raylite.actors.core import messages as m
 from raylite.actors.core.log import StoredLog
 from raylite.actors.core.log_effects import StoreDropped
 from raylite.actors.core.log_index import LogIndex
-from raylite.actors.core.primary import Phase, PrimaryCore
+from raylite.actors.core.primary import PrimaryCore, PrimaryPhase
 from raylite.actors.registry.catalogue.catalogue import Catalogue
-from raylite.actors.registry.lifecycle.removal import FollowerRemoval
-from raylite.actors.storage.directory import DatabaseDirectory, UnusedDirectories, remove_database_directories
-from raylite.actors.storage.files import RealFiles
+from raylite.actors.registry.lifecycle.removal import FollowerDataRemover
+from raylite.actors.storage.directory import (
+    DatabaseDirectory,
+    UnusedDirectoryCleaner,
+    remove_database_directories,
+)
+from raylite.actors.storage.files import RealFileSystem
 from raylite.policies import limits
 from raylite.policies.bookmark import origin
 from raylite.policies.errors import Unreachable
@@ -60,15 +64,15 @@ def test_one_that_gave_the_database_up_drops_it_all_the_same() -> None:
     assert (log.dropped, log.discarded) == (True, False)
 
 
-@pytest.mark.parametrize("phase", [Phase.TAKING_OVER, Phase.OPEN])
-def test_a_primary_that_hears_of_it_ends_its_reign_for_good(phase: Phase) -> None:
+@pytest.mark.parametrize("phase", [PrimaryPhase.TAKING_OVER, PrimaryPhase.OPEN])
+def test_a_primary_that_hears_of_it_ends_its_reign_for_good(phase: PrimaryPhase) -> None:
     primary = PrimaryCore("db", "shop", MEMBERS, "dir", jitter=0.0)
     primary.phase = phase
     assert not primary.received("follower:0/i0", m.NoSuchLog("db", 1), 0.0)
     assert primary.phase is phase
     effects = primary.received("follower:0/i0", m.NoSuchLog("db", 1, False, True), 0.0)
     assert any(isinstance(one, lead.Fenced) for one in effects)
-    assert primary.phase is Phase.OVER
+    assert primary.phase is PrimaryPhase.OVER
 
 
 class Told:
@@ -108,7 +112,7 @@ LATER_US = int(limits.FINAL_DROP_SECONDS * 1_000_000)
 
 def test_everybody_is_told_once_and_once_again_later_and_who_is_away_when_it_is_back() -> None:
     told, table = Told(), Table(MEMBERS)
-    removal = FollowerRemoval(Catalogue("registry", table.ask), told.ask, cold=False)
+    removal = FollowerDataRemover(Catalogue("registry", table.ask), told.ask, cold=False)
     everyone = [f"follower:{n}" for n in range(6)]
 
     async def rounds() -> None:
@@ -127,7 +131,7 @@ def test_everybody_is_told_once_and_once_again_later_and_who_is_away_when_it_is_
         assert sorted(told.heard) == everyone
         assert not table.rows
         await removal.run(everyone, LATER_US)
-        assert not removal.due
+        assert not removal.has_pending_tombstones
 
     asyncio.run(rounds())
 
@@ -135,7 +139,9 @@ def test_everybody_is_told_once_and_once_again_later_and_who_is_away_when_it_is_
 def test_one_that_never_had_members_is_forgotten_once_all_who_are_there_were_told() -> None:
     told, table = Told(), Table(None)
     asyncio.run(
-        FollowerRemoval(Catalogue("registry", table.ask), told.ask, cold=False).run(["follower:0"], LATER_US)
+        FollowerDataRemover(Catalogue("registry", table.ask), told.ask, cold=False).run(
+            ["follower:0"], LATER_US
+        )
     )
     assert not table.rows
 
@@ -157,16 +163,16 @@ def test_copies_go_only_when_no_process_uses_them(tmp_path: Path) -> None:
 def test_copies_that_nobody_uses_any_more_go_in_time(tmp_path: Path) -> None:
     """Databases sleep and wake elsewhere: each node had them all in the end."""
     used = DatabaseDirectory.claim(tmp_path / "used" / "primary", 0)
-    used.next_folder()
+    used.create_generation_folder()
     for name in ("left", "woken"):
         left = DatabaseDirectory.claim(tmp_path / name / "replica-weur", 0)
-        left.next_folder()
+        left.create_generation_folder()
         left.release()
-    leftovers = UnusedDirectories(tmp_path)
+    leftovers = UnusedDirectoryCleaner(tmp_path)
     leftovers.remove(0.0, 10.0)
     leftovers.remove(9.0, 10.0)
     woken = DatabaseDirectory.claim(tmp_path / "woken" / "replica-weur", 0)
-    woken.next_folder()
+    woken.create_generation_folder()
     woken.release()
     assert sorted(os.listdir(tmp_path)) == ["left", "used", "woken"]
     leftovers.remove(10.0, 10.0)
@@ -183,15 +189,15 @@ def test_of_two_followers_of_a_node_that_remove_copies_at_once_none_falls_over(
 ) -> None:
     folder = tmp_path / "shop"
     DatabaseDirectory.claim(folder / "primary", 0).release()
-    lock, removed = RealFiles.lock, list[Path]()
+    lock, removed = RealFileSystem.lock, list[Path]()
 
-    def late(self: RealFiles, path: Path, seconds: float) -> int:
+    def late(self: RealFileSystem, path: Path, seconds: float) -> int:
         if not removed:
             removed.append(path)
             shutil.rmtree(folder)
         return lock(self, path, seconds)
 
-    monkeypatch.setattr(RealFiles, "lock", late)
+    monkeypatch.setattr(RealFileSystem, "lock", late)
     remove_database_directories(folder)
     assert removed
     assert not folder.exists()

@@ -26,10 +26,10 @@ from raylite.actors.core.log_effects import (
 from raylite.actors.core.log_index import LogBase, RecordLocation
 from raylite.actors.follower.journal import Journal
 from raylite.actors.follower.ownership import JournalOwner
-from raylite.actors.follower.records import JournalRecord, StoreJoined, record_fields
+from raylite.actors.follower.records import JournalRecord, StoreJoined, encode_record_fields
 from raylite.actors.follower.recovered_log import RecoveredLog
 from raylite.actors.follower.segment import numbers
-from raylite.actors.storage.files import RealFiles
+from raylite.actors.storage.files import RealFileSystem
 from raylite.policies.bookmark import origin
 from raylite.policies.errors import Corrupt, ForeignDirectory, StorageFailed, StorageFull, Unreachable
 from raylite.policies.quorum import Members
@@ -44,7 +44,7 @@ def test_an_empty_directory_becomes_an_empty_journal() -> None:
     disk = Disk()
     journal = opened(disk)
     assert journal.recovered == {}
-    assert not journal.unsynced
+    assert not journal.has_unsynced_records
     assert reopened(disk, journal).recovered == {}
 
 
@@ -60,7 +60,7 @@ def test_what_was_written_is_recovered_with_all_that_a_follower_needs() -> None:
     assert (log.base, log.committed, index.tail) == (origin("a"), position_of(made[1]), position_of(made[2]))
     assert index.members is not None
     chunks = [record.change.chunk for record in made if isinstance(record.change, StoreChunk)]
-    assert (index.chunks, index.locations) == (chunks, locations[3:6])
+    assert (index.chunks, index.record_locations) == (chunks, locations[3:6])
 
 
 def test_chunks_are_read_back_at_once_after_a_rotation_and_after_a_start() -> None:
@@ -71,10 +71,10 @@ def test_chunks_are_read_back_at_once_after_a_rotation_and_after_a_start() -> No
     for record in made:
         locations += journal.write([record])
     expected = [record.change.encoded for record in made if isinstance(record.change, StoreChunk)]
-    assert journal.read_many(locations[3:]) == expected
+    assert journal.read_chunks(locations[3:]) == expected
     assert len(numbers(disk, DIRECTORY)) > 2
     journal.sync()
-    assert reopened(disk, journal).read_many(locations[3:]) == expected
+    assert reopened(disk, journal).read_chunks(locations[3:]) == expected
 
 
 def shown(state: RecoveredLog) -> object:
@@ -121,12 +121,12 @@ def test_a_committed_mark_needs_no_sync_of_its_own() -> None:
     journal = opened(disk)
     made = entries("a", 1)
     journal.write([*begin("a"), *made])
-    assert journal.unsynced
+    assert journal.has_unsynced_records
     journal.sync()
     journal.write([JournalRecord("a", StoreCommitted(position_of(made[0])))])
-    assert not journal.unsynced
+    assert not journal.has_unsynced_records
     journal.write([JournalRecord("a", StorePromise(2))])
-    assert journal.unsynced
+    assert journal.has_unsynced_records
 
 
 def test_a_database_that_was_given_up_may_be_joined_anew() -> None:
@@ -325,7 +325,7 @@ def test_a_full_disk_refuses_writes_before_anything_is_written_and_goes_on_once_
 def _write_until_full(journal: Journal, records: list[JournalRecord]) -> int:
     for count, record in enumerate(records):
         try:
-            journal.reserve(record_fields(record).size)
+            journal.reserve(encode_record_fields(record).size)
             journal.write([record])
         except StorageFull:
             return count
@@ -411,7 +411,7 @@ def test_a_start_on_a_full_disk_serves_reads_and_refuses_writes() -> None:
     journal = reopened(disk, journal)
     held = journal.recovered["a"]
     assert len(held.index.chunks) == count
-    assert journal.read(held.index.locations[-1])
+    assert journal.read(held.index.record_locations[-1])
     with pytest.raises(StorageFull):
         journal.write(made[count : count + 40])
 
@@ -468,7 +468,7 @@ def test_a_real_disk_that_is_full_is_told_apart_from_one_that_fails(small_disk: 
     journal.sync()
     journal.close()
     journal = Journal.open(small_disk, OWNER, segment_bytes=256 << 10)
-    locations = journal.recovered["a"].index.locations
+    locations = journal.recovered["a"].index.record_locations
     assert len(locations) == count > 10
     assert journal.read(locations[-1])
     filler.unlink()
@@ -496,7 +496,7 @@ def test_a_real_journal_survives_a_start(tmp_path: Path) -> None:
 
 
 def test_a_disk_that_cannot_reserve_for_another_reason_breaks_the_journal(tmp_path: Path) -> None:
-    class Failing(RealFiles):
+    class Failing(RealFileSystem):
         """Reserves the first segment only, and room for a checkpoint."""
 
         calls = 0
@@ -518,5 +518,5 @@ def test_a_part_whose_segments_were_removed_meanwhile_is_missed_and_ends_nothing
     position = origin("shop")
     part = UnindexedRange(LogBase(position, Members(())), position, 7, 8)
     with pytest.raises(Corrupt, match="a segment file is missing"):
-        journal.read_unindexed("shop", part, position, 1000)
+        journal.read_unindexed_chunks("shop", part, position, 1000)
     journal.close()

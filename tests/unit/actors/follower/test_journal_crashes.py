@@ -91,7 +91,7 @@ class Life:
         self._written += zip(batch, locations, strict=True)
 
     def _mark(self, journal: Journal) -> None:
-        needed = journal.unsynced or journal.needs_sync_mark
+        needed = journal.has_unsynced_records or journal.needs_sync_mark
         journal.write_sync_mark()
         if needed:
             self._synced()
@@ -107,7 +107,7 @@ class Life:
         self._written = []
         if self.random.random() < 0.3:
             for state in self._stored.values():
-                state.unindex_before(self._reached)
+                state.unindex_before_segment(self._reached)
 
     def _discard(self, journal: Journal) -> None:
         """Segments that nobody needs go, whatever is written and not yet synced."""

@@ -19,15 +19,15 @@ from raylite.actors.follower.records import (
     JournalRecord,
     RecordEncoder,
     StoreJoined,
-    record_fields,
+    encode_record_fields,
 )
-from raylite.actors.follower.segment import BLOCK_BYTES, FIRST_RECORD_OFFSET, numbers, path_of
+from raylite.actors.follower.segment import BLOCK_BYTES, FIRST_RECORD_OFFSET, numbers, segment_path
 from raylite.policies.bookmark import origin
 from raylite.policies.errors import Corrupt, UnsupportedVersion
 
 
 def segment(number: int) -> Path:
-    return path_of(DIRECTORY, number)
+    return segment_path(DIRECTORY, number)
 
 
 def stored(disk: Disk, *batches: list[JournalRecord]) -> list[list[RecordLocation]]:
@@ -255,7 +255,7 @@ def test_a_page_made_to_look_like_a_record_is_not_read_as_one() -> None:
     inside = found[-1].offset + found[-1].size - 4096
     forged = RecordEncoder(1, b"guessed!", inside, inside, set())
     for record in begin("victim"):
-        forged.add(record_fields(record))
+        forged.add(encode_record_fields(record))
     encoded = encode(
         ChunkHeader(EntryKind.WRITE, True, 1, 1, 0, 0, 4096, 1),
         ChunkPages((1,), (forged.to_bytes().ljust(4096, b"\0"),)),

@@ -12,7 +12,7 @@ from tests.unit.log_disk import Disk
 from tests.unit.log_model import DATABASES, chunk_of, entry
 
 from raylite.actors.core import messages as m
-from raylite.actors.core.chunk import describe_all
+from raylite.actors.core.chunk import parse_chunks_metadata
 from raylite.actors.core.log_effects import StoreChunk
 from raylite.actors.core.log_index import LogBase
 from raylite.actors.stream.codec import Payload
@@ -145,7 +145,7 @@ async def state(life: Life, database: str) -> object:
         assert isinstance(found, m.Chunks)
         assert found.chunks
         chunks += found.chunks
-        position = describe_all(position, found.chunks)[-1].position
+        position = parse_chunks_metadata(position, found.chunks)[-1].position
     alike = msgspec.structs.replace(held, lease_seconds=0, committed=missing.base)
     return alike, missing, chunks
 

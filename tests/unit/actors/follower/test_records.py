@@ -35,7 +35,7 @@ from raylite.actors.follower.records import (
     decode_change,
     decode_position,
     decode_record_header,
-    record_fields,
+    encode_record_fields,
 )
 from raylite.actors.follower.segment import (
     BLOCK_BYTES,
@@ -83,7 +83,7 @@ def head_of(data: bytes, index: int, offset: int, salt: bytes = SALT) -> RecordH
 @given(st.lists(records, min_size=1, max_size=8), st.integers(0, 1 << 30))
 def test_records_come_back_as_they_were_one_behind_the_other(made: list[JournalRecord], offset: int) -> None:
     encoder = RecordEncoder(3, SALT, offset, 77, set())
-    locations = [encoder.add(record_fields(one)) for one in made]
+    locations = [encoder.add(encode_record_fields(one)) for one in made]
     data = encoder.to_bytes()
     index, seen = 0, set[str]()
     for record, location in zip(made, locations, strict=True):
@@ -100,7 +100,7 @@ def test_records_come_back_as_they_were_one_behind_the_other(made: list[JournalR
 @given(positions, st.binary())
 def test_a_chunk_is_its_place_and_its_bytes(position: Bookmark, encoded: bytes) -> None:
     chunk = Chunk(position, ChunkKind.WRITE, 0, True, len(encoded))
-    parts = record_fields(JournalRecord("a", StoreChunk(chunk, encoded)))
+    parts = encode_record_fields(JournalRecord("a", StoreChunk(chunk, encoded)))
     encoder = RecordEncoder(1, SALT, 0, 0, set())
     encoder.add(parts)
     data = encoder.to_bytes()
@@ -117,7 +117,7 @@ def test_a_record_passes_only_in_its_own_place_with_its_own_salt_and_whole(
     record: JournalRecord, data: st.DataObject
 ) -> None:
     encoder = RecordEncoder(1, SALT, 500, 0, set())
-    encoder.add(record_fields(record))
+    encoder.add(encode_record_fields(record))
     encoded = encoder.to_bytes()
     size = head_of(encoded, 0, 500).payload - 500
     assert decode_record_header(memoryview(encoded), 0, 501, SALT) is None

@@ -27,12 +27,12 @@ from raylite.actors.core import messages as m
 from raylite.actors.core.log_effects import StoreBase
 from raylite.actors.core.log_index import LogBase, RecordLocation
 from raylite.actors.follower import checkpoint
-from raylite.actors.follower.checkpoint import tombstone_of
+from raylite.actors.follower.checkpoint import make_tombstone
 from raylite.actors.follower.log_store import LogStore
 from raylite.actors.follower.records import JournalRecord, StoreJoined
-from raylite.actors.follower.segment import path_of
+from raylite.actors.follower.segment import segment_path
 from raylite.actors.stream.codec import Payload
-from raylite.actors.stream.connection import Cork
+from raylite.actors.stream.connection import WriteBatcher
 from raylite.policies.bookmark import origin
 from raylite.policies.errors import StorageFailed
 from raylite.policies.query import Failure
@@ -49,7 +49,9 @@ class Life:
         self.crashes: list[BaseException] = []
         self.answers: list[Payload] = []
         self.journal = opened(disk, segment_bytes=segment_bytes)
-        self.logs = LogStore(self.journal, self._hold, self.crashes.append, Cork(asyncio.get_running_loop()))
+        self.logs = LogStore(
+            self.journal, self._hold, self.crashes.append, WriteBatcher(asyncio.get_running_loop())
+        )
         self._reading = set[asyncio.Task[None]]()
 
     def _answered(self, answer: asyncio.Future[Payload]) -> None:
@@ -323,10 +325,10 @@ def test_a_database_whose_joining_was_damaged_is_given_up_and_all_others_are_ser
     """Found by the simulated system, seed 22: the follower died of it at every start, and with it all its databases."""
     disk = Disk()
     (joined, *_) = stored(disk, begin("b"))[0]
-    disk.flip(path_of(DIRECTORY, joined.segment), joined.offset + joined.size - 1)
+    disk.flip(segment_path(DIRECTORY, joined.segment), joined.offset + joined.size - 1)
 
     async def body(life: Life) -> None:
-        assert life.logs.corrupt_logs == ["b"]
+        assert life.logs.corrupt_database_ids == ["b"]
         assert isinstance(await life.ask(m.InspectLog("a")), m.LogStatus)
         assert isinstance(await life.ask(m.Join("b")), m.Joined)
 
@@ -365,7 +367,7 @@ def test_a_log_whose_beginning_is_damaged_is_given_up_also_when_older_segments_a
     change = StoreBase if begins else StoreJoined
     (location,) = (at for one, at in written if one.database == "b" and isinstance(one.change, change))
     disk.kill()
-    disk.flip(path_of(DIRECTORY, location.segment), location.offset + location.size - 1)
+    disk.flip(segment_path(DIRECTORY, location.segment), location.offset + location.size - 1)
     assert opened(disk).recovered["b"].discarded
 
 
@@ -404,7 +406,9 @@ def test_assembled_checkpoint_equals_one_made_from_all_logs() -> None:
         life.logs.tick(now)
         assert life.journal.oldest_segment == life.journal.newest_segment
         whole = checkpoint_of(
-            life.logs._logs.values(), life.journal.oldest_segment, map(tombstone_of, life.logs._deleted)
+            life.logs._logs.values(),
+            life.journal.oldest_segment,
+            map(make_tombstone, life.logs._deleted_databases),
         )
         found = checkpoint.read(disk, DIRECTORY)
         assert found is not None
@@ -417,7 +421,7 @@ def test_assembled_checkpoint_equals_one_made_from_all_logs() -> None:
         await compact(life, 10.0)
         await life.ask(m.Promise("b", trims["b"].incarnation, 1, 7, ""))
         await life.ask(m.Drop("c"))
-        life.logs.drop_obsolete("d")
+        life.logs.drop_obsolete_log("d")
         await compact(life, 20.0)
         life.logs.close()
         life = Life(disk)
@@ -438,7 +442,7 @@ def test_compaction_waits_for_an_untrimmed_log_and_visits_no_idle_one(
         await _fill(life)
         life.logs.tick(10.0)
         assert life.journal.oldest_segment < life.journal.newest_segment
-        assert life.logs.leaderless(math.inf, 1.0) == ["pinning"]
+        assert life.logs.leaderless_databases(math.inf, 1.0) == ["pinning"]
         await life.ask(pinning)
         life.logs.tick(20.0)
         assert life.journal.oldest_segment == life.journal.newest_segment

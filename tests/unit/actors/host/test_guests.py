@@ -9,7 +9,7 @@ import pytest
 from tests.unit.virtual_loop import run
 
 from raylite.actors.host import guest, guests
-from raylite.actors.host.guests import Guests
+from raylite.actors.host.guests import GuestSupervisor
 from raylite.actors.ports.peers import Peers
 from raylite.policies import limits
 from raylite.policies.errors import Unreachable
@@ -46,7 +46,7 @@ class Host:
     def __init__(self):
         self.started, self.tasks = [], []
         self.surroundings = self.settings = self.responder = None
-        self.guests = Guests(self, SimpleNamespace(host=self), lambda: None)
+        self.guests = GuestSupervisor(self, SimpleNamespace(host=self), lambda: None)
 
     def spawn(self, work):
         self.tasks.append(asyncio.create_task(work))
@@ -136,7 +136,7 @@ def test_guest_that_keeps_failing_waits_longer_each_time(in_host):
                 await asyncio.sleep(0.01)
             waits.append(clock() - began)
         assert waits[0] < 0.2
-        assert 2 < waits[-1] <= guests.RESTART.max_seconds + 0.1
+        assert 2 < waits[-1] <= guests.RESTART_BACKOFF.max_seconds + 0.1
 
     in_host(case)
 
@@ -162,10 +162,10 @@ def test_restarted_host_opens_first_what_clients_ask_for(in_host):
     async def case(host):
         names = [f"n{number}" for number in range(100)]
         await host.assign(1, names, complete=True)
-        assert host.running == names[: guests.OPENING_IN_BACKGROUND]
+        assert host.running == names[: guests.MAX_BACKGROUND_OPENS]
         for name in names[:50:-1]:
             host.guests.find(primary_name(name))
-        assert len(host.running) == guests.OPENING_ON_DEMAND
+        assert len(host.running) == guests.MAX_ON_DEMAND_OPENS
         assert names[-1] in host.running
         await asyncio.sleep(60)
         assert host.running == names

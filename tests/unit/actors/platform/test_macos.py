@@ -19,7 +19,7 @@ from raylite.actors.cold.folder_store import FolderStore
 from raylite.actors.platform import machine
 from raylite.actors.platform.kernel import macos
 from raylite.actors.startup.data_directory import DataDirectory
-from raylite.actors.storage.files import RealFiles
+from raylite.actors.storage.files import RealFileSystem
 from raylite.router.features.files.transfer.local_files import publish
 from raylite.router.features.files.transfer.pipes import descriptor_of
 
@@ -59,9 +59,9 @@ def test_every_durable_write_flushes_the_drive(fcntl, fsync, file, tmp_path):
         assert flushed == {(path.stat().st_ino, F_FULLFSYNC) for path in paths}
         flushed.clear()
 
-    RealFiles().fdatasync(file)
+    RealFileSystem().fdatasync(file)
     check(tmp_path / "file")
-    RealFiles().sync_directory(tmp_path)
+    RealFileSystem().sync_directory(tmp_path)
     check(tmp_path)
     DataDirectory(tmp_path).ensure_record()
     check(tmp_path, tmp_path / "system.json")

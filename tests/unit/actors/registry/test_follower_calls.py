@@ -6,7 +6,7 @@ import asyncio
 from typing import Any, cast
 
 from raylite.actors.core import messages as m
-from raylite.actors.registry.followers.calls import FollowerCalls
+from raylite.actors.registry.followers.calls import FollowerClient
 from raylite.actors.stream.connection import Connection
 from raylite.policies.errors import Unreachable
 
@@ -37,9 +37,11 @@ def test_all_share_one_connection_which_is_replaced_once_when_it_breaks() -> Non
 
     async def case() -> None:
         nobody: Any = None
-        calls = FollowerCalls(nobody, dial, "own")
+        calls = FollowerClient(nobody, dial, "own")
         for count in (1, 2):
-            asked = (calls.call_shared("follower:0", m.Join(str(number))) for number in range(50))
+            asked = (
+                calls.call_on_shared_connection("follower:0", m.Join(str(number))) for number in range(50)
+            )
             assert [one for one in await asyncio.gather(*asked) if not isinstance(one, m.Join)] == []
             assert len(lines) == count
             lines[-1].is_broken = True

@@ -11,7 +11,7 @@ import pytest
 from raylite.actors.cold import marker
 from raylite.actors.cold.folder_store import open_store
 from raylite.actors.core import messages as m
-from raylite.actors.core.chunk import describe_all
+from raylite.actors.core.chunk import parse_chunks_metadata
 from raylite.actors.core.entry_writer import EntryWriter
 from raylite.actors.registry.followers.rebuilding import DatabaseRebuilder, RemainingLogs
 from raylite.policies.bookmark import Bookmark, origin
@@ -43,7 +43,7 @@ def look(noted: str, logs: dict[str, str], gone: str) -> RemainingLogs:
     catalogue: Any = None
     rebuilding = DatabaseRebuilder(catalogue, Settings("system", "", b"", Regions()), "registry", None, ask)
     entry = DatabaseEntry("db", "db", members_of(noted), "enam", (), "auto", 0)
-    return asyncio.run(rebuilding.remaining_logs(entry, list(logs), list(gone)))
+    return asyncio.run(rebuilding.inspect_remaining_logs(entry, list(logs), list(gone)))
 
 
 def test_a_log_of_former_members_does_not_hide_that_those_of_now_may_have_more() -> None:
@@ -70,7 +70,7 @@ def test_the_longest_log_is_rescued_though_its_clock_was_set_back(tmp_path: Path
     clock = iter((100, 101, 40, 41, 42))
     writer = EntryWriter(1, origin("db"), 0, lambda: next(clock) * 1_000_000)
     chunks = [made.source for made in (writer.empty() for _ in range(5)) if isinstance(made.source, bytes)]
-    positions = [origin("db"), *(one.position for one in describe_all(origin("db"), chunks))]
+    positions = [origin("db"), *(one.position for one in parse_chunks_metadata(origin("db"), chunks))]
 
     async def ask(_follower: str, message: m.InspectLog | m.CheckLogs | m.ReadChunks) -> object:
         if isinstance(message, m.InspectLog):
@@ -82,7 +82,7 @@ def test_the_longest_log_is_rescued_though_its_clock_was_set_back(tmp_path: Path
         )
 
     catalogue: Any = None
-    marker.claim(open_store(str(tmp_path)), marker.Marker("system"))
+    marker.claim(open_store(str(tmp_path)), marker.OwnerMarker("system"))
     settings = Settings("system", "", b"", Regions(), cold=str(tmp_path))
     rebuilding = DatabaseRebuilder(catalogue, settings, "registry", None, ask)
     entry = DatabaseEntry("db", "db", members_of("abcde"), "enam", (), "auto", 0)

@@ -8,10 +8,12 @@ import pytest
 from tests.unit.actors.registry.test_supervision import World
 
 from raylite.actors.registry.supervision import restarts
-from raylite.policies.restarts import Cause
+from raylite.policies.restarts import RestartCause
 
 
-@pytest.mark.parametrize(("node_answers", "cause"), [(True, Cause.HUNG), (False, Cause.NODE_LOST)])
+@pytest.mark.parametrize(
+    ("node_answers", "cause"), [(True, RestartCause.HUNG), (False, RestartCause.NODE_LOST)]
+)
 def test_replacement_reaches_the_log_and_the_history(node_answers, cause, caplog, monkeypatch):
     history, world = [], World()
     monkeypatch.setattr(restarts, "listeners", [history.append])

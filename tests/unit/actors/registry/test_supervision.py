@@ -14,22 +14,22 @@ from tests.unit.cluster_world import FakeCluster
 from tests.unit.virtual_loop import now, run
 
 from raylite.actors.core import messages as m
-from raylite.actors.ports.cluster import Whereabouts
+from raylite.actors.ports.cluster import ActorProcessState
 from raylite.actors.registry.followers.surveyor import NodeSurveyor
 from raylite.actors.registry.supervision import liveness
-from raylite.actors.registry.supervision.supervisor import ActorSupervisor, registry_failure
+from raylite.actors.registry.supervision.supervisor import ActorSupervisor, detect_registry_failure
 from raylite.policies import limits
 from raylite.policies.bookmark import origin
 from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import DatabaseNotFound
 from raylite.policies.quorum import Member, Members
-from raylite.policies.system import Node, PrimaryConfig, Site
+from raylite.policies.system import FollowerSite, Node, PrimaryConfig
 
 MEMBERS = Members(tuple(Member(f"follower:{number}", "x") for number in range(5)))
 ENTRY = DatabaseEntry("id", "shop", MEMBERS, "weur", ("enam", "weur"), "auto", 0)
 KILLED = ("kill", "primary:shop")
 FIVE = [Node(str(number), "enam" if number < 3 else "weur") for number in range(5)]
-SITES = tuple(Site(f"follower:{node.id}", node.id, node.region) for node in FIVE)
+SITES = tuple(FollowerSite(f"follower:{node.id}", node.id, node.region) for node in FIVE)
 
 
 class World:
@@ -78,15 +78,15 @@ class World:
             return run(all_at_once())
 
     def miss(self, times=1):
-        return self.report(lambda: self.supervision.primary_missed(ENTRY), times)
+        return self.report(lambda: self.supervision.replace_primary_if_failed(ENTRY), times)
 
     def lose(self):
-        return self.report(lambda: self.supervision.replica_lost(ENTRY, "weur"))
+        return self.report(lambda: self.supervision.replace_replica_if_failed(ENTRY, "weur"))
 
     def fail_registry(self):
         responds = self.cluster.actor(None, "registry").status
         inspect = partial(self._inspect, "id")
-        return self.report(lambda: registry_failure(self.detector, responds, MEMBERS, inspect))[0]
+        return self.report(lambda: detect_registry_failure(self.detector, responds, MEMBERS, inspect))[0]
 
 
 def test_a_database_that_has_fallen_asleep_meanwhile_is_missed_by_nobody() -> None:
@@ -117,7 +117,7 @@ def test_many_that_miss_it_at_once_have_it_replaced_once() -> None:
     assert world.cluster.done.count(KILLED) == 1
 
 
-@pytest.mark.parametrize("there", [Whereabouts("1", pid=1), Whereabouts("1", starting=True)])
+@pytest.mark.parametrize("there", [ActorProcessState("1", pid=1), ActorProcessState("1", starting=True)])
 def test_where_nothing_on_the_node_answers_any_other_node_will_do(there) -> None:
     world = World()
     world.cluster.there, world.cluster.silent_followers = there, {"follower:1"}
@@ -125,8 +125,10 @@ def test_where_nothing_on_the_node_answers_any_other_node_will_do(there) -> None
     assert (world.cluster.done[-1], world.seconds < 5) == (("primary", "shop", "1", True), True)
 
 
-@pytest.mark.parametrize("there", [Whereabouts("1", starting=True), Whereabouts("", starting=True)])
-def test_what_is_being_started_is_left_alone_but_not_for_ever(there: Whereabouts) -> None:
+@pytest.mark.parametrize(
+    "there", [ActorProcessState("1", starting=True), ActorProcessState("", starting=True)]
+)
+def test_what_is_being_started_is_left_alone_but_not_for_ever(there: ActorProcessState) -> None:
     world = World()
     world.cluster.there = there
     assert world.miss() == [True]
@@ -161,7 +163,7 @@ def test_process_that_has_replaced_the_failed_one_is_left_alone():
     unchanged = world.supervision._locked_entry
 
     def restarted(entry):
-        world.cluster.there = Whereabouts("1", pid=2)
+        world.cluster.there = ActorProcessState("1", pid=2)
         return unchanged(entry)
 
     world.supervision._locked_entry = restarted
@@ -195,10 +197,10 @@ def test_what_belongs_to_a_database_that_is_gone_is_neither_ended_nor_started() 
         ({}, False, 0),
         ({}, True, None),
         ({"state": "taking over"}, False, None),
-        ({"there": Whereabouts()}, False, None),
+        ({"there": ActorProcessState()}, False, None),
         ({"is_progressing": True}, False, limits.START_SECONDS),
-        ({"is_progressing": True, "cpu_share": 1.0}, False, liveness.SPIN_SECONDS),
-        ({"is_progressing": True, "cpu_share": 0.2}, False, 5 * liveness.SPIN_SECONDS),
+        ({"is_progressing": True, "cpu_share": 1.0}, False, liveness.MAX_SPIN_CPU_SECONDS),
+        ({"is_progressing": True, "cpu_share": 0.2}, False, 5 * liveness.MAX_SPIN_CPU_SECONDS),
     ],
 )
 def test_registry_has_failed_only_if_it_stands_still_without_a_lease(changes, leased, seconds):
@@ -276,7 +278,7 @@ def test_a_node_that_goes_takes_its_follower_out_of_what_is_present() -> None:
     looking = Looking()
     del looking.cluster.alive[4]
     assert looking.look() == [("survey", False)]
-    assert asyncio.run(looking.surveyor.present_sites()) == SITES[:4]
+    assert asyncio.run(looking.surveyor.sites_on_live_nodes()) == SITES[:4]
     assert looking.surveyor.sites == SITES
 
 

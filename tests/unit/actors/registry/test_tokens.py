@@ -14,7 +14,7 @@ from tests.unit.catalogue_database import CatalogueDatabase
 from raylite.actors.registry.catalogue.tokens import TokenStore
 from raylite.policies import limits
 from raylite.policies.errors import DatabaseNotFound, NotAllowed, Overloaded, ParameterError, Unreachable
-from raylite.policies.tokens import Scope, Token, format_token, parse_token, secret_digest, token_name
+from raylite.policies.tokens import Scope, Token, checked_token_name, format_token, parse_token, secret_digest
 from raylite.router.http.ports import Leave
 from raylite.router.http.tokens import TokenAuthorizer
 
@@ -208,6 +208,6 @@ def test_there_are_so_many_tokens_at_most(book: TokenStore, monkeypatch: pytest.
 
 @pytest.mark.parametrize("name", ["", "-a", "a b", "é", "x" * 65, "a\n"])
 def test_names_of_tokens_have_few_characters(name: str) -> None:
-    assert token_name("ci@shop-1.eu") == "ci@shop-1.eu"
+    assert checked_token_name("ci@shop-1.eu") == "ci@shop-1.eu"
     with pytest.raises(ParameterError, match="not a valid token name"):
-        token_name(name)
+        checked_token_name(name)

@@ -35,7 +35,7 @@ def copy(tmp_path: Path, primary: Primary, process: Process) -> Iterator[Copy]:
 
 
 def test_an_empty_copy_can_be_read_at_once(copy: Copy) -> None:
-    assert copy.file.published == copy.file.tail == copy.file.max_visible == origin(DATABASE)
+    assert copy.file.published == copy.file.tail == copy.file.max_visible_position == origin(DATABASE)
     assert copy.file.is_consistent
     copy.check(whole=True)
 
@@ -47,7 +47,7 @@ def test_appended_entries_show_only_once_they_are_published(copy: Copy, primary:
     copy.check(whole=True)
     for entry in primary.entries:
         copy.file.publish(entry.position)
-        assert copy.file.published == copy.file.max_visible == entry.position
+        assert copy.file.published == copy.file.max_visible_position == entry.position
         copy.check(whole=True)
 
 

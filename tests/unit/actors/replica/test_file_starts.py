@@ -17,9 +17,9 @@ from raylite.actors.replica.file import ReplicaFile
 from raylite.actors.sqlite.apsw_types import Connection
 from raylite.actors.sqlite.connection import connect
 from raylite.actors.sqlite.engine import Engine
-from raylite.actors.storage.directory import DatabaseDirectory, FileRecord
-from raylite.actors.storage.files import RealWalMedium
-from raylite.actors.storage.generation import Generation
+from raylite.actors.storage.directory import DatabaseDirectory, DatabaseFileRecord
+from raylite.actors.storage.files import RealWalIo
+from raylite.actors.storage.generation import DatabaseGeneration
 from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.policies.bookmark import origin
 from raylite.policies.errors import Corrupt, StorageFull
@@ -40,7 +40,7 @@ def copy(tmp_path: Path, primary: Primary, process: Process) -> Iterator[Copy]:
 # A full disk
 
 
-class Full(RealWalMedium):
+class Full(RealWalIo):
     """A disk that has room for so many more bytes of the WAL."""
 
     def __init__(self) -> None:
@@ -86,9 +86,9 @@ def test_a_start_without_free_space_keeps_the_next_one_from_nothing(full: tuple[
     copy.directory = DatabaseDirectory.claim(copy.directory.path, 0)
     disk.room = 0
     with pytest.raises(StorageFull) as kept:
-        ReplicaFile(Generation.begin(copy.directory, DATABASE), disk)
+        ReplicaFile(DatabaseGeneration.begin(copy.directory, DATABASE), disk)
     disk.room = None
-    copy.generation = Generation.begin(copy.directory, DATABASE)
+    copy.generation = DatabaseGeneration.begin(copy.directory, DATABASE)
     copy.file = ReplicaFile(copy.generation, disk)
     copy.is_open = bool(kept.value.__traceback__)
     copy.check(whole=True)
@@ -159,7 +159,7 @@ class Robbed(DatabaseDirectory):
 
     thief: Connection | None = None
 
-    def write_record(self, record: FileRecord) -> None:
+    def write_record(self, record: DatabaseFileRecord) -> None:
         super().write_record(record)
         if self.thief and not record.goal:
             self.thief.execute("BEGIN IMMEDIATE")
@@ -204,7 +204,7 @@ def half_copied(copy: Copy, primary: Primary) -> None:
     copy.apply(*primary.entries[:2])
     assert copy.file.checkpoint()
     copy.close()
-    copy.generation.set_goal(primary.entries[4].position)
+    copy.generation.set_goal_position(primary.entries[4].position)
     page_one = decode_pages(primary.entries[4].encoded[0])[1].contents[0]
     with copy.file.database.open("r+b") as file:
         file.write(page_one)
@@ -235,11 +235,11 @@ def test_what_a_checkpoint_left_half_done_is_whole_before_it_is_visible(copy: Co
 def test_a_goal_that_is_not_in_the_log_makes_the_copy_unusable(copy: Copy, primary: Primary) -> None:
     copy.apply(*primary.entries[:2])
     copy.close()
-    copy.generation.set_goal(doomed(primary.entries[1].position, 3).position)
+    copy.generation.set_goal_position(doomed(primary.entries[1].position, 3).position)
     copy.open()
     with pytest.raises(Corrupt, match="not in the log"):
         copy.apply(*primary.entries)
-    copy.file.discard()
+    copy.file.invalidate()
     copy.close()
     copy.open()
     assert copy.file.published == origin(DATABASE)

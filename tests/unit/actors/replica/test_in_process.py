@@ -23,12 +23,12 @@ from raylite.actors.replica.reads import PendingReads
 from raylite.actors.scheduler.read_pool import ReadPool
 from raylite.actors.scheduler.request import Request
 from raylite.actors.scheduler.resources import Resources
-from raylite.actors.scheduler.workers import Workers
+from raylite.actors.scheduler.workers import DatabaseWorkers
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.sqlite.result_limits import ResultLimits
-from raylite.actors.storage.directory import MARKS, DatabaseDirectory
-from raylite.actors.storage.generation import Generation
+from raylite.actors.storage.directory import READER_POSITION_FILE, DatabaseDirectory
+from raylite.actors.storage.generation import DatabaseGeneration
 from raylite.policies import limits
 from raylite.policies.bookmark import PACKED_BYTES, Bookmark
 from raylite.policies.config import Config
@@ -126,7 +126,7 @@ def test_what_takes_long_is_ended_and_left_to_the_replica(reader: InProcessRepli
 
 
 def test_a_mark_that_is_torn_is_not_believed(copy: Copy, reader: InProcessReplica) -> None:
-    marks = copy.file.database.with_name(MARKS)
+    marks = copy.file.database.with_name(READER_POSITION_FILE)
     with marks.open("r+b", buffering=0) as file:
         for torn in range(0, 4 * PACKED_BYTES, 7):
             file.seek(torn)
@@ -161,7 +161,7 @@ def test_a_copy_that_began_empty_is_read_once_it_has_what_was_committed_then(
 ) -> None:
     """A new session was told that there is no such table."""
     directory = DatabaseDirectory.claim(tmp_path / "new", 0)
-    with closing(ReplicaFile(Generation.begin(directory, DATABASE), catches_up=True)) as file:
+    with closing(ReplicaFile(DatabaseGeneration.begin(directory, DATABASE), catches_up=True)) as file:
         file.heartbeat()
         found = InProcessReplica.find(tmp_path / "new")
         assert found
@@ -180,7 +180,7 @@ def test_a_process_keeps_few_connections_of_threads_that_have_ended(
 
     def opened() -> int:
         files = [os.path.realpath(one) for one in Path("/proc/self/fd").iterdir()]
-        return sum(one.endswith(MARKS) for one in files)
+        return sum(one.endswith(READER_POSITION_FILE) for one in files)
 
     monkeypatch.setattr(limits, "IN_PROCESS_CONNECTIONS", 2)
     before = opened()
@@ -217,13 +217,13 @@ def test_the_next_process_of_a_copy_waits_for_readers_and_dismisses_them(
     tmp_path: Path, copy: Copy, reader: InProcessReplica, primary: Primary
 ) -> None:
     assert count(reader)
-    marks = (copy.file.database.with_name(MARKS)).open("rb")
+    marks = (copy.file.database.with_name(READER_POSITION_FILE)).open("rb")
     machine.here.lock_file_shared(marks.fileno())
     copy.close()
-    begun: list[Generation] = []
+    begun: list[DatabaseGeneration] = []
     successor = threading.Thread(
         target=lambda: begun.append(
-            Generation.begin(DatabaseDirectory.claim(tmp_path / "replica", 0), DATABASE)
+            DatabaseGeneration.begin(DatabaseDirectory.claim(tmp_path / "replica", 0), DATABASE)
         )
     )
     successor.start()
@@ -244,7 +244,10 @@ def test_while_it_reads_it_shares_the_lock_that_the_next_process_takes(
     execute, refused = Engine.execute, list[bool]()
 
     def observed(engine: Engine, *options: Any) -> Any:
-        with copy.file.database.with_name(MARKS).open("rb") as marks, pytest.raises(BlockingIOError):
+        with (
+            copy.file.database.with_name(READER_POSITION_FILE).open("rb") as marks,
+            pytest.raises(BlockingIOError),
+        ):
             machine.here.lock_file(marks.fileno())
         refused.append(True)
         return execute(engine, *options)
@@ -268,7 +271,7 @@ def test_bookmark_of_a_read_covers_an_entry_that_became_visible_after_the_query_
         source: Any = object.__new__(ReplicaDatabase)
         source._file = copy.file
         resources = Resources.dedicated("test", Config(), pytest.fail)
-        workers, reads = Workers("test", pytest.fail, resources), PendingReads(pytest.fail)
+        workers, reads = DatabaseWorkers("test", pytest.fail, resources), PendingReads(pytest.fail)
         pool = ReadPool(
             "test", str(copy.file.database), Config(), workers, source, reads, on_primary=False, extensions=()
         )
@@ -294,7 +297,7 @@ def test_of_a_copy_that_is_being_removed_nobody_reads_what_is_left(
     assert copy.file.checkpoint()
     copy.apply(*primary.entries[3:])
     copy.file.heartbeat()
-    copy.file.discard()
+    copy.file.invalidate()
     copy.close()
     found: list[object] = []
     remove = shutil.rmtree
@@ -308,7 +311,7 @@ def test_of_a_copy_that_is_being_removed_nobody_reads_what_is_left(
 
     monkeypatch.setattr(shutil, "rmtree", slowly)
     directory = DatabaseDirectory.claim(tmp_path / "replica", 0)
-    assert Generation.begin(directory, DATABASE).is_new
+    assert DatabaseGeneration.begin(directory, DATABASE).is_new
     directory.release()
     assert found == [None] * 3
 
@@ -317,11 +320,11 @@ def test_a_reader_that_never_ends_costs_the_next_process_its_copy_and_nothing_el
     tmp_path: Path, copy: Copy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "LEASE_SECONDS", 0.05)
-    with copy.file.database.with_name(MARKS).open("rb") as marks:
+    with copy.file.database.with_name(READER_POSITION_FILE).open("rb") as marks:
         machine.here.lock_file_shared(marks.fileno())
         copy.close()
         directory = DatabaseDirectory.claim(tmp_path / "replica", 0)
-        assert Generation.begin(directory, DATABASE).is_new
+        assert DatabaseGeneration.begin(directory, DATABASE).is_new
         directory.release()
 
 

@@ -8,12 +8,12 @@ import pytest
 from raylite.actors.core.replica import Publish
 from raylite.actors.replica import database
 from raylite.actors.replica.read_counter import ReadCounter
-from raylite.actors.service.responses import Responder
+from raylite.actors.service.responses import QueryResponder
 from raylite.policies import limits
 from raylite.policies.bookmark import origin
 from raylite.policies.errors import Unreachable
 from raylite.policies.query import Rows, Statement, StatementMeta
-from raylite.policies.read_counts import REPORTED_STATEMENTS
+from raylite.policies.read_counts import MAX_STATEMENTS_PER_REPORT
 from raylite.policies.status import ActorStatus, StatementTotals, with_current_lag
 from raylite.router.transport import read_reports
 
@@ -23,14 +23,14 @@ def result(ms=0.01):
 
 
 def test_reported_reads_reach_totals_histogram_and_insights():
-    counter, responder = ReadCounter(), Responder("replica:shop:weur", "weur", primary=False)
+    counter, responder = ReadCounter(), QueryResponder("replica:shop:weur", "weur", primary=False)
     counter.add([Statement("SELECT 1")], [result(0.125)])
     counter.add([Statement("SELECT 2"), Statement("SELECT n FROM t")], [result(0.25), result(0.5)])
     responder.count_reads(counter.take())
     responder.count_reads(counter.take())
     assert (responder.work.queries, responder.work.rows_read) == (2, 9)
     assert responder.work.seconds == pytest.approx(0.000875)
-    assert [*responder.tallies.values()] == [
+    assert [*responder.statement_totals.values()] == [
         StatementTotals(2, 0.375, 0.25, 6, 0, 4),
         StatementTotals(1, 0.5, 0.5, 3, 0, 2),
     ]
@@ -39,15 +39,18 @@ def test_reported_reads_reach_totals_histogram_and_insights():
 
 
 def test_counter_is_bounded_and_keeps_the_totals():
-    counter, responder = ReadCounter(), Responder("replica:shop:weur", "weur", primary=False)
-    for number in range(2 * REPORTED_STATEMENTS):
+    counter, responder = ReadCounter(), QueryResponder("replica:shop:weur", "weur", primary=False)
+    for number in range(2 * MAX_STATEMENTS_PER_REPORT):
         counter.add([Statement(f"SELECT c{number}")], [result()])
     counts = counter.take()
     responder.count_reads(counts)
-    assert (len(counts.statements), len(responder.tallies)) == (REPORTED_STATEMENTS + 1, REPORTED_STATEMENTS)
+    assert (len(counts.statements), len(responder.statement_totals)) == (
+        MAX_STATEMENTS_PER_REPORT + 1,
+        MAX_STATEMENTS_PER_REPORT,
+    )
     assert (responder.work.queries, responder.work.rows_read) == (
-        2 * REPORTED_STATEMENTS,
-        6 * REPORTED_STATEMENTS,
+        2 * MAX_STATEMENTS_PER_REPORT,
+        6 * MAX_STATEMENTS_PER_REPORT,
     )
 
 
@@ -73,7 +76,7 @@ def test_reporter_batches_reads_and_stops_when_idle(monkeypatch):
         read(reporter, 100)
         for _ in range(50):
             await asyncio.sleep(0)
-        assert (reports, reporter.watched, len(asyncio.all_tasks())) == ([100], {}, 1)
+        assert (reports, reporter.tracked_readers, len(asyncio.all_tasks())) == ([100], {}, 1)
         read(reporter, 7)
         await reporter.close()
         assert (reports, len(asyncio.all_tasks())) == ([100, 7], 1)

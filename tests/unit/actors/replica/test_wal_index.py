@@ -15,12 +15,12 @@ from raylite.actors.replica.wal_index import (
     BLOCK_BYTES,
     BLOCK_FRAMES,
     FIRST_BLOCK_FRAMES,
+    HASH_SLOTS_PER_BLOCK,
     HEADER_BYTES,
-    SLOTS,
     IndexHeader,
     WalIndex,
 )
-from raylite.actors.storage.files import RealWalMedium
+from raylite.actors.storage.files import RealWalIo
 from raylite.policies.errors import Corrupt
 
 HEADER = IndexHeader(7, 5, 3, (1, 2), b"saltsalt")
@@ -32,15 +32,15 @@ def find(shm: bytes, page: int, last: int) -> int:
         block = shm[number * BLOCK_BYTES : (number + 1) * BLOCK_BYTES]
         before = FIRST_BLOCK_FRAMES + (number - 1) * BLOCK_FRAMES if number else 0
         start = 0 if number else HEADER_BYTES
-        slot, found = page * 383 % SLOTS, 0
-        for _ in range(SLOTS):
-            (position,) = struct.unpack_from("=H", block, BLOCK_BYTES - 2 * SLOTS + 2 * slot)
+        slot, found = page * 383 % HASH_SLOTS_PER_BLOCK, 0
+        for _ in range(HASH_SLOTS_PER_BLOCK):
+            (position,) = struct.unpack_from("=H", block, BLOCK_BYTES - 2 * HASH_SLOTS_PER_BLOCK + 2 * slot)
             if not position:
                 break
             (named,) = struct.unpack_from("=I", block, start + 4 * (position - 1))
             if before + position <= last and named == page:
                 found = before + position
-            slot = (slot + 1) % SLOTS
+            slot = (slot + 1) % HASH_SLOTS_PER_BLOCK
         else:
             raise AssertionError("probing never ends")
         if found:
@@ -54,7 +54,7 @@ class Indexed:
     def __init__(self, path: Path) -> None:
         self.path = path
         path.write_bytes(bytes(BLOCK_BYTES))
-        self.index = WalIndex(path, RealWalMedium())
+        self.index = WalIndex(path, RealWalIo())
         self.frames: list[int] = []
 
     def add(self, pages: list[int]) -> None:
@@ -138,7 +138,7 @@ def test_a_header_of_which_a_byte_differs_is_not_believed(tmp_path: Path, at: in
     indexed.index.close()
 
 
-class Recorder(RealWalMedium):
+class Recorder(RealWalIo):
     """Notes the order of stores into the header."""
 
     def __init__(self) -> None:

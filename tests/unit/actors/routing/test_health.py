@@ -7,7 +7,7 @@ import asyncio
 import pytest
 from tests.unit.routing_world import HOST, OTHER_HOST, World, database, in_world
 
-from raylite.actors.routing.health import HealthWatch
+from raylite.actors.routing.health import HealthMonitor
 from raylite.policies import limits
 from raylite.policies.freshness import CommitHistory
 
@@ -44,12 +44,12 @@ def test_silent_dedicated_replica_is_avoided_and_reported() -> None:
     async def case(world: World) -> None:
         await serving(world, "", "")
         world.down |= {REPLICA}
-        await asyncio.sleep(limits.HEALTH_SECONDS)
+        await asyncio.sleep(limits.HEALTH_POLL_SECONDS)
         assert (await world.nearest("shop"), world.calls["report_lost"]) == (PRIMARY, 0)
-        await asyncio.sleep(limits.HEALTH_SECONDS * (limits.HEALTH_SILENCES - 1))
+        await asyncio.sleep(limits.HEALTH_POLL_SECONDS * (limits.MISSED_HEALTH_POLLS - 1))
         assert world.calls["report_lost"] == 1
         world.down.clear()
-        await asyncio.sleep(limits.HEALTH_SECONDS)
+        await asyncio.sleep(limits.HEALTH_POLL_SECONDS)
         assert await world.nearest("shop") == REPLICA
 
     in_world(case)
@@ -101,7 +101,7 @@ def test_idle_guests_cost_one_call_per_host_and_round(monkeypatch: pytest.Monkey
         world.calls.clear()
         evaluated: list[object] = []
         monkeypatch.setattr(CommitHistory, "lag_ms", lambda *arguments: evaluated.append(arguments))
-        await asyncio.sleep(5 * limits.HEALTH_SECONDS)
+        await asyncio.sleep(5 * limits.HEALTH_POLL_SECONDS)
         assert world.calls["bookmarks"] <= 10
         assert (world.calls["status"], evaluated) == (0, [])
 
@@ -111,14 +111,14 @@ def test_idle_guests_cost_one_call_per_host_and_round(monkeypatch: pytest.Monkey
 def test_forgotten_database_leaves_no_health_behind() -> None:
     async def case(world: World) -> None:
         await world.add(entry := database("shop", "", OTHER_HOST))
-        watch = HealthWatch(world.peers, lambda _: None, lambda: None)
+        watch = HealthMonitor(world.peers, lambda _: None, lambda: None)
         watch.follow(entry.route)
         task = asyncio.create_task(watch.run())
         await asyncio.sleep(3)
-        assert watch.health
+        assert watch.health_by_actor
         watch.forget("shop")
         await asyncio.sleep(3)
-        assert not watch.health
+        assert not watch.health_by_actor
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
 

@@ -12,10 +12,10 @@ import apsw
 import pytest
 
 from raylite.actors.platform.machine import boottime
-from raylite.actors.scheduler.read_pool import Counters, ReadPool
+from raylite.actors.scheduler.read_pool import ReadPool, WriterCounters
 from raylite.actors.scheduler.request import Request, RequestState, Transition
 from raylite.actors.scheduler.resources import Resources
-from raylite.actors.scheduler.workers import Workers
+from raylite.actors.scheduler.workers import DatabaseWorkers
 from raylite.actors.sqlite.execution import Execution
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark, origin
@@ -49,7 +49,7 @@ class Read(Request):
 class Host:
     """The source and the sink of a pool."""
 
-    def __init__(self, path: Path, workers: Workers) -> None:
+    def __init__(self, path: Path, workers: DatabaseWorkers) -> None:
         self.committing = self.wal_is_large = False
         self.pool = ReadPool(
             "shop", str(path), DEFAULT_CONFIG, workers, self, self, on_primary=True, extensions=()
@@ -66,7 +66,7 @@ class Host:
     def position(self, deadline: float) -> Bookmark:
         return origin("0123456789abcdef")
 
-    def counters(self) -> Counters:
+    def counters(self) -> WriterCounters:
         return 1, 2, 3
 
     def is_committing(self) -> bool:
@@ -75,7 +75,7 @@ class Host:
     def needs_wal_restart(self) -> bool:
         return self.wal_is_large
 
-    def read_finished(self, request: Request, execution: Execution, position: Bookmark) -> None:
+    def on_read_finished(self, request: Request, execution: Execution, position: Bookmark) -> None:
         assert isinstance(request, Read)
         request.apply(Transition.FINISH)
         request.apply(Transition.RESPOND)
@@ -102,7 +102,9 @@ def run(path: Path, case: Callable[[Host], Coroutine[object, object, None]]) -> 
     crashes: list[BaseException] = []
 
     async def main() -> None:
-        workers = Workers("shop", crashes.append, Resources.dedicated("shop", DEFAULT_CONFIG, crashes.append))
+        workers = DatabaseWorkers(
+            "shop", crashes.append, Resources.dedicated("shop", DEFAULT_CONFIG, crashes.append)
+        )
         host = Host(path, workers)
         try:
             async with asyncio.timeout(30):

@@ -39,7 +39,7 @@ def test_final_state_allows_no_transition(transitions: str, state: RequestState)
 @pytest.mark.parametrize("seconds", [0.01, 1.0, 3600.0])
 def test_request_expires_before_its_deadline(seconds: float) -> None:
     one = request(seconds)
-    assert one.arrived < one.start_by < one.deadline
+    assert one.arrived < one.start_deadline < one.deadline
 
 
 def test_queue_keeps_its_order() -> None:
@@ -69,7 +69,7 @@ def test_only_queued_requests_expire_wherever_they_are_in_the_queue() -> None:
         queue.remove(removed)
         async with asyncio.timeout(30):
             assert {await expired.get(), await expired.get()} == {early, late}
-        assert boottime() >= late.start_by
+        assert boottime() >= late.start_deadline
         assert [*queue] == [patient]
 
     asyncio.run(main())

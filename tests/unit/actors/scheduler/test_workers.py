@@ -12,7 +12,7 @@ import pytest
 
 from raylite.actors.scheduler.job import Job
 from raylite.actors.scheduler.resources import Resources
-from raylite.actors.scheduler.workers import JobQueue, Workers
+from raylite.actors.scheduler.workers import DatabaseWorkers, JobQueue
 from raylite.policies import limits
 from raylite.policies.config import DEFAULT_CONFIG
 from raylite.policies.errors import Unreachable
@@ -21,8 +21,10 @@ WAIT_SECONDS = 30.0
 
 
 @contextlib.asynccontextmanager
-async def started(crash: Callable[[BaseException], None]) -> AsyncGenerator[Workers]:
-    workers = Workers("test workers", crash, Resources.dedicated("test workers", DEFAULT_CONFIG, crash))
+async def started(crash: Callable[[BaseException], None]) -> AsyncGenerator[DatabaseWorkers]:
+    workers = DatabaseWorkers(
+        "test workers", crash, Resources.dedicated("test workers", DEFAULT_CONFIG, crash)
+    )
     try:
         async with asyncio.timeout(WAIT_SECONDS):
             yield workers
@@ -31,7 +33,7 @@ async def started(crash: Callable[[BaseException], None]) -> AsyncGenerator[Work
         await workers.resources.stop()
 
 
-def run(case: Callable[[Workers], Coroutine[object, object, None]]) -> list[BaseException]:
+def run(case: Callable[[DatabaseWorkers], Coroutine[object, object, None]]) -> list[BaseException]:
     """Run a case and return the exceptions that would have crashed the actor."""
     crashes: list[BaseException] = []
 
@@ -44,7 +46,7 @@ def run(case: Callable[[Workers], Coroutine[object, object, None]]) -> list[Base
 
 
 def test_job_returns_its_result_or_exception() -> None:
-    async def case(workers: Workers) -> None:
+    async def case(workers: DatabaseWorkers) -> None:
         assert await workers.run(threading.get_ident) != threading.get_ident()
         with pytest.raises(ZeroDivisionError):
             await workers.run(lambda: 1 // 0)
@@ -54,7 +56,7 @@ def test_job_returns_its_result_or_exception() -> None:
 
 
 def test_idle_thread_is_reused() -> None:
-    async def case(workers: Workers) -> None:
+    async def case(workers: DatabaseWorkers) -> None:
         assert len({await workers.run(threading.current_thread) for _ in range(20)}) == 1
 
     assert not run(case)
@@ -64,7 +66,7 @@ def test_idle_thread_is_reused() -> None:
 def test_done_is_called_once_on_the_loop(wait: bool) -> None:
     calls: list[tuple[int, int]] = []
 
-    async def case(workers: Workers) -> None:
+    async def case(workers: DatabaseWorkers) -> None:
         ended = asyncio.Event()
 
         def done(job: Job[int]) -> None:
@@ -83,7 +85,7 @@ def test_done_is_called_once_on_the_loop(wait: bool) -> None:
 def test_waiting_start_calls_done_before_it_returns(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "HANDOFF_SECONDS", WAIT_SECONDS)
 
-    async def case(workers: Workers) -> None:
+    async def case(workers: DatabaseWorkers) -> None:
         results: list[int] = []
         workers.start(lambda: 7, lambda job: results.append(job.result()), wait=True)
         assert results == [7]
@@ -92,7 +94,7 @@ def test_waiting_start_calls_done_before_it_returns(monkeypatch: pytest.MonkeyPa
 
 
 def test_blocking_budget_is_restored_when_the_loop_runs() -> None:
-    async def case(workers: Workers) -> None:
+    async def case(workers: DatabaseWorkers) -> None:
         workers.add_blocked_time(limits.SLOW_SECONDS)
         allowed = [workers.may_block_loop]
         await asyncio.sleep(0)
@@ -102,7 +104,7 @@ def test_blocking_budget_is_restored_when_the_loop_runs() -> None:
 
 
 def test_watch_is_called_while_the_job_runs() -> None:
-    async def case(workers: Workers) -> None:
+    async def case(workers: DatabaseWorkers) -> None:
         for _ in range(2):  # the timer stops between jobs and must start again
             watched = threading.Event()
             done: asyncio.Future[Job[bool]] = asyncio.get_running_loop().create_future()
@@ -119,7 +121,7 @@ def test_exception_in_a_callback_crashes_the_actor() -> None:
     def done(_job: Job[int]) -> None:
         raise error
 
-    async def case(workers: Workers) -> None:
+    async def case(workers: DatabaseWorkers) -> None:
         workers.start(int, done)
 
     assert run(case) == [error]
@@ -128,7 +130,7 @@ def test_exception_in_a_callback_crashes_the_actor() -> None:
 def test_stop_waits_for_the_running_job_and_can_be_repeated(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "CLOSE_DATABASE_SECONDS", 0.0)
 
-    async def case(workers: Workers) -> None:
+    async def case(workers: DatabaseWorkers) -> None:
         thread, release = await workers.run(threading.current_thread), threading.Event()
         running = workers.run(partial(release.wait, WAIT_SECONDS))
         with pytest.raises(Unreachable, match="did not stop"):
@@ -145,7 +147,7 @@ def test_stop_waits_for_the_running_job_and_can_be_repeated(monkeypatch: pytest.
 
 
 def test_queue_runs_jobs_in_order_and_continues_after_an_exception() -> None:
-    async def case(workers: Workers) -> None:
+    async def case(workers: DatabaseWorkers) -> None:
         jobs, ran = JobQueue(workers), list[int]()
         failing = jobs.run(lambda: 1 // 0)
         await asyncio.gather(*[jobs.run(partial(ran.append, number)) for number in range(100)])
@@ -157,7 +159,7 @@ def test_queue_runs_jobs_in_order_and_continues_after_an_exception() -> None:
 
 
 def test_cancelled_job_keeps_its_turn_only_if_it_has_started() -> None:
-    async def case(workers: Workers) -> None:
+    async def case(workers: DatabaseWorkers) -> None:
         jobs, ran, release = JobQueue(workers), list[str](), threading.Event()
 
         def first() -> None:
@@ -176,7 +178,7 @@ def test_cancelled_job_keeps_its_turn_only_if_it_has_started() -> None:
 
 
 def test_stop_rejects_queued_jobs() -> None:
-    async def case(workers: Workers) -> None:
+    async def case(workers: DatabaseWorkers) -> None:
         jobs = JobQueue(workers)
         running, queued = jobs.run(lambda: 7), [jobs.run(int), jobs.run(int)]
         await workers.stop()
@@ -187,7 +189,7 @@ def test_stop_rejects_queued_jobs() -> None:
 
 
 def test_blocked_queue_does_not_delay_another_on_the_same_workers() -> None:
-    async def case(workers: Workers) -> None:
+    async def case(workers: DatabaseWorkers) -> None:
         blocked, free, release = JobQueue(workers), JobQueue(workers), threading.Event()
         first, second = blocked.run(partial(release.wait, WAIT_SECONDS)), blocked.run(release.is_set)
         assert [await free.run(partial(int, number)) for number in range(5)] == [*range(5)]

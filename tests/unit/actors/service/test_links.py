@@ -8,7 +8,7 @@ from typing import Any, cast
 
 from tests.unit import virtual_loop
 
-from raylite.actors.service.links import REDIAL, Link
+from raylite.actors.service.links import RECONNECT_BACKOFF, ActorLink
 from raylite.actors.service.service import Service
 
 
@@ -41,7 +41,7 @@ class Dialling:
 def test_an_actor_that_refuses_is_not_dialled_again_without_a_pause() -> None:
     async def body() -> None:
         service, waits = Dialling(), 8
-        link = Link(
+        link = ActorLink(
             cast(Service, service),
             "primary:shop",
             on_up=lambda _: None,
@@ -49,10 +49,10 @@ def test_an_actor_that_refuses_is_not_dialled_again_without_a_pause() -> None:
             handler=lambda _connection, _payload: None,
         )
         began = asyncio.get_running_loop().time()
-        await asyncio.sleep(waits * REDIAL.first_seconds)
+        await asyncio.sleep(waits * RECONNECT_BACKOFF.first_seconds)
         took = asyncio.get_running_loop().time() - began
         link.close()
-        assert 1 <= service.dials <= 1 + took / (REDIAL.first_seconds / 2)
+        assert 1 <= service.dials <= 1 + took / (RECONNECT_BACKOFF.first_seconds / 2)
 
     asyncio.run(body())
 
@@ -60,7 +60,7 @@ def test_an_actor_that_refuses_is_not_dialled_again_without_a_pause() -> None:
 def test_on_demand_link_dials_only_when_wanted() -> None:
     async def body() -> None:
         service = Dialling()
-        link = Link(
+        link = ActorLink(
             cast(Service, service),
             "follower:0",
             on_up=lambda _: None,
@@ -70,7 +70,7 @@ def test_on_demand_link_dials_only_when_wanted() -> None:
         )
         await asyncio.sleep(60)
         assert service.dials == 1
-        link.want()
+        link.request_connection()
         await asyncio.sleep(60)
         assert service.dials == 2
         link.close()

@@ -10,7 +10,7 @@ import pytest
 
 from raylite.actors.service import responses
 from raylite.actors.service.metrics import Metric, actor_metrics
-from raylite.actors.service.responses import Responder
+from raylite.actors.service.responses import QueryResponder
 from raylite.actors.sqlite.execution import Execution
 from raylite.policies import limits
 from raylite.policies.bookmark import Bookmark
@@ -44,10 +44,10 @@ def execution(read: int | None = None, written: int | None = None, error: Error 
 
 
 @pytest.fixture
-def served(monkeypatch: pytest.MonkeyPatch) -> Responder:
+def served(monkeypatch: pytest.MonkeyPatch) -> QueryResponder:
     """Has answered queries that took 0.2 ms, 3 ms and 200 s, refused one, and was asked a wrong one."""
     monkeypatch.setattr(responses, "boottime", lambda: 1000.0)
-    served = Responder("primary:shop", "weur", primary=True)
+    served = QueryResponder("primary:shop", "weur", primary=True)
     answer = served.answer(ASKED, execution(read=5), MARK, 1000 - 0.0002)
     assert isinstance(answer, Answer)
     assert answer.bookmark == str(MARK)
@@ -62,11 +62,11 @@ def served(monkeypatch: pytest.MonkeyPatch) -> Responder:
     return served
 
 
-def told(status: ActorStatus, served: Responder) -> dict[tuple[str, str], float]:
+def told(status: ActorStatus, served: QueryResponder) -> dict[tuple[str, str], float]:
     return {(name, tags.get("le", "")): value for name, value, tags in actor_metrics(status, served)}
 
 
-def test_queries_rows_and_errors_are_counted(served: Responder) -> None:
+def test_queries_rows_and_errors_are_counted(served: QueryResponder) -> None:
     found = told(PRIMARY, served)
     names = ("queries", "errors", "refused", "rows_read", "rows_written")
     assert [found[f"raylite_{name}_total", ""] for name in names] == [4, 1, 1, 6, 2]
@@ -74,7 +74,7 @@ def test_queries_rows_and_errors_are_counted(served: Responder) -> None:
     assert found["raylite_problems", ""] == 1
 
 
-def test_latency_is_a_cumulative_histogram(served: Responder) -> None:
+def test_latency_is_a_cumulative_histogram(served: QueryResponder) -> None:
     found = told(PRIMARY, served)
     buckets = [(float(bound), count) for (name, bound), count in found.items() if name.endswith("_bucket")]
     assert buckets == sorted(buckets)
@@ -101,13 +101,13 @@ def test_what_texts_cost_is_counted_and_those_that_took_longest_are_kept(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(limits, "STATS_STATEMENTS", 4)
-    served = Responder("primary:shop", "weur", primary=True)
+    served = QueryResponder("primary:shop", "weur", primary=True)
     for name, ms in [("a", 5.0), ("a", 7.0), ("b", 1.0), ("c", 9.0), ("d", 2.0), ("e", 0.5), ("a", 1.0)]:
         for value in (1, 2):
             did = StatementMeta(ms, 0, 0, False, 0, 3, 0)
             query = Query("id", Mode.RUN, (Statement(f"SELECT {name} FROM t WHERE n = {value}"),), "", 1.0)
             served.answer(query, Execution([Rows(("n",), [(1,)], did)], wrote=False), MARK, 999.0)
-    texts = {name: served.tallies.get(f"SELECT {name} FROM t WHERE n = ?") for name in "abcde"}
+    texts = {name: served.statement_totals.get(f"SELECT {name} FROM t WHERE n = ?") for name in "abcde"}
     assert texts["a"] == StatementTotals(runs=6, ms=26.0, slowest_ms=7.0, rows_read=18, returned=6)
     assert texts["c"] == StatementTotals(runs=2, ms=18.0, slowest_ms=9.0, rows_read=6, returned=2)
     assert texts["e"] == StatementTotals(runs=2, ms=1.0, slowest_ms=0.5, rows_read=6, returned=2)
@@ -115,19 +115,23 @@ def test_what_texts_cost_is_counted_and_those_that_took_longest_are_kept(
 
 
 def test_guest_keeps_few_statements() -> None:
-    served = Responder("primary:shop", "weur", primary=True)
-    served.join_host(Responder("host:weur:0", "weur", primary=False))
-    for number in range(3 * responses.GUEST_TALLIED_TEXTS):
+    served = QueryResponder("primary:shop", "weur", primary=True)
+    served.join_host(QueryResponder("host:weur:0", "weur", primary=False))
+    for number in range(3 * responses.HOSTED_STATS_STATEMENTS):
         query = Query("id", Mode.RUN, (Statement(f"SELECT n FROM t{number}"),), "", 1.0)
         served.answer(query, execution(), MARK, 0.0)
-    assert responses.GUEST_TALLIED_TEXTS // 2 <= len(served.tallies) <= responses.GUEST_TALLIED_TEXTS
+    assert (
+        responses.HOSTED_STATS_STATEMENTS // 2
+        <= len(served.statement_totals)
+        <= responses.HOSTED_STATS_STATEMENTS
+    )
 
 
 def metrics() -> list[Metric]:
     return [
         one
         for status in (PRIMARY, REPLICA, FOLLOWER, HOST)
-        for one in actor_metrics(status, Responder("", "", primary=False))
+        for one in actor_metrics(status, QueryResponder("", "", primary=False))
     ]
 
 

@@ -6,7 +6,7 @@ import apsw
 import pytest
 
 from raylite.actors.sqlite import trace
-from raylite.actors.sqlite.commits import Commits
+from raylite.actors.sqlite.commits import CommitNotifier
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.internal_sql import COMMIT, InternalSql
 from raylite.policies.errors import LimitExceeded
@@ -27,7 +27,7 @@ def delivered():
 @pytest.fixture
 def engine(tmp_path, monkeypatch, delivered):
     """A writer whose first look at the clock after the start of a commit finds the deadline passed."""
-    path, clock, begins = str(tmp_path / "db"), trace.boottime, Commits.on_commit_start
+    path, clock, begins = str(tmp_path / "db"), trace.boottime, CommitNotifier.on_commit_start
     delays = []
 
     def slow_commit(self):
@@ -36,7 +36,7 @@ def engine(tmp_path, monkeypatch, delivered):
 
     monkeypatch.setattr(trace, "_PROGRESS_STEPS", 1)
     monkeypatch.setattr(trace, "boottime", lambda: clock() + (delays.pop() if delays else 0))
-    monkeypatch.setattr(Commits, "on_commit_start", slow_commit)
+    monkeypatch.setattr(CommitNotifier, "on_commit_start", slow_commit)
     with closing(apsw.Connection(path)) as connection:
         list(connection.execute("PRAGMA journal_mode=WAL; CREATE TABLE t (a)"))
     with closing(Engine.writer(path, lambda frames, _: delivered.append(frames))) as writer:

@@ -493,13 +493,13 @@ def test_a_commit_has_begun_before_others_may_see_it_and_ends_once_it_was_handed
     database: Database, tmp_path: Path
 ) -> None:
     commits = database.writer.commits
-    noted, open_ones = commits.on_frames, list[int]()
+    noted, open_ones = commits.on_frame_count, list[int]()
 
     def note(frames: int) -> None:
         open_ones.append(commits.begun - commits.ended)
         noted(frames)
 
-    commits.on_frames = note
+    commits.on_frame_count = note
     database.run("CREATE TABLE u (a UNIQUE)")
     database.run("INSERT INTO u VALUES (1) RETURNING a")
     assert database.run("INSERT INTO u VALUES (1)").error
@@ -538,7 +538,7 @@ def test_inline_read_with_few_slow_steps_leaves_the_loop(
     database.run(
         "WITH n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 500) INSERT INTO u SELECT i FROM n"
     )
-    clock, database.writer.on_loop = itertools.count(), True
+    clock, database.writer.is_on_event_loop = itertools.count(), True
     with monkeypatch.context() as patch:
         patch.setattr(trace, "boottime", lambda: next(clock) / 100)
         read = query(Mode.RUN, Statement("SELECT a FROM u WHERE a > 500"))

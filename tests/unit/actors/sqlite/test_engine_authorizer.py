@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from raylite.actors.sqlite.authorizer import PRAGMAS, PragmaUse, is_vacuum
+from raylite.actors.sqlite.authorizer import ALLOWED_PRAGMAS, PragmaUse, is_vacuum
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.storage.wal_format import EMPTY_DATABASE
@@ -106,10 +106,14 @@ def test_a_pragma_that_is_not_listed_is_refused_by_name(engine: Engine, sql: str
     assert "PRAGMA" in refused.what
 
 
-@pytest.mark.parametrize("name", list(PRAGMAS))
+@pytest.mark.parametrize("name", list(ALLOWED_PRAGMAS))
 def test_every_listed_pragma_passes(engine: Engine, name: str) -> None:
     argument = (
-        "=off" if PRAGMAS[name] is PragmaUse.SETTING else "(t)" if "info" in name or "list(" in name else ""
+        "=off"
+        if ALLOWED_PRAGMAS[name] is PragmaUse.SETTING
+        else "(t)"
+        if "info" in name or "list(" in name
+        else ""
     )
     assert run(engine, f"PRAGMA {name}{argument}").error is None
 

@@ -32,7 +32,7 @@ def past(database: Database, tmp_path: Path) -> Path:
 
 
 def test_a_past_file_is_read_and_nothing_beside_it_is_made(past: Path) -> None:
-    with closing(Engine.past_reader(past)) as engine:
+    with closing(Engine.past_state_reader(past)) as engine:
         assert run(engine, "SELECT n FROM t").results[0].rows == [(1,)]
         assert run(engine, "INSERT INTO t VALUES (2)").forward
         missing = run(engine, "SELECT * FROM missing")

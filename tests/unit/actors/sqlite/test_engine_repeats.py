@@ -12,10 +12,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raylite.actors.sqlite.connection import CACHED_STATEMENTS
+from raylite.actors.sqlite.connection import STATEMENT_CACHE_SIZE
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.sqlite.execution import Execution, GroupRolledBack
-from raylite.actors.sqlite.trace import Tracer
+from raylite.actors.sqlite.trace import QueryTracer
 from raylite.actors.storage.wal_format import EMPTY_DATABASE
 from raylite.policies.config import DEFAULT_CONFIG, Config
 from raylite.policies.errors import LimitExceeded, NotAllowed, StatementError
@@ -76,7 +76,7 @@ QUERIES = st.builds(
 )
 
 
-class Forgetful(Tracer):
+class Forgetful(QueryTracer):
     """Judges every statement as if it were the first."""
 
     def repeat(self, cursor: object, statement: Statement) -> bool:
@@ -106,7 +106,7 @@ class Database:
 
 
 @contextmanager
-def made(tracer: type[Tracer]) -> Generator[Database]:
+def made(tracer: type[QueryTracer]) -> Generator[Database]:
     with tempfile.TemporaryDirectory() as folder, pytest.MonkeyPatch.context() as patch:
         patch.setattr("raylite.actors.sqlite.engine.Tracer", tracer)
         database = Database(Path(folder))
@@ -133,7 +133,7 @@ def told(execution: Execution) -> object:
 @settings(max_examples=120, deadline=None)
 @given(st.lists(QUERIES, max_size=25))
 def test_it_has_what_it_has_when_it_is_new(asked: list[Query]) -> None:
-    with made(Tracer) as knows, made(Forgetful) as forgets:
+    with made(QueryTracer) as knows, made(Forgetful) as forgets:
         for one in asked:
             assert told(knows.ask(one)) == told(forgets.ask(one))
             assert knows.commits == forgets.commits
@@ -158,7 +158,7 @@ def test_after_a_change_of_the_schema_rows_have_their_columns(tmp_path: Path) ->
 
 def test_it_runs_together_with_others_too() -> None:
     insert = query(("INSERT INTO t (a) VALUES (?)", (None,)))
-    with made(Tracer) as knows, made(Forgetful) as forgets:
+    with made(QueryTracer) as knows, made(Forgetful) as forgets:
         for _ in range(3):
             together = [insert, query(("SELECT * FROM t", ())), insert]
             here, there = (each.writer.execute_group(together, SECONDS) for each in (knows, forgets))
@@ -204,7 +204,7 @@ def test_a_read_that_is_known_gives_way_when_it_takes_long(tmp_path: Path) -> No
 def test_of_more_texts_than_sqlite_keeps_each_is_answered(tmp_path: Path) -> None:
     database = Database(tmp_path)
     for _ in range(2):
-        for number in range(2 * CACHED_STATEMENTS):
+        for number in range(2 * STATEMENT_CACHE_SIZE):
             assert database.ask(query((f"SELECT {number} AS n{number}", ()))).results[0].rows == [(number,)]
     database.close()
 

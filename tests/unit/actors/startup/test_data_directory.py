@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from raylite.actors.follower.ownership import JournalOwner
-from raylite.actors.platform.paths import node_directory
+from raylite.actors.platform.paths import node_data_directory
 from raylite.actors.startup.cold_location import claim_cold_storage
 from raylite.actors.startup.data_directory import DataDirectory, DirectoryContents
 from raylite.policies.errors import Corrupt, ForeignDirectory, NotAllowed, ParameterError, Unreachable
@@ -47,9 +47,9 @@ def test_a_copy_on_any_node_starts_the_same_system(tmp_path: Path) -> None:
     first, node, head = (_directory(tmp_path / name) for name in ("first", "node", "head"))
     record = first.ensure_record()
     node.store_metadata(record, MEMBERS, 7)
-    assert head.ensure_record([node.contents()]) == record
+    assert head.ensure_record([node.read_contents()]) == record
     assert head.registry_members() == MEMBERS
-    assert head.contents().next_follower == 7
+    assert head.read_contents().next_follower == 7
 
 
 def test_members_are_written_once_and_others_are_refused(tmp_path: Path) -> None:
@@ -65,7 +65,7 @@ def test_members_are_written_once_and_others_are_refused(tmp_path: Path) -> None
 def test_cold_storage_in_the_directory_goes_where_that_goes(tmp_path: Path) -> None:
     first = _directory(tmp_path / "first")
     assert first.cold() == ""
-    first.set_cold(str(tmp_path / "first" / "cold"))
+    first.set_cold_address(str(tmp_path / "first" / "cold"))
     copy = DataDirectory(shutil.copytree(tmp_path / "first", tmp_path / "copy"))
     assert [one.cold() for one in (first, copy)] == [
         str(tmp_path / name / "cold") for name in ("first", "copy")
@@ -75,7 +75,7 @@ def test_cold_storage_in_the_directory_goes_where_that_goes(tmp_path: Path) -> N
 @pytest.mark.parametrize("place", ["/mnt/cold", "s3://bucket/a", "off"])
 def test_cold_storage_elsewhere_stays_there(tmp_path: Path, place: str) -> None:
     directory = _directory(tmp_path)
-    directory.set_cold(place)
+    directory.set_cold_address(place)
     assert directory.cold() == place
 
 
@@ -97,7 +97,7 @@ def test_numbers_of_followers_only_rise(tmp_path: Path) -> None:
     record = directory.ensure_record()
     directory.store_metadata(record, None, 7)
     directory.store_metadata(record, None, 5)
-    assert directory.contents().next_follower == 7
+    assert directory.read_contents().next_follower == 7
 
 
 def test_journals_are_told_with_their_owner_and_one_that_was_never_opened_is_none(tmp_path: Path) -> None:
@@ -106,7 +106,7 @@ def test_journals_are_told_with_their_owner_and_one_that_was_never_opened_is_non
     _journal(directory, 3, record.system_id)
     (directory.path / "followers" / "4").mkdir()
     (directory.path / "followers" / "notes").mkdir()
-    (found,) = directory.contents().journals
+    (found,) = directory.read_contents().journals
     assert (found.number, found.system_id) == (3, record.system_id)
 
 
@@ -115,7 +115,7 @@ def test_another_systems_copy_is_refused(tmp_path: Path) -> None:
     record = theirs.ensure_record()
     ours.ensure_record()
     with pytest.raises(ForeignDirectory, match=record.system_id):
-        ours.ensure_record([theirs.contents()])
+        ours.ensure_record([theirs.read_contents()])
     with pytest.raises(ForeignDirectory):
         ours.store_metadata(record, None, 0)
 
@@ -124,8 +124,8 @@ def test_nothing_is_founded_over_journals_whose_record_is_lost(tmp_path: Path) -
     node, new = _directory(tmp_path / "node"), _directory(tmp_path / "new")
     _journal(node, 2, "a system that was")
     with pytest.raises(ForeignDirectory, match="a system that was"):
-        new.ensure_record([node.contents()])
-    assert new.contents() == DirectoryContents()
+        new.ensure_record([node.read_contents()])
+    assert new.read_contents() == DirectoryContents()
 
 
 @pytest.mark.parametrize("data", [b"{", b'{"system_id": "\xff"}', b"[" * 100_000])
@@ -134,7 +134,7 @@ def test_an_unreadable_owner_is_damage(tmp_path: Path, data: bytes) -> None:
     _journal(directory, 1, "system")
     (directory.path / "followers" / "1" / "owner").write_bytes(data)
     with pytest.raises(Corrupt):
-        directory.contents()
+        directory.read_contents()
 
 
 def test_a_directory_has_one_owner_at_a_time(tmp_path: Path) -> None:
@@ -151,10 +151,10 @@ def test_a_node_may_have_its_files_elsewhere_but_virtual_regions_do_not(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.delenv("RAYLITE_DATA", raising=False)
-    assert node_directory("/data") == Path("/data")
+    assert node_data_directory("/data") == Path("/data")
     monkeypatch.setenv("RAYLITE_DATA", "/disk")
-    assert node_directory("/data") == Path("/disk")
-    assert node_directory("/data", ("enam",)) == Path("/data")
+    assert node_data_directory("/data") == Path("/disk")
+    assert node_data_directory("/data", ("enam",)) == Path("/data")
 
 
 def test_a_copied_system_does_not_write_among_the_objects_of_the_original(tmp_path: Path) -> None:

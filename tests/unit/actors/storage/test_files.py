@@ -11,13 +11,13 @@ from threading import Timer
 import pytest
 from tests.unit.log_disk import SECTOR, Disk, PowerLoss
 
-from raylite.actors.storage.files import Files, RealFiles, is_disk_full
+from raylite.actors.storage.files import FileSystem, RealFileSystem, is_disk_full
 
 FILE = Path("/file")
 
 
 def test_what_is_written_is_read_back_and_short_only_at_the_end(tmp_path: Path) -> None:
-    files: Files = RealFiles()
+    files: FileSystem = RealFileSystem()
     descriptor = files.open(tmp_path / "file", create=True)
     files.pwrite(descriptor, b"hello", 3)
     files.fdatasync(descriptor)
@@ -32,7 +32,7 @@ def test_what_is_written_is_read_back_and_short_only_at_the_end(tmp_path: Path) 
 
 
 def test_names_change_and_go(tmp_path: Path) -> None:
-    files: Files = RealFiles()
+    files: FileSystem = RealFileSystem()
     deep = tmp_path / "a" / "b"
     files.make_directory(deep)
     files.make_directory(deep)
@@ -49,7 +49,7 @@ def test_names_change_and_go(tmp_path: Path) -> None:
 
 
 def test_a_lock_is_held_until_it_is_closed_and_waited_for_no_longer_than_asked(tmp_path: Path) -> None:
-    files = RealFiles()
+    files = RealFileSystem()
     held = files.lock(tmp_path / "lock", 0)
     before = len(os.listdir("/proc/self/fd"))
     with pytest.raises(BlockingIOError):
@@ -62,7 +62,7 @@ def test_a_lock_is_held_until_it_is_closed_and_waited_for_no_longer_than_asked(t
 
 
 def test_a_lock_is_one_that_other_programs_see(tmp_path: Path) -> None:
-    files = RealFiles()
+    files = RealFileSystem()
     held = files.lock(tmp_path / "lock", 0)
     with (tmp_path / "lock").open() as other, pytest.raises(BlockingIOError):
         fcntl.flock(other, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -17,8 +17,8 @@ from tests.unit.replica_world import DATABASE, Entry, Primary
 
 from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.actors.sqlite.engine import Engine
-from raylite.actors.storage.directory import DatabaseDirectory, FileRecord, encode_keys_file
-from raylite.actors.storage.generation import FileReplay, Generation
+from raylite.actors.storage.directory import DatabaseDirectory, DatabaseFileRecord, encode_keys_file
+from raylite.actors.storage.generation import DatabaseFileReplay, DatabaseGeneration
 from raylite.actors.storage.wal_format import EMPTY_DATABASE, PAGE_SIZE
 from raylite.policies.bookmark import Bookmark, origin
 from raylite.policies.errors import Corrupt, Unreachable
@@ -46,15 +46,15 @@ def primary(tmp_path: Path) -> Iterator[Primary]:
     made.close()
 
 
-def replay(generation: Generation, entries: list[Entry], position: Bookmark) -> None:
-    with FileReplay(generation, position) as running:
+def replay(generation: DatabaseGeneration, entries: list[Entry], position: Bookmark) -> None:
+    with DatabaseFileReplay(generation, position) as running:
         for entry in entries:
             for one in entry.encoded:
                 running.write(one)
 
 
-def replayed(directory: DatabaseDirectory, primary: Primary) -> Generation:
-    generation = Generation.begin(directory, DATABASE)
+def replayed(directory: DatabaseDirectory, primary: Primary) -> DatabaseGeneration:
+    generation = DatabaseGeneration.begin(directory, DATABASE)
     replay(generation, primary.entries, primary.tail)
     return generation
 
@@ -85,22 +85,22 @@ def test_an_id_that_was_half_written_is_made_anew(tmp_path: Path) -> None:
 
 def test_who_does_not_get_a_directory_takes_a_fresh_one_that_is_removed_later(tmp_path: Path) -> None:
     first = DatabaseDirectory.claim(tmp_path / "a", 0)
-    second = DatabaseDirectory.claim_or_fresh(tmp_path / "a", 0)
+    second = DatabaseDirectory.lock_or_create_substitute(tmp_path / "a", 0)
     assert second.path.parent == tmp_path
     assert second.path != first.path
     assert second.id != first.id
     first.release()
-    third = DatabaseDirectory.claim_or_fresh(tmp_path / "a", 0)
+    third = DatabaseDirectory.lock_or_create_substitute(tmp_path / "a", 0)
     assert third.path == first.path
     assert second.path.exists(), "it is in use"
     third.release()
     second.release()
-    DatabaseDirectory.claim_or_fresh(tmp_path / "a", 0).release()
+    DatabaseDirectory.lock_or_create_substitute(tmp_path / "a", 0).release()
     assert not second.path.exists()
 
 
 def test_a_first_generation_is_the_empty_image_at_the_origin(directory: DatabaseDirectory) -> None:
-    generation = Generation.begin(directory, DATABASE)
+    generation = DatabaseGeneration.begin(directory, DATABASE)
     assert generation.database.read_bytes() == EMPTY_DATABASE
     assert generation.applied == origin(DATABASE)
     assert generation.goal is None
@@ -114,7 +114,7 @@ def test_a_replayed_file_is_the_primary_s_and_moves_on_without_wal_and_index(
     assert first.database.read_bytes() == primary.path.read_bytes()
     for suffix in ("-wal", "-shm"):
         first.database.with_name(f"database{suffix}").write_bytes(b"left over")
-    second = Generation.begin(directory, DATABASE)
+    second = DatabaseGeneration.begin(directory, DATABASE)
     assert second.reset_reason == ""
     assert second.applied == primary.tail
     assert second.path != first.path
@@ -124,14 +124,16 @@ def test_a_replayed_file_is_the_primary_s_and_moves_on_without_wal_and_index(
 
 
 def test_a_folder_is_never_used_twice(directory: DatabaseDirectory) -> None:
-    names = [Generation.begin(directory, DATABASE).path.name for _ in range(3)]
-    names += [Generation.create_empty(directory, DATABASE, "for a reason").path.name for _ in range(3)]
+    names = [DatabaseGeneration.begin(directory, DATABASE).path.name for _ in range(3)]
+    names += [
+        DatabaseGeneration.create_empty(directory, DATABASE, "for a reason").path.name for _ in range(3)
+    ]
     assert sorted(set(names)) == names
 
 
 def test_a_replay_goes_on_where_the_file_is(directory: DatabaseDirectory, primary: Primary) -> None:
-    replay(Generation.begin(directory, DATABASE), primary.entries[:3], primary.entries[2].position)
-    generation = Generation.begin(directory, DATABASE)
+    replay(DatabaseGeneration.begin(directory, DATABASE), primary.entries[:3], primary.entries[2].position)
+    generation = DatabaseGeneration.begin(directory, DATABASE)
     assert generation.applied == primary.entries[2].position
     replay(generation, primary.entries[3:], primary.tail)
     assert generation.database.read_bytes() == primary.path.read_bytes()
@@ -141,11 +143,11 @@ def test_a_replay_that_was_cut_short_leaves_a_goal_that_the_next_must_pass(
     directory: DatabaseDirectory, primary: Primary
 ) -> None:
     goal = primary.entries[-1].position
-    running = FileReplay(Generation.begin(directory, DATABASE), goal)
+    running = DatabaseFileReplay(DatabaseGeneration.begin(directory, DATABASE), goal)
     running.__enter__()
     running.write(primary.entries[0].encoded[0])
     running.__exit__(KeyboardInterrupt)
-    generation = Generation.begin(directory, DATABASE)
+    generation = DatabaseGeneration.begin(directory, DATABASE)
     assert (generation.applied, generation.goal) == (origin(DATABASE), goal)
     replay(generation, primary.entries, goal)
     assert (generation.applied, generation.goal) == (goal, None)
@@ -158,16 +160,18 @@ def test_a_replay_that_ends_before_an_older_goal_leaves_that_to_the_next(
     """Cold storage may be behind what a checkpoint had begun to copy: such files were fetched anew, whole."""
     entries = primary.entries
     for start, end, goal in combinations(range(len(entries)), 3):
-        generation = Generation.create_empty(directory, DATABASE, "")
+        generation = DatabaseGeneration.create_empty(directory, DATABASE, "")
         replay(generation, entries[: start + 1], entries[start].position)
-        running = FileReplay(generation, entries[goal].position)
+        running = DatabaseFileReplay(generation, entries[goal].position)
         running.__enter__()
         for one in [one for entry in entries[start + 1 : goal + 1] for one in entry.encoded]:
             running.write(one)
         running.__exit__(KeyboardInterrupt)
-        replay(Generation.begin(directory, DATABASE), entries[start + 1 : end + 1], entries[end].position)
+        replay(
+            DatabaseGeneration.begin(directory, DATABASE), entries[start + 1 : end + 1], entries[end].position
+        )
         Engine.replica_reader(str(directory.folders()[-1] / "database")).close()
-        generation = Generation.begin(directory, DATABASE)
+        generation = DatabaseGeneration.begin(directory, DATABASE)
         assert (generation.applied, generation.goal) == (entries[end].position, entries[goal].position)
         replay(generation, entries[end + 1 :], primary.tail)
         assert (generation.applied, generation.goal) == (primary.tail, None)
@@ -180,8 +184,8 @@ def test_a_goal_of_an_epoch_before_that_of_the_end_is_not_in_the_log(
     """The log was rebuilt without its last entries; the goal would never have been reached."""
     with closing(Primary(tmp_path / "other", epoch=2)) as rebuilt:
         rebuilt.run("CREATE TABLE t (k INTEGER PRIMARY KEY, x)")
-        generation = Generation.begin(directory, DATABASE)
-        generation.set_goal(primary.tail)
+        generation = DatabaseGeneration.begin(directory, DATABASE)
+        generation.set_goal_position(primary.tail)
         with pytest.raises(Corrupt, match="may contain newer writes"):
             replay(generation, rebuilt.entries, rebuilt.tail)
 
@@ -191,8 +195,8 @@ def test_a_goal_that_is_not_in_the_log_is_corrupt(
 ) -> None:
     lost = Primary(tmp_path / "other", epoch=2)
     lost.run("CREATE TABLE lost (x)")
-    generation = Generation.begin(directory, DATABASE)
-    generation.set_goal(lost.tail)
+    generation = DatabaseGeneration.begin(directory, DATABASE)
+    generation.set_goal_position(lost.tail)
     lost.close()
     with pytest.raises(Corrupt, match="did not reach the target entry"):
         replay(generation, primary.entries, primary.tail)
@@ -203,7 +207,7 @@ def test_a_goal_that_is_not_in_the_log_is_corrupt(
 def test_a_replay_that_ends_too_early_is_corrupt(
     directory: DatabaseDirectory, primary: Primary, kept: int
 ) -> None:
-    generation = Generation.begin(directory, DATABASE)
+    generation = DatabaseGeneration.begin(directory, DATABASE)
     with pytest.raises(Corrupt):
         replay(generation, primary.entries[:kept], primary.tail)
     assert generation.goal == primary.tail
@@ -212,8 +216,8 @@ def test_a_replay_that_ends_too_early_is_corrupt(
 def test_a_replay_takes_nothing_out_of_order_and_nothing_beyond_its_end(
     directory: DatabaseDirectory, primary: Primary
 ) -> None:
-    generation = Generation.begin(directory, DATABASE)
-    with pytest.raises(Corrupt), FileReplay(generation, primary.tail) as running:
+    generation = DatabaseGeneration.begin(directory, DATABASE)
+    with pytest.raises(Corrupt), DatabaseFileReplay(generation, primary.tail) as running:
         running.write(primary.entries[2].encoded[0])
     with pytest.raises(Corrupt):
         replay(generation, primary.entries, primary.entries[1].position)
@@ -229,7 +233,7 @@ def test_a_first_page_with_an_impossible_size_costs_the_file_and_not_the_start(
     _, hard = limit = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (1 << 30, hard))
     try:
-        again = Generation.begin(directory, DATABASE)
+        again = DatabaseGeneration.begin(directory, DATABASE)
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, limit)
     assert "page 1 gives an invalid database size" in again.reset_reason
@@ -243,16 +247,16 @@ def test_a_first_page_with_an_impossible_size_costs_the_file_and_not_the_start(
 
 
 def test_a_goal_is_never_lowered(directory: DatabaseDirectory, primary: Primary) -> None:
-    generation = Generation.begin(directory, DATABASE)
-    generation.set_goal(primary.entries[3].position)
+    generation = DatabaseGeneration.begin(directory, DATABASE)
+    generation.set_goal_position(primary.entries[3].position)
     with pytest.raises(Corrupt):
-        generation.set_goal(primary.entries[1].position)
-    generation.set_goal(primary.entries[4].position)
-    generation.set_applied(primary.entries[4].position)
+        generation.set_goal_position(primary.entries[1].position)
+    generation.set_goal_position(primary.entries[4].position)
+    generation.set_applied_position(primary.entries[4].position)
     assert generation.goal is None
 
 
-def change(directory: DatabaseDirectory, record: FileRecord | None, what: str) -> None:
+def change(directory: DatabaseDirectory, record: DatabaseFileRecord | None, what: str) -> None:
     """Makes the directory doubtful."""
     assert record is not None
     database = directory.folders()[-1] / "database"
@@ -262,7 +266,7 @@ def change(directory: DatabaseDirectory, record: FileRecord | None, what: str) -
         case "no file":
             database.unlink()
         case "two files":
-            (directory.next_folder() / "database").write_bytes(EMPTY_DATABASE)
+            (directory.create_generation_folder() / "database").write_bytes(EMPTY_DATABASE)
         case "half a page":
             with database.open("r+b") as file:
                 file.truncate(PAGE_SIZE + 100)
@@ -291,7 +295,7 @@ def test_whatever_is_doubtful_is_thrown_away_and_said(
 ) -> None:
     replayed(directory, primary)
     change(directory, directory.read_record(), what)
-    generation = Generation.begin(directory, DATABASE)
+    generation = DatabaseGeneration.begin(directory, DATABASE)
     assert generation.reset_reason
     assert generation.database.read_bytes() == EMPTY_DATABASE
     assert (generation.applied, generation.goal) == (origin(DATABASE), None)
@@ -300,7 +304,7 @@ def test_whatever_is_doubtful_is_thrown_away_and_said(
 
 def test_the_file_of_another_database_is_thrown_away(directory: DatabaseDirectory, primary: Primary) -> None:
     replayed(directory, primary)
-    generation = Generation.begin(directory, "other")
+    generation = DatabaseGeneration.begin(directory, "other")
     assert generation.reset_reason
     assert generation.applied == origin("other")
 
@@ -308,8 +312,8 @@ def test_the_file_of_another_database_is_thrown_away(directory: DatabaseDirector
 def test_a_forgotten_copy_begins_empty(directory: DatabaseDirectory, primary: Primary) -> None:
     forgotten = replayed(directory, primary)
     forgotten.invalidate()
-    forgotten.set_applied(primary.entries[0].position)
-    generation = Generation.begin(directory, DATABASE)
+    forgotten.set_applied_position(primary.entries[0].position)
+    generation = DatabaseGeneration.begin(directory, DATABASE)
     assert generation.applied == origin(DATABASE)
     assert generation.database.read_bytes() == EMPTY_DATABASE
 
@@ -317,8 +321,8 @@ def test_a_forgotten_copy_begins_empty(directory: DatabaseDirectory, primary: Pr
 def test_a_process_that_died_before_its_first_record_leaves_nothing_that_counts(
     directory: DatabaseDirectory,
 ) -> None:
-    (directory.next_folder() / "database").write_bytes(b"x" * PAGE_SIZE)
-    generation = Generation.begin(directory, DATABASE)
+    (directory.create_generation_folder() / "database").write_bytes(b"x" * PAGE_SIZE)
+    generation = DatabaseGeneration.begin(directory, DATABASE)
     assert generation.database.read_bytes() == EMPTY_DATABASE
 
 
@@ -332,7 +336,7 @@ def test_a_record_of_any_bytes_leads_to_an_empty_file(
 ) -> None:
     replayed(directory, primary)
     (directory.path / "record").write_bytes(record)
-    generation = Generation.begin(directory, DATABASE)
+    generation = DatabaseGeneration.begin(directory, DATABASE)
     assert generation.reset_reason
     assert generation.applied == origin(DATABASE)
 
@@ -343,12 +347,12 @@ def test_no_flipped_bit_of_a_record_is_believed(directory: DatabaseDirectory, pr
     record = directory.read_record()
     assert record is not None
     whole = record.encode()
-    assert FileRecord.decode(whole) == record
+    assert DatabaseFileRecord.decode(whole) == record
     for bit in range(8 * len(whole)):
         damaged = bytearray(whole)
         damaged[bit // 8] ^= 1 << bit % 8
         with pytest.raises(Corrupt):
-            FileRecord.decode(bytes(damaged))
+            DatabaseFileRecord.decode(bytes(damaged))
 
 
 def test_acquire_waits_for_the_lock_without_holding_a_thread(tmp_path: Path) -> None:
@@ -375,11 +379,11 @@ def test_acquire_waits_for_the_lock_without_holding_a_thread(tmp_path: Path) -> 
 
 def test_shorter_record_and_keys_replace_longer_ones(tmp_path: Path) -> None:
     directory = DatabaseDirectory.claim(tmp_path, 0)
-    short = FileRecord(DATABASE, directory.boot, origin(DATABASE))
+    short = DatabaseFileRecord(DATABASE, directory.boot, origin(DATABASE))
     directory.write_record(msgspec.structs.replace(short, goal=short.applied))
     (tmp_path / "keys").write_bytes(bytes(10_000))
     directory.write_record(short)
-    directory.write_keys(short.applied, IdempotencyKeys(0))
+    directory.write_idempotency_keys(short.applied, IdempotencyKeys(0))
     assert directory.read_record() == short
     assert (tmp_path / "keys").read_bytes() == encode_keys_file(short.applied, IdempotencyKeys(0))
     directory.release()

@@ -9,7 +9,7 @@ import psutil
 import pytest
 
 from raylite.actors.cluster import nodes, preflight
-from raylite.actors.storage.mounts import network_file_system
+from raylite.actors.storage.mounts import network_file_system_type
 from raylite.policies.regions import Regions
 from raylite.policies.system import Node, Settings
 from raylite.router.cli.lifecycle import cluster
@@ -58,12 +58,12 @@ def mounts(monkeypatch):
     ],
 )
 def test_innermost_and_latest_mount_decides(path, kind):
-    assert network_file_system(Path(path)) == kind
+    assert network_file_system_type(Path(path)) == kind
 
 
 def test_symbolic_link_is_followed(tmp_path):
     (tmp_path / "data").symlink_to("/shared/ada")
-    assert network_file_system(tmp_path / "data") == "nfs4"
+    assert network_file_system_type(tmp_path / "data") == "nfs4"
 
 
 @pytest.mark.filterwarnings("default::RuntimeWarning")
@@ -80,7 +80,7 @@ def test_up_names_the_affected_nodes(monkeypatch, capsys):
     monkeypatch.setattr(nodes, "run_on_nodes", on_nodes)
     monkeypatch.setattr(preflight.ray.util, "get_node_ip_address", lambda: "127.0.0.1")
     settings = Settings("system", "/data", b"key", Regions(), False, ())
-    with cluster._warnings_printed():
+    with cluster._print_warnings_after():
         preflight.check_nodes([Node(name, "local") for name in directories], settings)
     printed = " ".join(capsys.readouterr().err.split())
     assert printed.count("Warning:") == 1

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from raylite.actors.platform.transfer_files import digest_of
+from raylite.actors.platform.transfer_files import compute_file_digest
 from raylite.actors.storage.spool import Spool
 from raylite.policies.errors import Interrupted, StorageFull, Unreachable
 
@@ -33,9 +33,9 @@ def test_parts_may_come_in_any_order_and_the_digest_covers_all(tmp_path: Path) -
     file.write(b"abc", 0)
     assert (file.read(2, 3), file.read(6, 3)) == (b"cde", b"")
     (tmp_path / "same").write_bytes(b"abcdef")
-    assert file.digest(lambda: None) == digest_of(tmp_path / "same", lambda: None)
+    assert file.digest(lambda: None) == compute_file_digest(tmp_path / "same", lambda: None)
     (tmp_path / "other").write_bytes(b"abcdeF")
-    assert file.digest(lambda: None) != digest_of(tmp_path / "other", lambda: None)
+    assert file.digest(lambda: None) != compute_file_digest(tmp_path / "other", lambda: None)
 
 
 def test_a_removed_file_is_an_error_of_the_tree_and_removing_again_is_none(tmp_path: Path) -> None:

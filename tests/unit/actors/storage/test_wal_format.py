@@ -20,9 +20,9 @@ from raylite.actors.storage.wal_format import (
     Checksum,
     WalHeader,
     checksum,
+    fill_frame_checksums,
     frame_offset,
-    seal_frames,
-    start_frame,
+    write_frame_page,
 )
 from raylite.policies.errors import Corrupt
 
@@ -44,8 +44,8 @@ def test_frames_are_sealed_as_the_loop_over_words_would(order: ByteOrder, seed: 
     randbytes = Random(seed).randbytes
     frames = bytearray(3 * FRAME_BYTES)
     for index in range(3):
-        start_frame(frames, index, index + 1, 0, randbytes(PAGE_SIZE))
-    total = seal_frames(frames, b"saltsalt", start, order)
+        write_frame_page(frames, index, index + 1, 0, randbytes(PAGE_SIZE))
+    total = fill_frame_checksums(frames, b"saltsalt", start, order)
     for index in range(3):
         upto = bytes(frames[: (index + 1) * FRAME_BYTES])
         header = FRAME_HEADER.unpack_from(frames, index * FRAME_BYTES)
@@ -82,6 +82,6 @@ def test_a_wal_of_sqlite_is_encoded_to_the_same_bytes(tmp_path: Path) -> None:
     frames = bytearray(wal[HEADER_BYTES:])
     for at in range(0, len(frames), FRAME_BYTES):
         frames[at + 8 : at + FRAME_HEADER_BYTES] = bytes(16)
-    seal_frames(frames, header.salts, start, header.order)
+    fill_frame_checksums(frames, header.salts, start, header.order)
     assert bytes(frames) == wal[HEADER_BYTES:]
     assert frame_offset(1 + len(frames) // FRAME_BYTES) == len(wal)

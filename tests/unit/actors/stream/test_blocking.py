@@ -17,7 +17,7 @@ from raylite.actors.ports.peers import Peers
 from raylite.actors.stream.blocking import BlockingConnection
 from raylite.actors.stream.codec import Payload
 from raylite.actors.stream.connection import Connection
-from raylite.actors.stream.handshake import Endpoint, Identity, Tls, derive_key
+from raylite.actors.stream.handshake import Endpoint, Identity, TlsContexts, derive_key
 from raylite.actors.stream.server import Server
 from raylite.policies.errors import NoReply, ParameterError, Unauthorized, Unreachable
 from raylite.policies.query import Answer, Mode, Query, Rows, Statement, StatementMeta
@@ -46,7 +46,9 @@ def value(answer: object) -> object:
     return answer.results[0].rows[0][0]
 
 
-def dial(endpoint: Endpoint, tls: Tls | None = None, identity: Identity = DIALLER) -> BlockingConnection:
+def dial(
+    endpoint: Endpoint, tls: TlsContexts | None = None, identity: Identity = DIALLER
+) -> BlockingConnection:
     return BlockingConnection(identity, endpoint, tls, None, 5.0)
 
 

@@ -16,7 +16,7 @@ from raylite.actors.stream.codec import (
     FrameParser,
     Payload,
     append_frame,
-    append_payload,
+    append_payload_frame,
     decode_payload,
 )
 from raylite.actors.stream.connection import Connection
@@ -66,7 +66,7 @@ class Raw:
         if isinstance(payload, bytes):
             append_frame(buffer, kind, number, payload)
         else:
-            append_payload(buffer, kind, number, payload)
+            append_payload_frame(buffer, kind, number, payload)
         self.writer.write(bytes(buffer))
 
     async def was_dropped(self) -> bool:
@@ -92,7 +92,7 @@ def test_strangers_are_dropped_at_once_whatever_they_send(run: Run, monkeypatch:
         b"GET / HTTP/1.1\r\nHost: x\r\n\r\n",
         bytes(64),
         b"\xff" * 64,
-        (limits.HELLO_BYTES + 1).to_bytes(4, "big"),
+        (limits.HANDSHAKE_FRAME_BYTES + 1).to_bytes(4, "big"),
         b"\x00\x00\x00\x09\x01" + bytes(8),
         hello[:13] + b"\xc1" * (len(hello) - 13),
         hello + hello,
@@ -105,8 +105,8 @@ def test_strangers_are_dropped_at_once_whatever_they_send(run: Run, monkeypatch:
             raw.writer.write(greeting)
             assert await raw.was_dropped()
             await raw.close()
-        await until(lambda: server.pending_handshakes == 0)
-        assert server.failed_handshakes == len(greetings)
+        await until(lambda: server.pending_handshake_count == 0)
+        assert server.failed_handshake_count == len(greetings)
         assert not server.connections
         await server.stop()
 
@@ -152,14 +152,14 @@ def test_of_too_many_strangers_the_one_that_was_silent_for_longest_goes_and_memb
     async def body() -> None:
         server = await Server.start(LISTENER, no_handler, "127.0.0.1")
         first = [await Raw.dial(server) for _ in range(3)]
-        await until(lambda: server.pending_handshakes == 3)
+        await until(lambda: server.pending_handshake_count == 3)
         fourth = await Raw.dial(server)
         assert await first[0].was_dropped()
-        assert server.pending_handshakes == 3
+        assert server.pending_handshake_count == 3
         await (await connect(DIALLER, server.endpoint, no_handler)).stop()
         for raw in (*first, fourth):
             await raw.close()
-        await until(lambda: server.pending_handshakes == 0)
+        await until(lambda: server.pending_handshake_count == 0)
         await server.stop()
 
     run(body)
@@ -191,7 +191,7 @@ def test_a_recorded_hello_opens_nothing(run: Run) -> None:
         second.writer.write(dialling.hello() + proof)
         second.send(REQUEST, 1, InspectLog("db"))
         assert await second.was_dropped()
-        assert (len(server.connections), server.failed_handshakes) == (1, 1)
+        assert (len(server.connections), server.failed_handshake_count) == (1, 1)
         await first.close()
         await second.close()
         await server.stop()
@@ -205,7 +205,7 @@ def test_requests_sent_along_with_the_proof_are_heard(run: Run) -> None:
         raw, dialling = await Raw.dial(server), DiallerHandshake(DIALLER, server.endpoint)
         raw.writer.write(dialling.hello())
         buffer = bytearray(dialling.receive(await raw.frame())[1])
-        append_payload(buffer, REQUEST, 9, InspectLog("db"))
+        append_payload_frame(buffer, REQUEST, 9, InspectLog("db"))
         raw.writer.write(bytes(buffer))
         frame = await raw.frame()
         assert (frame.kind, frame.number, decode_payload(frame.payload)) == (REPLY, 9, InspectLog("db"))
@@ -269,7 +269,7 @@ def test_a_flood_of_requests_is_read_only_as_far_as_the_bound(
 
         def handler(connection: Connection, _message: Payload) -> asyncio.Future[Payload | None]:
             nonlocal most
-            most = max(most, connection.unanswered_requests)
+            most = max(most, connection.unanswered_request_count)
             waiting.append(asyncio.get_running_loop().create_future())
             return waiting[-1]
 
@@ -300,12 +300,12 @@ def test_replies_are_held_back_from_a_peer_that_does_not_read(run: Run) -> None:
         for number in range(64):
             raw.send(REQUEST, number, InspectLog("db"))
         other = await connect(DIALLER, server.endpoint, no_handler)
-        await until(lambda: connection.unanswered_requests > 0)
+        await until(lambda: connection.unanswered_request_count > 0)
         assert await other.call(InspectLog("db")) == LARGE
-        assert connection._outgoing.unsent_bytes <= limits.WRITE_BUFFER_BYTES + (3 << 20)
+        assert connection._send_buffer.unsent_bytes <= limits.WRITE_BUFFER_BYTES + (3 << 20)
         for number in range(64):
             assert (await raw.frame()).number == number
-        assert connection.unanswered_requests == 0
+        assert connection.unanswered_request_count == 0
         await other.stop()
         await raw.close()
         await server.stop()
@@ -339,11 +339,11 @@ def test_a_peer_that_does_not_read_holds_up_only_itself(run: Run, monkeypatch: p
             stuck.post(LARGE, results.append)
             assert await lively.call(LARGE) == Joined("db", "i")
         assert isinstance(results[0], Overloaded)
-        assert stuck._outgoing.unsent_bytes <= limits.OUTGOING_BYTES + (2 << 20)
+        assert stuck._send_buffer.unsent_bytes <= limits.OUTGOING_BYTES + (2 << 20)
         assert await lively.ping() < 5
-        assert stuck._outgoing.unsent_bytes > limits.WRITE_BUFFER_BYTES
+        assert stuck._send_buffer.unsent_bytes > limits.WRITE_BUFFER_BYTES
         wake.set()
-        await until(lambda: stuck._outgoing.unsent_bytes <= limits.WRITE_BUFFER_BYTES)
+        await until(lambda: stuck._send_buffer.unsent_bytes <= limits.WRITE_BUFFER_BYTES)
         waiting = stuck.waiting
         assert waiting >= 20
         stuck.close()
@@ -368,7 +368,7 @@ def test_stopping_does_not_wait_for_a_peer_that_does_not_read(
         raw = await Raw.member(server)
         for number in range(32):
             raw.send(REQUEST, number, InspectLog("db"))
-        await until(lambda: any(connection.unanswered_requests for connection in server.connections))
+        await until(lambda: any(connection.unanswered_request_count for connection in server.connections))
         await server.stop()
         assert await raw.was_dropped()
         await raw.close()

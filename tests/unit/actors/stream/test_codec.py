@@ -21,7 +21,7 @@ from raylite.actors.stream.codec import (
     Payload,
     ProtocolViolation,
     append_frame,
-    append_payload,
+    append_payload_frame,
     decode_payload,
     encode_payload,
 )
@@ -162,9 +162,9 @@ def test_random_bytes_are_split_as_the_obvious_parser_does(data: bytes, limit: i
     assert refused == violated
 
 
-@pytest.mark.parametrize("length", [0, 1, 8, limits.HELLO_BYTES + 1, 2**31, 2**32 - 1])
+@pytest.mark.parametrize("length", [0, 1, 8, limits.HANDSHAKE_FRAME_BYTES + 1, 2**31, 2**32 - 1])
 def test_a_bad_length_is_refused_as_soon_as_it_is_there(length: int) -> None:
-    frames = FrameParser(limits.HELLO_BYTES)
+    frames = FrameParser(limits.HANDSHAKE_FRAME_BYTES)
     frames.feed(length.to_bytes(4, "big"))
     with pytest.raises(ProtocolViolation, match="bytes"):
         frames.next()
@@ -190,7 +190,7 @@ def test_a_taken_frame_leaves_nothing_behind() -> None:
 def test_payloads_come_back_as_they_were(payload: Payload) -> None:
     assert decode_payload(encode_payload(payload)) == payload
     buffer = bytearray(b"before")
-    size = append_payload(buffer, REQUEST, 5, payload)
+    size = append_payload_frame(buffer, REQUEST, 5, payload)
     frames = FrameParser(1 << 20)
     frames.feed(bytes(buffer[6:]))
     frame = frames.next()
@@ -276,14 +276,16 @@ def test_a_huge_declared_array_is_refused() -> None:
 def test_a_query_that_cannot_be_encoded_is_the_callers_fault_and_leaves_no_trace(value: str | int) -> None:
     buffer = bytearray(b"before")
     with pytest.raises(ParameterError, match="Nothing was applied"):
-        append_payload(buffer, REQUEST, 1, Query("db", Mode.RUN, (Statement("SELECT ?", (value,)),), "", 1.0))
+        append_payload_frame(
+            buffer, REQUEST, 1, Query("db", Mode.RUN, (Statement("SELECT ?", (value,)),), "", 1.0)
+        )
     assert buffer == b"before"
 
 
 def test_an_answer_that_cannot_be_encoded_is_our_own_fault() -> None:
     buffer = bytearray(b"before")
     with pytest.raises(UnicodeEncodeError):
-        append_payload(buffer, REPLY, 1, InspectLog("\ud800"))
+        append_payload_frame(buffer, REPLY, 1, InspectLog("\ud800"))
     assert buffer == b"before"
 
 

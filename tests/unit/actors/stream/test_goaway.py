@@ -26,9 +26,9 @@ def test_only_a_request_that_was_handled_has_an_unknown_outcome(run, distance):
         async with pair(lambda *_: asyncio.Future(), distance=distance) as (connection, server):
             other, results = await accepted(server), []
             connection.post(append(1), results.append)
-            await until(lambda: other.unanswered_requests == 1)
+            await until(lambda: other.unanswered_request_count == 1)
             connection.post(append(2), results.append)
-            connection._outgoing.flush_now()
+            connection._send_buffer.flush_without_delay()
             other.shut_down()
             await until(lambda: len(results) == 2)
             assert [type(one) for one in results] == [NoReply, Unreachable]
@@ -45,7 +45,7 @@ def test_peer_that_writes_before_it_reads_still_gets_the_goaway(run):
             for number in range(3):
                 await asyncio.sleep(0.001)
                 connection.post(append(number), results.append)
-                connection._outgoing.flush()
+                connection._send_buffer.flush()
             connection._transport.resume_reading()
             await until(lambda: len(results) == 3)
             assert [type(one) for one in results] == [Unreachable] * 3

@@ -33,7 +33,7 @@ ENDPOINT = Endpoint("127.0.0.1", 4000, "follower:1", "enam")
 
 
 def frame(data: bytes) -> Frame:
-    frames = FrameParser(limits.HELLO_BYTES)
+    frames = FrameParser(limits.HANDSHAKE_FRAME_BYTES)
     frames.feed(data)
     found = frames.next()
     assert found is not None

@@ -12,7 +12,7 @@ from tests.unit.stream_world import KEY, LOOPS, Run, after, append, run_on, unti
 
 from raylite.actors.core.messages import InspectLog
 from raylite.actors.stream.codec import REQUEST, FrameParser, Payload
-from raylite.actors.stream.connection import Connection, Cork, SendBuffer
+from raylite.actors.stream.connection import Connection, SendBuffer, WriteBatcher
 from raylite.actors.stream.handshake import Identity
 from raylite.actors.stream.server import Server, connect
 from raylite.policies import limits
@@ -51,7 +51,7 @@ class Written(asyncio.Transport):
 
 def made(transport: Written, delay: float = 0.0) -> SendBuffer:
     loop = asyncio.get_running_loop()
-    return SendBuffer(loop, transport, Cork(loop), delay)
+    return SendBuffer(loop, transport, WriteBatcher(loop), delay)
 
 
 async def turn() -> None:
@@ -67,12 +67,12 @@ def test_all_that_is_queued_in_one_turn_is_one_write(run: Run) -> None:
         for number in range(1, 51):
             outgoing.queue(REQUEST, number, append(number), is_request=True)
         assert transport.writes == []
-        assert outgoing.last_sent == 0
+        assert outgoing.last_sent_request_number == 0
         assert outgoing.unsent_bytes > 50 * 13
         await turn()
         assert len(transport.writes) == 1
         assert transport.numbers() == list(range(1, 51))
-        assert outgoing.last_sent == 50
+        assert outgoing.last_sent_request_number == 50
         assert outgoing.unsent_bytes == 0
         outgoing.queue(REQUEST, 51, append(51), is_request=True)
         await turn()
@@ -93,7 +93,7 @@ def test_a_connection_that_cannot_write_keeps_no_other_from_it(run: Run) -> None
     async def body() -> None:
         loop = asyncio.get_running_loop()
         loop.set_exception_handler(ignore)
-        cork, transports = Cork(loop), [Written(), Broken(), Written()]
+        cork, transports = WriteBatcher(loop), [Written(), Broken(), Written()]
         outgoing = [SendBuffer(loop, transport, cork) for transport in transports]
         for one in outgoing:
             one.queue(REQUEST, 1, append(1), is_request=True)
@@ -143,8 +143,8 @@ def test_a_delay_keeps_order_and_holds_each_write_as_long(run: Run) -> None:
             outgoing.queue(REQUEST, number, append(number), is_request=True)
             await after(0.002)
         assert outgoing.unsent_bytes > 0
-        assert outgoing.last_sent < 30
-        await until(lambda: outgoing.last_sent == 30)
+        assert outgoing.last_sent_request_number < 30
+        await until(lambda: outgoing.last_sent_request_number == 30)
         assert transport.numbers() == list(range(1, 31))
         assert outgoing.unsent_bytes == 0
         first, last = transport.writes[0][0], transport.writes[-1][0]
@@ -165,7 +165,7 @@ def test_what_is_delayed_is_lost_when_it_stops() -> None:
         outgoing.stop()
         await after(0.03)
         assert transport.writes == []
-        assert (outgoing.last_sent, outgoing.unsent_bytes) == (0, 0)
+        assert (outgoing.last_sent_request_number, outgoing.unsent_bytes) == (0, 0)
 
     run_on("asyncio", body)
 

@@ -41,7 +41,7 @@ def test_invalid_range_is_rejected(value):
 def test_every_port_is_used_before_the_range_is_exhausted():
     allowed = free_range(4)
     with ExitStack() as stack:
-        ports.check_free(HOST, allowed, 4)
+        ports.check_free_ports(HOST, allowed, 4)
         taken = [stack.enter_context(ports.listen(HOST, allowed)) for _ in allowed]
         assert sorted(one.getsockname()[1] for one in taken) == list(allowed)
         with pytest.raises(
@@ -50,7 +50,7 @@ def test_every_port_is_used_before_the_range_is_exhausted():
             ports.listen(HOST, allowed)
         taken[0].close()
         with pytest.raises(Unreachable, match="needs 4 free ports to start, and found 1"):
-            ports.check_free(HOST, allowed, 4)
+            ports.check_free_ports(HOST, allowed, 4)
 
 
 def test_port_in_time_wait_is_reused():

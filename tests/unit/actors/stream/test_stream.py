@@ -337,7 +337,7 @@ def test_an_end_tells_what_left_from_what_did_not(run: Run) -> None:
             other = await accepted(server)
             results: list[object] = []
             connection.post(append(1), results.append)
-            await until(lambda: other.unanswered_requests == 1)
+            await until(lambda: other.unanswered_request_count == 1)
             connection.post(append(2), results.append)
             connection.abort("enough")
             connection.post(append(3), results.append)
@@ -377,7 +377,7 @@ def test_a_peer_that_goes_away_fails_what_waits(run: Run) -> None:
             pinged = [asyncio.ensure_future(connection.closed) for _ in range(2)]
             pinged[0].cancel()
             other = await accepted(server)
-            await until(lambda: other.unanswered_requests == 3)
+            await until(lambda: other.unanswered_request_count == 3)
             reasons: list[str] = []
             connection.on_closed(reasons.append)
             await server.stop()
@@ -467,7 +467,7 @@ def test_a_server_forgets_connections_that_ended(run: Run) -> None:
             await connection.call(append(1))
             await connection.stop()
         await until(lambda: not server.connections)
-        assert server.failed_handshakes == 0
+        assert server.failed_handshake_count == 0
         await server.stop()
         with pytest.raises(Unreachable):
             await connect(DIALLER, server.endpoint, refuse)
@@ -484,7 +484,7 @@ def test_another_name_another_key_and_no_listener_are_told_apart(run: Run) -> No
             stranger = Identity("primary:shop", "weur", derive_key(b"token", "other"))
             with pytest.raises(Unauthorized):
                 await connect(stranger, here, refuse)
-            await until(lambda: server.failed_handshakes == 2)
+            await until(lambda: server.failed_handshake_count == 2)
         with pytest.raises(Unreachable):
             await connect(DIALLER, here, refuse)
 
@@ -526,7 +526,7 @@ def test_a_dial_that_is_given_up_leaves_nothing_open(run: Run) -> None:
                     await asyncio.gather(dial, return_exceptions=True)
                 else:
                     await (await dial).stop()
-            await until(lambda: len(server.connections) == 1 and server.pending_handshakes == 0)
+            await until(lambda: len(server.connections) == 1 and server.pending_handshake_count == 0)
 
     run(body)
 
@@ -555,7 +555,7 @@ def test_more_requests_than_the_bound_are_refused_without_a_byte(
             await until(lambda: len(results) == 2)
             assert [type(result) for result in results] == [Overloaded, Overloaded]
             other = await accepted(server)
-            await until(lambda: other.unanswered_requests == 5)
+            await until(lambda: other.unanswered_request_count == 5)
             with pytest.raises(Overloaded):
                 await connection.ping()
 

@@ -13,7 +13,7 @@ from tests.unit.stream_world import DIALLER, LARGE, LISTENER, LOOPS, Run, run_on
 
 from raylite.actors.stream.codec import Payload
 from raylite.actors.stream.connection import Connection
-from raylite.actors.stream.handshake import Tls, tls_from_environment
+from raylite.actors.stream.handshake import TlsContexts, tls_from_environment
 from raylite.actors.stream.server import Server, connect
 from raylite.policies.errors import Unreachable
 
@@ -23,7 +23,7 @@ def run(request: pytest.FixtureRequest) -> Run:
     return partial(run_on, request.param)
 
 
-def certified(folder: Path, name: str, address: str) -> Tls:
+def certified(folder: Path, name: str, address: str) -> TlsContexts:
     """Contexts of a certificate for `address` that is its own authority."""
     key, certificate = folder / f"{name}.key", folder / f"{name}.pem"
     command = (

@@ -20,9 +20,9 @@ from raylite.actors.stream.codec import (
     FrameParser,
     Payload,
     append_frame,
-    append_payload,
+    append_payload_frame,
 )
-from raylite.actors.stream.connection import Connection, Cork, Handler
+from raylite.actors.stream.connection import Connection, Handler, WriteBatcher
 from raylite.actors.stream.group import LocalActor
 from raylite.actors.stream.handshake import Identity, Peer
 from raylite.actors.stream.trunk import Trunk
@@ -88,13 +88,13 @@ class World:
         self.crashes: list[tuple[str, BaseException]] = []
         self.parties: dict[str, LocalActor] = {}
         self.caller = LocalActor(DIALLER, echo, lambda error: self.crashes.append(("caller", error)))
-        self.out, self.back, self.cork = Pipe(), Pipe(), Cork(loop)
+        self.out, self.back, self.cork = Pipe(), Pipe(), WriteBatcher(loop)
         self.dialler = Trunk(self.out, FrameParser(0), Peer(HOST, "enam", "1"), cork=self.cork, delay=delay)
         self.listener = Trunk(
             self.back,
             FrameParser(0),
             Peer("host:weur:0", "weur", "2"),
-            cork=Cork(loop),
+            cork=WriteBatcher(loop),
             find=self.parties.get,
         )
         self.out.writer = self.back.reader = self.dialler
@@ -135,12 +135,12 @@ def test_channel_to_the_process_itself_opens_without_a_round_trip() -> None:
 def test_refusal_says_that_nothing_was_received() -> None:
     async def main() -> None:
         world = World()
-        with pytest.raises(Unreachable, match=trunks.NO_SUCH_ACTOR):
+        with pytest.raises(Unreachable, match=trunks.NO_SUCH_ACTOR_REASON):
             await world.dialler.open("primary:absent", world.caller, Connection)
         uncommitted = await world.dialler.open(HOST, world.caller, Connection)
         with pytest.raises(Unreachable):
             await uncommitted.call(append(1))
-        assert world.dialler.channels == world.listener.channels == 0
+        assert world.dialler.channel_count == world.listener.channel_count == 0
 
     virtual_loop.run(main())
 
@@ -225,7 +225,7 @@ def test_both_sides_limit_the_number_of_channels(monkeypatch: pytest.MonkeyPatch
         first.close()
         await world.open("primary:c")
         world.inject(wire.OPEN, 99, wire.encode_open(wire.OpenChannel("primary:a", "x", "weur")))
-        assert world.listener.channels == 2
+        assert world.listener.channel_count == 2
 
     virtual_loop.run(main())
 
@@ -274,7 +274,7 @@ def test_violation_ends_only_its_channel(frames: list[tuple[int, bytes]]) -> Non
 @pytest.mark.parametrize("seed", range(10))
 def test_arbitrary_frames_raise_nothing_and_leak_nothing(seed: int) -> None:
     random, request = Random(seed), bytearray()
-    append_payload(request, REQUEST, 1, append(1))
+    append_payload_frame(request, REQUEST, 1, append(1))
     opening = wire.encode_open(wire.OpenChannel("primary:a", "x", "weur"))
     payloads = (
         b"",
@@ -300,7 +300,7 @@ def test_arbitrary_frames_raise_nothing_and_leak_nothing(seed: int) -> None:
         assert world.listener.is_open
         world.inject(random.randrange(wire.CLOSE + 1, 256), 1)
         await asyncio.sleep(1)
-        assert (world.listener.is_open, world.listener.channels, world.listener._buffered_bytes) == (
+        assert (world.listener.is_open, world.listener.channel_count, world.listener._buffered_bytes) == (
             False,
             0,
             0,
@@ -329,7 +329,7 @@ def test_close_delivers_the_backlog_and_frees_both_sides() -> None:
         connection.close()
         await asyncio.sleep(2 * limits.CLOSE_SECONDS)
         assert received == [append(1, 3 << 20)]
-        assert world.dialler.channels == world.listener.channels == 0
+        assert world.dialler.channel_count == world.listener.channel_count == 0
         assert not [*world.caller.connections, *world.parties["primary:a"].connections]
 
     virtual_loop.run(main())

@@ -18,7 +18,7 @@ from raylite.actors.sqlite.apsw_types import Connection
 from raylite.actors.sqlite.connection import connect
 from raylite.actors.sqlite.engine import Engine
 from raylite.actors.storage.directory import DatabaseDirectory
-from raylite.actors.storage.generation import Generation
+from raylite.actors.storage.generation import DatabaseGeneration
 from raylite.actors.storage.wal_format import EMPTY_DATABASE
 from raylite.actors.writer.file import PrimaryFile
 from raylite.policies.bookmark import Bookmark, origin
@@ -37,7 +37,7 @@ class Copy:
 
     def __init__(self, path: Path) -> None:
         self.directory = DatabaseDirectory.claim(path, 0)
-        self.generation = Generation.begin(self.directory, DATABASE)
+        self.generation = DatabaseGeneration.begin(self.directory, DATABASE)
         self.made: list[NewChunk] = []
         self.writer = EntryWriter(1, origin(DATABASE), 0, lambda: 1)
         self.file = PrimaryFile(self.generation, self.writer, self._take, extensions=WRITER_EXTENSIONS)
@@ -169,7 +169,7 @@ def test_what_a_successor_finds_after_a_checkpoint_is_the_committed_file(copy: C
     copy.file.close()
     copy.directory.release()
     again = DatabaseDirectory.claim(copy.directory.path, 0)
-    generation = Generation.begin(again, DATABASE)
+    generation = DatabaseGeneration.begin(again, DATABASE)
     assert (generation.applied, generation.goal, generation.reset_reason) == (last, None, "")
     assert not generation.database.with_name("database-wal").exists()
     copy.directory = again
@@ -178,7 +178,7 @@ def test_what_a_successor_finds_after_a_checkpoint_is_the_committed_file(copy: C
 def test_a_goal_that_is_beyond_the_log_is_corruption(copy: Copy) -> None:
     last = copy.write()
     beyond = Bookmark(1, last.sequence + 5, last.history, bytes(12))
-    copy.generation.set_goal(beyond)
+    copy.generation.set_goal_position(beyond)
     with pytest.raises(Corrupt):
         copy.file.checkpoint(last)
     assert copy.image == EMPTY_DATABASE
@@ -208,12 +208,14 @@ def test_what_other_connections_read_is_covered_by_an_entry(copy: Copy) -> None:
     def read() -> None:
         while not ended.is_set():
             rows = reader.execute(asked("SELECT max(a) FROM t"), 5.0).results[0].rows
-            row, position = int(str(rows[0][0] or 0)), copy.file.read_position(boottime() + 5.0)
+            row, position = int(str(rows[0][0] or 0)), copy.file.wait_for_read_position(boottime() + 5.0)
             found.append(
-                row if row <= position.sequence and position in whole | {copy.writer.last_complete} else -row
+                row
+                if row <= position.sequence and position in whole | {copy.writer.last_entry_position}
+                else -row
             )
 
-    whole = {copy.writer.last_complete}
+    whole = {copy.writer.last_entry_position}
     thread = threading.Thread(target=read)
     thread.start()
     while len(set(found)) < 100:

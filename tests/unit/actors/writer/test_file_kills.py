@@ -22,8 +22,8 @@ from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.actors.features.extensions import WRITER_EXTENSIONS
 from raylite.actors.features.files.load import open_immutable
 from raylite.actors.sqlite.connection import connect
-from raylite.actors.storage.directory import DatabaseDirectory, FileRecord
-from raylite.actors.storage.generation import FileReplay, Generation
+from raylite.actors.storage.directory import DatabaseDirectory, DatabaseFileRecord
+from raylite.actors.storage.generation import DatabaseFileReplay, DatabaseGeneration
 from raylite.actors.storage.wal_format import EMPTY_DATABASE, PAGE_SIZE
 from raylite.actors.writer.file import PrimaryFile
 from raylite.policies.bookmark import Bookmark, origin
@@ -69,13 +69,13 @@ class _Directory(DatabaseDirectory):
 
     cut: Cut = staticmethod(_nothing)
 
-    def write_record(self, record: FileRecord) -> None:
+    def write_record(self, record: DatabaseFileRecord) -> None:
         self.cut(self.path / "record.new", record.encode(), 0)
         super().write_record(record)
 
-    def write_keys(self, certain: Bookmark, keys: IdempotencyKeys) -> None:
+    def write_idempotency_keys(self, certain: Bookmark, keys: IdempotencyKeys) -> None:
         self.cut(self.path / "keys", b"half of what was to be written", 0)
-        super().write_keys(certain, keys)
+        super().write_idempotency_keys(certain, keys)
 
 
 class Left(msgspec.Struct, frozen=True):
@@ -103,7 +103,7 @@ class Life:
         self.entries: list[Entry] = [Entry(origin(DATABASE), (), EMPTY_DATABASE)]
         self.committed = origin(DATABASE)
         self._directory = _Directory.claim(path / "primary", 0)
-        generation = Generation.begin(self._directory, DATABASE)
+        generation = DatabaseGeneration.begin(self._directory, DATABASE)
         self._directory.cut = self.cut
         self._open: list[bytes] = []
         self._writer = EntryWriter(1, origin(DATABASE), 0, lambda: 1)
@@ -232,10 +232,10 @@ def restore(life: Life, path: Path) -> None:
     assert life.file.checkpoint(life.committed) == 0
 
 
-def recovered(left: Left, entries: Sequence[Entry]) -> Generation:
+def recovered(left: Left, entries: Sequence[Entry]) -> DatabaseGeneration:
     """The next primary's file, at what was confirmed."""
     directory = DatabaseDirectory.claim(left.path, 0)
-    generation = Generation.begin(directory, DATABASE)
+    generation = DatabaseGeneration.begin(directory, DATABASE)
     assert max(generation.applied, generation.goal or generation.applied) <= left.committed, left.before
     if generation.reset_reason:
         assert left.before.startswith("half of database at"), left.before
@@ -247,7 +247,7 @@ def recovered(left: Left, entries: Sequence[Entry]) -> Generation:
         assert generation.database.read_bytes() == certain.image, (
             f"{left.before}: nobody says it is half done"
         )
-    with FileReplay(generation, left.committed) as replay:
+    with DatabaseFileReplay(generation, left.committed) as replay:
         for entry in entries:
             if generation.applied.sequence < entry.position.sequence <= left.committed.sequence:
                 for one in entry.encoded:
@@ -265,7 +265,7 @@ def check(left: Left, entries: Sequence[Entry]) -> None:
         known = generation.keys.outcome(sequence.to_bytes(KEY_BYTES)) is not None
         written = any(key_of(one) for one in entry.encoded) and sequence <= left.committed.sequence
         assert known <= written, "what is not in the log is not remembered"
-        assert known or not written or generation.keys.may_have_forgotten(sequence - 1), left.before
+        assert known or not written or generation.keys.may_have_evicted_since(sequence - 1), left.before
 
 
 def key_of(encoded: bytes) -> bytes:

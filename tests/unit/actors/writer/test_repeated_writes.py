@@ -9,13 +9,13 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from raylite.actors.core.chunk import EntryKind, decode_header, outcomes_of
+from raylite.actors.core.chunk import EntryKind, decode_header, encoded_outcomes_of
 from raylite.actors.core.entry_writer import EntryWriter, NewChunk, WalChunk
 from raylite.actors.core.idempotency import IdempotencyKeys
 from raylite.actors.features.extensions import WRITER_EXTENSIONS
 from raylite.actors.sqlite.execution import Execution
 from raylite.actors.storage.directory import DatabaseDirectory
-from raylite.actors.storage.generation import FileReplay, Generation
+from raylite.actors.storage.generation import DatabaseFileReplay, DatabaseGeneration
 from raylite.actors.writer.file import JobResult, PrimaryFile
 from raylite.actors.writer.idempotency import decode_outcome, encode_outcome
 from raylite.policies import limits
@@ -40,9 +40,9 @@ class Primary:
     def start(self) -> None:
         """A process of the next epoch, at the end of the log."""
         self.directory = DatabaseDirectory.claim(self.path, 0)
-        generation = Generation.begin(self.directory, DATABASE)
+        generation = DatabaseGeneration.begin(self.directory, DATABASE)
         if generation.applied != self.tail:
-            with FileReplay(generation, self.tail) as replay:
+            with DatabaseFileReplay(generation, self.tail) as replay:
                 for one in self.encoded:
                     if decode_header(one)[0].sequence > generation.applied.sequence:
                         replay.write(one)
@@ -212,7 +212,7 @@ def test_large_rows_are_not_kept_but_that_it_took_effect_is(primary: Primary) ->
     again = primary.run(sql, repeated=True)
     assert isinstance(again.execution.error, OutcomeNotKept)
     assert primary.count() == 1
-    assert len(outcomes_of(decode_header(primary.encoded[-1])[0])) < 200
+    assert len(encoded_outcomes_of(decode_header(primary.encoded[-1])[0])) < 200
 
 
 def test_each_write_of_a_shared_transaction_has_its_own_outcome(primary: Primary) -> None:
@@ -263,7 +263,7 @@ def test_a_large_transaction_is_one_write_with_one_key(primary: Primary) -> None
     primary.run(f"{numbers} INSERT INTO t SELECT randomblob(9000) FROM n")
     chunks = [decode_header(one)[0] for one in primary.encoded[1:]]
     assert len(chunks) > 2
-    assert [bool(outcomes_of(one)) for one in chunks] == [False] * (len(chunks) - 1) + [True]
+    assert [bool(encoded_outcomes_of(one)) for one in chunks] == [False] * (len(chunks) - 1) + [True]
 
 
 def test_an_outcome_has_every_kind_of_value_and_error() -> None:
@@ -281,6 +281,6 @@ def test_a_restored_file_begins_with_the_keys_that_it_was_given(primary: Primary
     primary.file.checkpoint(primary.tail)
     shutil.copytree(primary.path, tmp_path / "other")
     other = DatabaseDirectory.claim(tmp_path / "other", 0)
-    assert other.read_keys(primary.tail).outcome(KEY) is not None
-    assert other.read_keys(origin(DATABASE)).outcome(KEY) is None
+    assert other.read_idempotency_keys(primary.tail).outcome(KEY) is not None
+    assert other.read_idempotency_keys(origin(DATABASE)).outcome(KEY) is None
     other.release()

@@ -11,7 +11,7 @@ from raylite.actors.core import messages as m
 from raylite.actors.core.entry_writer import EntryWriter, NewChunk
 from raylite.actors.core.follower import FollowerLog, SendReply
 from raylite.actors.core.gate import HeldResponse, QueryGate
-from raylite.actors.core.history import History
+from raylite.actors.core.history import LogHistory
 from raylite.actors.core.leader import Leader
 from raylite.actors.core.log import StoredLog
 from raylite.actors.core.log_index import LogIndex
@@ -89,9 +89,9 @@ def test_writes_are_begun_while_a_quorum_of_those_who_answer_has_room() -> None:
         reign.pass_time()
         reign.answer(peer, has_space=False)
         assert reign.leader.voters.has_space(reign.now) == (count < 3)
-        assert reign.leader.voters.can_store(reign.now)
-        assert reign.leader.voters.has_quorum(reign.now)
-    assert reign.leader.voters.low_space == ["follower:0", "follower:1", "follower:2"]
+        assert reign.leader.voters.can_quorum_append(reign.now)
+        assert reign.leader.voters.has_responsive_quorum(reign.now)
+    assert reign.leader.voters.followers_low_on_space == ["follower:0", "follower:1", "follower:2"]
     reign.pass_time()
     reign.answer(PEERS[0])
     assert reign.leader.voters.has_space(reign.now)
@@ -140,7 +140,7 @@ def test_a_large_entry_waits_for_followers_only_while_they_are_behind(
         reign.propose(made)
         for peer in PEERS[:3]:
             reign.answer(peer)
-        handoff.regulate(reign.leader)
+        handoff.update_backpressure(reign.leader)
         handoff.put([made])
     assert reign.leader.commit_index.uncommitted == len(chunks) > 2
     reign.propose(last)
@@ -157,11 +157,11 @@ def test_the_thread_goes_on_once_followers_have_caught_up_within_an_entry(
     monkeypatch.setattr(limits, "UNCOMMITTED_ENTRIES", 2)
     monkeypatch.setattr(limits, "CONFIRM_SECONDS", 1000.0)
     reign = Reign()
-    handoff = ChunkHandoff(lambda made: handoff.regulate(reign.leader))
+    handoff = ChunkHandoff(lambda made: handoff.update_backpressure(reign.leader))
     pages = [(page, page) for page in range(1, 2049)]
     for made in [*reign.writer.write(4096, 2048, pages, lambda _: bytes(4096))][:4]:
         reign.propose(made)
-    handoff.regulate(reign.leader)
+    handoff.update_backpressure(reign.leader)
     for peer in PEERS[:3]:
         reign.answer(peer)
     handoff.flush()
@@ -177,19 +177,19 @@ def test_a_refusal_is_no_acknowledgement() -> None:
     reign.answer(PEERS[3])
     reign.answer(PEERS[4])
     assert reign.leader.committed == before
-    assert not reign.leader.voters.can_store(reign.now)
+    assert not reign.leader.voters.can_quorum_append(reign.now)
 
 
 def test_a_primary_without_room_refuses_writes_at_once_and_reads_only_behind_what_cannot_be_committed() -> (
     None
 ):
     reign = Reign()
-    queries = QueryGate("shop", reign.leader, History(ORIGIN))
-    assert queries.write_rejection(reign.now) is None
+    queries = QueryGate("shop", reign.leader, LogHistory(ORIGIN))
+    assert queries.write_rejection_error(reign.now) is None
     reign.write()
     for peer in PEERS[:3]:
         reign.fill(peer)
-    refusal = queries.write_rejection(reign.now)
+    refusal = queries.write_rejection_error(reign.now)
     assert isinstance(refusal, StorageFull)
     assert "follower:0, follower:1, follower:2" in str(refusal)
     with pytest.raises(StorageFull):
@@ -204,7 +204,7 @@ def test_a_primary_without_room_refuses_writes_at_once_and_reads_only_behind_wha
 def test_a_response_waits_as_long_as_its_followers_get_further_and_no_longer() -> None:
     """An entry of several pieces, of which a quorum stores one every four seconds, and then none."""
     reign = Reign()
-    queries = QueryGate("shop", reign.leader, History(ORIGIN))
+    queries = QueryGate("shop", reign.leader, LogHistory(ORIGIN))
     pages = [(page, page) for page in range(1, 5 * (limits.CHUNK_BYTES // 4096))]
     chunks = list(reign.writer.write(4096, len(pages), pages, lambda _: bytes(4096)))
     waiting = HeldResponse("token", chunks[-1].position, True, reign.now + 60, reign.now)
@@ -226,7 +226,7 @@ def test_a_response_waits_as_long_as_its_followers_get_further_and_no_longer() -
 
 def test_a_response_waits_no_longer_than_its_caller() -> None:
     reign = Reign()
-    queries = QueryGate("shop", reign.leader, History(ORIGIN))
+    queries = QueryGate("shop", reign.leader, LogHistory(ORIGIN))
     reign.write()
     mark = reign.leader.window.position(reign.leader.window.end)
     assert not queries.finished(HeldResponse("token", mark, True, reign.now + 1, reign.now), reign.now)

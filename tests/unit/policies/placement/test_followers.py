@@ -25,26 +25,29 @@ from raylite.policies.placement.followers import (
 )
 from raylite.policies.quorum import majority
 from raylite.policies.regions import Regions
-from raylite.policies.system import Node, Site
+from raylite.policies.system import FollowerSite, Node
 
 _PLAIN = Regions()
 
 
-def _sites(*nodes: str) -> list[Site]:
+def _sites(*nodes: str) -> list[FollowerSite]:
     """One follower for each "region/zone/node", numbered."""
     parts = [node.split("/") for node in nodes]
-    return [Site(f"follower:{number}", "/".join(part), part[0], part[1]) for number, part in enumerate(parts)]
+    return [
+        FollowerSite(f"follower:{number}", "/".join(part), part[0], part[1])
+        for number, part in enumerate(parts)
+    ]
 
 
 _NODES = st.tuples(st.sampled_from(["enam", "weur", "rack-7"]), st.sampled_from("ab"), st.sampled_from("12"))
 _SITES = st.lists(_NODES, max_size=9).map(lambda nodes: _sites(*("/".join(node) for node in nodes)))
 
 
-def _spread(sites: Sequence[Site]) -> tuple[int, int, int]:
+def _spread(sites: Sequence[FollowerSite]) -> tuple[int, int, int]:
     return len(set(map(node_of, sites))), len(set(map(zone_of, sites))), len(set(map(region_of, sites)))
 
 
-def _chosen(sites: Sequence[Site], database: str = "db", near: str = "enam") -> list[Site]:
+def _chosen(sites: Sequence[FollowerSite], database: str = "db", near: str = "enam") -> list[FollowerSite]:
     names = choose_followers(database, sites, near, _PLAIN)
     by_name = {site.follower: site for site in sites}
     return [by_name[name] for name in names]
@@ -126,7 +129,7 @@ def test_databases_spread_over_followers() -> None:
 
 @given(_SITES, st.data())
 def test_the_choice_depends_on_no_order_and_names_nobody_twice(
-    sites: list[Site], data: st.DataObject
+    sites: list[FollowerSite], data: st.DataObject
 ) -> None:
     shuffled = data.draw(st.permutations(sites))
     names = choose_followers("db", sites, "enam", _PLAIN)
@@ -136,7 +139,9 @@ def test_the_choice_depends_on_no_order_and_names_nobody_twice(
 
 @settings(max_examples=50)
 @given(_SITES)
-def test_no_other_choice_uses_more_nodes_or_as_many_with_more_zones_and_regions(sites: list[Site]) -> None:
+def test_no_other_choice_uses_more_nodes_or_as_many_with_more_zones_and_regions(
+    sites: list[FollowerSite],
+) -> None:
     chosen = _chosen(sites)
     every = combinations(sites, len(chosen))
     assert _spread(chosen) == max(map(_spread, every), default=(0, 0, 0))
@@ -161,7 +166,7 @@ def test_followers_leave_a_node_that_has_more_of_them_than_others_need() -> None
 
 @given(_SITES, st.data())
 def test_once_they_have_moved_no_choice_of_the_same_followers_is_better_and_none_moves_again(
-    sites: list[Site], data: st.DataObject
+    sites: list[FollowerSite], data: st.DataObject
 ) -> None:
     members = data.draw(st.permutations(sites))[:5]
     moved = crowded("db", sites, [one.follower for one in members], "enam", _PLAIN)
@@ -201,12 +206,12 @@ def test_zones_and_regions_are_counted_the_same_way() -> None:
 
 
 def test_zones_of_the_same_name_in_two_regions_are_two() -> None:
-    assert zone_of(Site("f", "n", "enam", "a")) != zone_of(Site("f", "n", "weur", "a"))
+    assert zone_of(FollowerSite("f", "n", "enam", "a")) != zone_of(FollowerSite("f", "n", "weur", "a"))
 
 
 @given(_SITES, st.sampled_from([node_of, zone_of, region_of]))
 def test_as_many_domains_may_be_lost_as_leave_a_quorum_whichever_they_are(
-    sites: list[Site], domain: Callable[[Site], tuple[str, ...]]
+    sites: list[FollowerSite], domain: Callable[[FollowerSite], tuple[str, ...]]
 ) -> None:
     domains = set(map(domain, sites))
 

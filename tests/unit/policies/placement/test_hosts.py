@@ -9,7 +9,7 @@ from raylite.policies.placement.hosts import (
     HostLoad,
     choose_host,
     choose_host_for_wake,
-    effective_mode,
+    effective_placement_mode,
     needs_host,
     node_for_host,
 )
@@ -20,7 +20,7 @@ from raylite.policies.placement.hosts import (
     [("auto", "auto", "auto"), ("auto", "shared", "shared"), ("dedicated", "shared", "dedicated")],
 )
 def test_own_placement_overrides_the_systems(own, system, expected):
-    assert effective_mode(own, Config(placement=system)) == expected
+    assert effective_placement_mode(own, Config(placement=system)) == expected
 
 
 def test_further_host_starts_ahead_for_primaries_only():
@@ -52,10 +52,10 @@ def test_only_sustained_load_makes_a_candidate(rate, step, expected):
 
 
 def test_only_a_much_less_busy_database_is_displaced():
-    assert promotion.displaced({"a": 30.0, "b": 20.0}, 100.0) == "b"
-    assert promotion.displaced({"a": 30.0}, 100.0) == ""
+    assert promotion.database_to_demote({"a": 30.0, "b": 20.0}, 100.0) == "b"
+    assert promotion.database_to_demote({"a": 30.0}, 100.0) == ""
 
 
 def test_transition_outside_the_table_is_refused():
     with pytest.raises(ValueError, match="cannot go from active to creating"):
-        DatabaseEntry("id", "a", None, "enam", (), "auto", 0).in_state(DatabaseState.CREATING)
+        DatabaseEntry("id", "a", None, "enam", (), "auto", 0).with_state(DatabaseState.CREATING)

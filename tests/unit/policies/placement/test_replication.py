@@ -12,14 +12,14 @@ _PRESENT = ("weur", "enam")
 
 def test_by_default_every_region_with_nodes_has_a_replica() -> None:
     assert Replication().wanted(_PRESENT) == ("enam", "weur")
-    assert Replication().unmet(_PRESENT) == ()
+    assert Replication().regions_without_nodes(_PRESENT) == ()
 
 
 def test_a_list_is_met_where_there_are_nodes_and_the_rest_is_told() -> None:
     listed = Replication.parse("weur, apac,weur")
     assert listed == Replication(ReplicationMode.STATIC, ("weur", "apac"))
     assert listed.wanted(_PRESENT) == ("weur",)
-    assert listed.unmet(_PRESENT) == ("apac",)
+    assert listed.regions_without_nodes(_PRESENT) == ("apac",)
 
 
 def test_switched_off_there_is_none() -> None:

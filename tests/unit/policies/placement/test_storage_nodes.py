@@ -12,15 +12,15 @@ from raylite.policies.placement.hosts import HostLoad, node_for_host
 from raylite.policies.placement.node_report import describe_nodes
 from raylite.policies.placement.storage_nodes import (
     FULL_GROWTH,
-    Growth,
+    NodeGrowth,
     next_goal,
-    node_choices,
     nodes_to_take,
+    ranked_node_groups,
     serving_nodes,
     usable_nodes,
 )
 from raylite.policies.regions import Regions
-from raylite.policies.system import NO_REGION, Node, NodeGoal, Site, Suitability
+from raylite.policies.system import NO_REGION, FollowerSite, Node, NodeGoal, NodeSuitability
 from raylite.router.cli.status.node_lines import node_lines
 
 
@@ -89,15 +89,15 @@ def test_five_nodes_are_spread_over_zones_and_every_region_gets_one():
 @pytest.mark.parametrize(
     ("newcomer", "growth", "is_taken"),
     [
-        (node("new"), Growth(), False),
-        (node("new", NO_REGION), Growth(), False),
-        (node("new", "weur"), Growth(), True),
-        (node("new", "weur", autoscaled=True), Growth(), False),
-        (node("new", "weur", autoscaled=True), Growth(regions=("weur",)), True),
-        (node("new", "weur", spot=True), Growth(regions=("weur",)), False),
+        (node("new"), NodeGrowth(), False),
+        (node("new", NO_REGION), NodeGrowth(), False),
+        (node("new", "weur"), NodeGrowth(), True),
+        (node("new", "weur", autoscaled=True), NodeGrowth(), False),
+        (node("new", "weur", autoscaled=True), NodeGrowth(regions=("weur",)), True),
+        (node("new", "weur", spot=True), NodeGrowth(regions=("weur",)), False),
         (node("new", autoscaled=True), FULL_GROWTH, True),
         (node("new", gpu=True), FULL_GROWTH, False),
-        (node("new", gpu=True, storage=True), Growth(), True),
+        (node("new", gpu=True, storage=True), NodeGrowth(), True),
     ],
 )
 def test_one_node_cluster_takes_a_later_node_only_for_a_reason(newcomer, growth, is_taken):
@@ -106,7 +106,7 @@ def test_one_node_cluster_takes_a_later_node_only_for_a_reason(newcomer, growth,
 
 def test_failing_followers_cannot_take_the_whole_cluster():
     nodes = workers(20)
-    assert len(nodes_to_take(nodes, ids(nodes[:5]), NodeGoal(5), Growth(count=20))) == 2
+    assert len(nodes_to_take(nodes, ids(nodes[:5]), NodeGoal(5), NodeGrowth(count=20))) == 2
 
 
 def test_actors_start_on_the_best_held_nodes_of_each_region():
@@ -121,7 +121,7 @@ def test_choices_prefer_the_region_then_another_node_then_a_worker():
     serving = [HEAD, node("a"), node("far", "weur")]
 
     def choices(*arguments, **options):
-        return [ids(group) for group in node_choices(serving, *arguments, **options)]
+        return [ids(group) for group in ranked_node_groups(serving, *arguments, **options)]
 
     everything = ids(serving)
     assert choices("enam") == [["head", "a"], everything]
@@ -137,8 +137,11 @@ def test_head_gets_a_host_when_the_workers_have_their_share():
 
 
 def test_followers_on_spot_nodes_become_members_last():
-    good = [Site(f"follower:{number}", "head", "enam") for number in range(5)]
-    spot = [Site(f"follower:{number}", f"s{number}", "enam", "", Suitability.SPOT) for number in (5, 6)]
+    good = [FollowerSite(f"follower:{number}", "head", "enam") for number in range(5)]
+    spot = [
+        FollowerSite(f"follower:{number}", f"s{number}", "enam", "", NodeSuitability.SPOT)
+        for number in (5, 6)
+    ]
     names = {site.follower for site in good}
     assert set(choose_followers("id", good + spot, "enam", Regions())) == names
     assert len(choose_followers("id", good[1:] + spot, "enam", Regions())) == 5

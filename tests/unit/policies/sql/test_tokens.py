@@ -11,8 +11,15 @@ import apsw
 import pytest
 
 from raylite.policies.sql.fingerprints import fingerprint, without_literals
-from raylite.policies.sql.tokens import TokenKind, main_keyword, statement_end, tokens, tokens_of, trimmed
-from raylite.router.dbapi.parameters import without_values
+from raylite.policies.sql.tokens import (
+    TokenKind,
+    main_keyword,
+    statement_end,
+    tokens,
+    tokens_of_kinds,
+    trimmed,
+)
+from raylite.router.dbapi.parameters import null_parameters
 
 FRAGMENTS = (
     *";;;;'\"`[]*/-\n\t(é1x",
@@ -53,7 +60,7 @@ def test_shortcuts_agree_with_the_full_token_stream() -> None:
     kinds = (TokenKind.COMMENT, TokenKind.STRING, TokenKind.BLOB, TokenKind.NUMBER, TokenKind.PARAMETER)
     for sql in random_texts(1, (*FRAGMENTS, *"?:$.e+")):
         every = list(tokens(sql, comments=True))
-        assert list(tokens_of(sql, *kinds)) == [token for token in every if token.kind in kinds], sql
+        assert list(tokens_of_kinds(sql, *kinds)) == [token for token in every if token.kind in kinds], sql
 
 
 @pytest.mark.parametrize(
@@ -61,7 +68,7 @@ def test_shortcuts_agree_with_the_full_token_stream() -> None:
 )
 def test_parameters_are_counted_as_sqlite_counts_them(sql: str) -> None:
     with closing(apsw.Connection(":memory:")) as connection:
-        assert connection.execute(sql, without_values(sql)).fetchall()
+        assert connection.execute(sql, null_parameters(sql)).fetchall()
 
 
 def test_fingerprint_ignores_only_literals() -> None:

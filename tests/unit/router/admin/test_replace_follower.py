@@ -12,7 +12,7 @@ from raylite.policies.catalogue import DatabaseEntry, DatabasePage
 from raylite.policies.errors import Unreachable
 from raylite.policies.quorum import Member, Members
 from raylite.policies.status import Overview
-from raylite.policies.system import Site
+from raylite.policies.system import FollowerSite
 from raylite.router.admin.followers import rebalance, replace_follower
 
 
@@ -48,7 +48,7 @@ def calls(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> li
 
     monkeypatch.setattr(ray_calls.peers, "call", call)
     monkeypatch.setattr(
-        nodes, "load_plan", lambda: SimpleNamespace(sites=[Site("follower:7", "gone", "enam")])
+        nodes, "load_plan", lambda: SimpleNamespace(sites=[FollowerSite("follower:7", "gone", "enam")])
     )
     return made
 

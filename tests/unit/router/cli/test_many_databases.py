@@ -9,13 +9,13 @@ from tests.services.local_cli import cli
 from tests.unit.virtual_loop import VirtualLoop
 
 from raylite.actors.cluster import final_upload, gateways, nodes, ray_calls, system
-from raylite.actors.cluster.final_upload import Outcome
-from raylite.actors.host.uploads import FLUSHES_AT_ONCE
-from raylite.actors.ports.listing import PAGE_ENTRIES, fetch_page
+from raylite.actors.cluster.final_upload import UploadOutcome
+from raylite.actors.host.uploads import MAX_CONCURRENT_FLUSHES
+from raylite.actors.ports.listing import ENTRIES_PER_PAGE, fetch_page
 from raylite.policies.catalogue import DatabaseEntry, DatabasePage
 from raylite.policies.errors import Unreachable
 from raylite.policies.hosting import GuestMissing
-from raylite.policies.patterns import containing, matches
+from raylite.policies.patterns import matches_pattern, substring_pattern
 from raylite.policies.quorum import Members
 from raylite.policies.status import ActorStatus, Overview, QueryInFlight
 from raylite.router.cli.lifecycle import backup
@@ -49,8 +49,10 @@ class Cluster:
         return await answer if asyncio.iscoroutine(answer) else answer
 
     def page(self, _, pattern, after, limit, offset, awake):
-        assert limit <= PAGE_ENTRIES
-        found = [one for one in self.entries if matches(one.name, pattern) and not (awake and one.asleep)]
+        assert limit <= ENTRIES_PER_PAGE
+        found = [
+            one for one in self.entries if matches_pattern(one.name, pattern) and not (awake and one.asleep)
+        ]
         entries = [one for one in found if one.name > after][offset : offset + limit]
         self.fetched += entries
         return DatabasePage(tuple(entries), len(found))
@@ -132,7 +134,7 @@ def test_page_larger_than_one_call_skips_its_offset_once(cluster):
     ("text", "expected"), [("", True), ("-0", True), ("*", False), ("[t]", False), ("\0", False)]
 )
 def test_search_text_has_no_wildcards(text, expected):
-    assert matches("t-0001", containing(text)) is expected
+    assert matches_pattern("t-0001", substring_pattern(text)) is expected
 
 
 def test_status_calls_hosts_and_no_guest(cluster):
@@ -151,9 +153,9 @@ def test_query_of_a_guest_is_found_and_cancelled(cluster):
 def test_final_upload_is_bounded_and_skips_hibernating_databases(cluster):
     cluster.moved = "primary:t-0007"
     report = asyncio.run(final_upload.upload(cluster.call, "registry id", [], HOSTS, closing=True))
-    assert report.outcome is Outcome.COMPLETE
+    assert report.outcome is UploadOutcome.COMPLETE
     assert cluster.uploaded == {"registry", *HOSTS, *(f"primary:t-{one:04}" for one in range(AWAKE))}
-    assert cluster.peak == FLUSHES_AT_ONCE
+    assert cluster.peak == MAX_CONCURRENT_FLUSHES
     assert not any(one.asleep for one in cluster.fetched)
 
 
@@ -161,7 +163,7 @@ def test_hosts_are_flushed_without_the_registry(cluster, monkeypatch):
     cluster.down = "registry"
     monkeypatch.setattr(final_upload, "UPLOAD_SECONDS", 0.01)
     report = asyncio.run(final_upload.upload(cluster.call, "registry id", [], HOSTS, closing=True))
-    assert (report.outcome, cluster.uploaded) == (Outcome.FAILED, set(HOSTS))
+    assert (report.outcome, cluster.uploaded) == (UploadOutcome.FAILED, set(HOSTS))
 
 
 def test_hung_host_delays_only_its_own_guests_in_a_backup(cluster):

@@ -31,7 +31,7 @@ NOON = 1_769_860_800
 )
 def test_time_is_understood(given, monkeypatch):
     monkeypatch.setattr(moments, "wall_us", lambda: (NOON + 90) * 1_000_000)
-    assert moments.past_time_us(given) == NOON * 1_000_000
+    assert moments.parse_past_time_us(given) == NOON * 1_000_000
 
 
 @pytest.mark.parametrize(
@@ -54,4 +54,4 @@ def test_ambiguous_time_is_refused(given):
 
 
 def test_white_space_around_a_bookmark_is_ignored():
-    assert moments.bookmark_in(f" {mark(3)}\n") == mark(3)
+    assert moments.parse_bookmark_or_none(f" {mark(3)}\n") == mark(3)

@@ -32,16 +32,16 @@ from raylite.router.client import sync
 from raylite.router.client.process import process
 from raylite.router.client.sync import Database
 from raylite.router.execution import background as background_module
-from raylite.router.execution.background import Background
+from raylite.router.execution.background import BackgroundLoop
 
 SOON = 10.0
 """Seconds in which whatever a test waits for has certainly happened."""
 
 
 @pytest.fixture
-def background(monkeypatch: pytest.MonkeyPatch) -> Iterator[Background]:
+def background(monkeypatch: pytest.MonkeyPatch) -> Iterator[BackgroundLoop]:
     """A background loop for this test alone, which must leave nothing running."""
-    own = Background()
+    own = BackgroundLoop()
     for module in (sync, sync.base, sync.database, sync.transaction, background_module):
         monkeypatch.setattr(module, "background", own)
     yield own
@@ -56,7 +56,7 @@ async def _others() -> list[str]:
 
 
 @pytest.fixture
-def world(background: Background) -> World:
+def world(background: BackgroundLoop) -> World:
     return World()
 
 
@@ -112,7 +112,7 @@ def test_a_session_shared_by_threads_runs_one_query_at_a_time(world: World) -> N
     assert world.most_under_way == 1
 
 
-def test_databases_of_many_threads_share_one_loop(world: World, background: Background) -> None:
+def test_databases_of_many_threads_share_one_loop(world: World, background: BackgroundLoop) -> None:
     def loop_of(_: int) -> int:
         return id(background.loop)
 
@@ -156,7 +156,7 @@ def test_an_interrupted_query_whose_turn_has_not_come_never_runs(world: World) -
 
 
 def test_an_interrupt_between_handing_over_and_waiting_cancels_too(
-    world: World, background: Background, monkeypatch: pytest.MonkeyPatch
+    world: World, background: BackgroundLoop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     session = database(world).with_session()
     loop = background.loop
@@ -196,7 +196,7 @@ def _query() -> Query:
 
 
 def test_a_call_on_the_loops_own_thread_is_refused_and_does_not_hang(
-    world: World, background: Background
+    world: World, background: BackgroundLoop
 ) -> None:
     db = database(world)
 
@@ -207,7 +207,7 @@ def test_a_call_on_the_loops_own_thread_is_refused_and_does_not_hang(
         background.run(inside(), SOON)
 
 
-def test_a_loop_that_gives_no_answer_is_not_waited_for(background: Background) -> None:
+def test_a_loop_that_gives_no_answer_is_not_waited_for(background: BackgroundLoop) -> None:
     stuck = threading.Event()
     background.loop.call_soon_threadsafe(stuck.wait, SOON)
     with pytest.raises(OutcomeUnknown, match=r"within 0\.05 s"):
@@ -215,7 +215,7 @@ def test_a_loop_that_gives_no_answer_is_not_waited_for(background: Background) -
     stuck.set()
 
 
-def test_a_time_out_of_the_work_itself_is_its_own(background: Background) -> None:
+def test_a_time_out_of_the_work_itself_is_its_own(background: BackgroundLoop) -> None:
     async def work() -> None:
         raise TimeoutError("its own")
 
@@ -223,7 +223,7 @@ def test_a_time_out_of_the_work_itself_is_its_own(background: Background) -> Non
         background.run(work(), SOON)
 
 
-def test_stopping_ends_waits_and_the_next_use_starts_anew(background: Background) -> None:
+def test_stopping_ends_waits_and_the_next_use_starts_anew(background: BackgroundLoop) -> None:
     loop = background.loop
     with ThreadPoolExecutor(1) as threads:
         waiting = threads.submit(background.run, asyncio.sleep(SOON), SOON)
@@ -239,7 +239,7 @@ def test_stopping_ends_waits_and_the_next_use_starts_anew(background: Background
 @pytest.mark.filterwarnings(
     "ignore:.*fork:DeprecationWarning"
 )  # from 3.12 on: threads are what this is about
-def test_a_forked_child_starts_a_loop_of_its_own(background: Background) -> None:
+def test_a_forked_child_starts_a_loop_of_its_own(background: BackgroundLoop) -> None:
     assert background.run(asyncio.sleep(0, 1), SOON) == 1
     child = os.fork()
     if child == 0:
@@ -273,7 +273,7 @@ def test_runtimes_of_ended_event_loops_are_released() -> None:
     assert not process.runtimes
 
 
-def test_a_coroutine_that_exits_ends_its_caller_alone(background: Background) -> None:
+def test_a_coroutine_that_exits_ends_its_caller_alone(background: BackgroundLoop) -> None:
     """rich exits so when what it prints to is closed; every later call then waited for ever."""
 
     async def leave() -> None:
@@ -302,7 +302,7 @@ def test_shutdown_reports_an_unknown_outcome_only_for_a_write(
 
 
 def test_select_on_a_blocked_loop_mentions_no_possible_write(
-    world: World, background: Background, monkeypatch: pytest.MonkeyPatch
+    world: World, background: BackgroundLoop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     db, unblock = database(world), threading.Event()
     transaction, other = db.transaction(), db.transaction()

@@ -9,7 +9,7 @@ import pytest
 
 from raylite.policies.query import Statement
 from raylite.router.dbapi.errors import NotSupportedError
-from raylite.router.dbapi.like import matching_case
+from raylite.router.dbapi.like import rewrite_like_to_glob
 
 
 @pytest.mark.parametrize(
@@ -24,7 +24,7 @@ from raylite.router.dbapi.like import matching_case
 )
 def test_rewritten_condition_gives_the_same_results(condition: str, params: tuple[str | int, ...]) -> None:
     sql = f"WITH t(a) AS (VALUES ('it''s!'), ('A%'), ('ab'), ('*')) SELECT {condition} FROM t"
-    rewritten = matching_case(Statement(sql, params))
+    rewritten = rewrite_like_to_glob(Statement(sql, params))
     with closing(sqlite3.connect(":memory:")) as connection:
         actual = connection.execute(rewritten.sql, rewritten.params).fetchall()
         connection.execute("PRAGMA case_sensitive_like = true")
@@ -36,4 +36,4 @@ def test_rewritten_condition_gives_the_same_results(condition: str, params: tupl
 )
 def test_unsupported_pattern_is_rejected(operand: str) -> None:
     with pytest.raises(NotSupportedError):
-        matching_case(Statement(f"SELECT a LIKE {operand}", ("a",)))
+        rewrite_like_to_glob(Statement(f"SELECT a LIKE {operand}", ("a",)))

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from raylite.actors.ports.rpc import changing
+from raylite.actors.ports.rpc import outcome_unknown_if_unreachable
 from raylite.policies.errors import DatabaseExists, OutcomeUnknown, Unreachable
-from raylite.router.http.envelope import UNCERTAIN_STATUS, error_response
+from raylite.router.http.envelope import OUTCOME_UNKNOWN_STATUS, error_response
 
 
 def test_a_change_without_an_answer_is_none_that_clients_repeat() -> None:
@@ -14,12 +14,12 @@ def test_a_change_without_an_answer_is_none_that_clients_repeat() -> None:
         pytest.raises(
             OutcomeUnknown, match=r"shop: raylite could not confirm .* \(registry: no answer"
         ) as unknown,
-        changing("shop"),
+        outcome_unknown_if_unreachable("shop"),
     ):
         raise Unreachable("registry", "no answer within 10 s")
-    assert error_response(unknown.value).status_code == UNCERTAIN_STATUS
+    assert error_response(unknown.value).status_code == OUTCOME_UNKNOWN_STATUS
 
 
 def test_what_the_registry_refuses_stays_what_it_is() -> None:
-    with pytest.raises(DatabaseExists), changing("shop"):
+    with pytest.raises(DatabaseExists), outcome_unknown_if_unreachable("shop"):
         raise DatabaseExists("shop")

@@ -68,7 +68,7 @@ def test_more_requests_than_may_be_under_way_are_refused_at_once_and_none_is_los
         slow.go_on.set()
         assert [status for status, _, _ in await asyncio.gather(*in_flight)] == [200] * 3
         assert (await ask(gate))[0] == 200
-        assert (slow.served, gate.in_flight) == (4, 0)
+        assert (slow.served, gate.requests_in_flight) == (4, 0)
 
     asyncio.run(case())
 
@@ -139,7 +139,7 @@ def test_a_request_that_fails_or_whose_caller_leaves_makes_room() -> None:
             await asyncio.sleep(0)
             task.cancel()
             await asyncio.gather(task, return_exceptions=True)
-            assert gate.in_flight == 0
+            assert gate.requests_in_flight == 0
 
     asyncio.run(case())
 
@@ -175,7 +175,7 @@ def test_a_caller_that_takes_nothing_of_its_answer_gives_its_place_up(
             await gate(
                 {"type": "http", "path": "/", "headers": []}, asyncio.Queue[Message]().get, takes_nothing
             )
-        assert gate.in_flight == 0
+        assert gate.requests_in_flight == 0
 
     asyncio.run(case())
 

@@ -28,7 +28,7 @@ from raylite.policies.regions import Regions
 from raylite.policies.system import Settings
 from raylite.router.transport import channels, latency
 from raylite.router.transport.connections import ConnectionPool
-from raylite.router.transport.latency import RoundTrips
+from raylite.router.transport.latency import RoundTripSamples
 
 SETTINGS = Settings("system", "", KEY, Regions())
 HOST, FOLLOWER = "host:enam:0", "follower:0"
@@ -66,7 +66,7 @@ class World(LocalSurroundings):
         self.started: list[Service] = []
         hosts = Peers(cast("Any", None))
         self.host_of, self.remember_host = hosts.host_of, hosts.remember_host
-        self.round_trips = RoundTrips(lambda: None)
+        self.round_trips = RoundTripSamples(lambda: None)
         self.client = ConnectionPool(SETTINGS, "enam", cast("Any", self), self.round_trips)
         self.first_host = Echo(HOST, self)
 
@@ -112,7 +112,7 @@ def test_guests_share_one_socket_and_one_lookup_for_a_follower(
             assert world.lookups == [FOLLOWER]
             server = await follower._server
             (trunk,) = server.trunks
-            await until(lambda: trunk.channels == len(server.connections) == 31)
+            await until(lambda: trunk.channel_count == len(server.connections) == 31)
 
     run_on(loop, body)
 
@@ -122,7 +122,10 @@ def test_guest_is_reached_at_its_hosts_address_by_dedicated_actors_and_by_guests
         async with cluster() as world:
             primary, dedicated = world.guest("primary:a"), Echo("replica:a:weur", world)
             endpoint = await primary.endpoint()
-            assert (endpoint.actor, endpoint.of_process()) == ("primary:a", await world.first_host.endpoint())
+            assert (endpoint.actor, endpoint.process_endpoint()) == (
+                "primary:a",
+                await world.first_host.endpoint(),
+            )
             for caller in (dedicated, world.guest("replica:a:enam")):
                 assert await caller.ask_once("primary:a", append(1)) == append(1)
             assert await primary.ask_once(dedicated.name, append(2)) == append(2)
@@ -280,8 +283,8 @@ def test_client_closes_old_channels_unless_they_are_needed(monkeypatch: pytest.M
             assert (transaction.is_open, waiting.is_open, committed.is_open) == (True, True, False)
             assert not any(one.is_open for one in others[:16])
             (trunk,) = (await world.first_host._server).trunks
-            await until(lambda: trunk.channels == len(world.client._channels) == 4)
-            assert not world.client._dials
+            await until(lambda: trunk.channel_count == len(world.client._channels) == 4)
+            assert not world.client._dial_tasks
 
     run_on("uvloop", body)
 
@@ -306,13 +309,13 @@ def test_client_follows_a_database_out_of_a_host_and_back() -> None:
             world.remember_host("primary:a", "")  # as the refreshed route does
             await leave(dedicated)
             await leave(Echo("primary:a", world, world.first_host))  # no route names the host
-            assert not world.client._blocking
+            assert not world.client._blocking_connections
 
     run_on("uvloop", body)
 
 
 def test_round_trips_are_kept_for_a_bounded_number_of_actors() -> None:
-    round_trips = RoundTrips(lambda: None)
-    for number in range(latency.MEASURED_ACTORS + 10):
+    round_trips = RoundTripSamples(lambda: None)
+    for number in range(latency.MAX_MEASURED_ACTORS + 10):
         round_trips.record(f"primary:{number}", 1.0)
-    assert len(round_trips.shortest_ms()) == latency.MEASURED_ACTORS
+    assert len(round_trips.shortest_ms()) == latency.MAX_MEASURED_ACTORS

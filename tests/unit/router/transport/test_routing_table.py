@@ -17,7 +17,7 @@ from raylite.policies.routing import Nearest
 from raylite.router.client.admin import open_handle
 from raylite.router.transport import routing_table
 from raylite.router.transport.local_replicas import LocalReplicas
-from raylite.router.transport.replica_requests import wanted_region
+from raylite.router.transport.replica_requests import on_demand_replica_region
 
 
 async def using(world: World, *names: str) -> None:
@@ -206,7 +206,10 @@ def test_session_reads_request_an_on_demand_replica_once() -> None:
 
 @pytest.mark.parametrize(("region", "wanted"), [("weur", "weur"), ("eeur", "weur"), ("wnam", ""), ("x", "")])
 def test_region_without_a_replica_requests_only_a_nearer_one(region: str, wanted: str) -> None:
-    assert wanted_region(database("shop", on_demand=("apac", "weur")).route, region, Regions()) == wanted
+    assert (
+        on_demand_replica_region(database("shop", on_demand=("apac", "weur")).route, region, Regions())
+        == wanted
+    )
 
 
 def test_file_of_a_hosted_replica_is_never_opened(monkeypatch: pytest.MonkeyPatch) -> None:

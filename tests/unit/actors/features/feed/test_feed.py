@@ -13,7 +13,7 @@ from tests.feed_mirror import Mirror
 
 from raylite.actors.features.extensions import WRITER_EXTENSIONS
 from raylite.actors.features.feed.buffer import ChangeBuffer
-from raylite.actors.features.feed.recorder import Recorder
+from raylite.actors.features.feed.recorder import ChangeRecorder
 from raylite.actors.features.files.load import apply_load
 from raylite.actors.features.files.load_state import Load
 from raylite.actors.features.vectors.extension import VectorExtension
@@ -35,10 +35,16 @@ from raylite.policies.errors import (
     StatementError,
     StorageFull,
 )
-from raylite.policies.features.feed import ALTER_FEED, CHANGES_TABLE, SETTINGS_TABLE, Alteration
-from raylite.policies.features.table_load import LENGTH_BYTES, STAGING_COLUMNS, Chunk, StagedChunks, TableLoad
-from raylite.policies.features.transfer import Kind
-from raylite.policies.features.vectors import CREATE_REQUESTS
+from raylite.policies.features.feed import ALTER_FEED_SQL, CHANGES_TABLE, SETTINGS_TABLE, Alteration
+from raylite.policies.features.table_load import (
+    LENGTH_FIELD_BYTES,
+    STAGING_COLUMNS,
+    Chunk,
+    StagedChunks,
+    TableLoad,
+)
+from raylite.policies.features.transfer import TransferFormat
+from raylite.policies.features.vectors import CREATE_REQUESTS_TABLE_SQL
 from raylite.policies.query import Answer, Dialect, Mode, Query, Statement
 from raylite.router.execution.results import TimedAnswer
 from raylite.router.features.feed.settings import feed_info
@@ -90,11 +96,11 @@ class Writer:
         return self.run(sql, mode=mode, transaction=b"tx", step=step)
 
     def alter(self, **fields):
-        self.run(ALTER_FEED, params=(msgspec.json.encode(Alteration(**fields)).decode(),))
+        self.run(ALTER_FEED_SQL, params=(msgspec.json.encode(Alteration(**fields)).decode(),))
 
     def load(self, sql):
         (self.folder / "file.sql").write_text(sql)
-        load = Load(self.folder / "file.sql", Kind.SQL, lambda: None)
+        load = Load(self.folder / "file.sql", TransferFormat.SQL, lambda: None)
         return load, apply_load(self.engine, load, SECONDS).error
 
     async def ask(self, mode, statements, seconds, permit=None):
@@ -169,16 +175,19 @@ def write_in_calls(db):
 
 def write_in_table_load(db):
     chunk = msgspec.msgpack.encode(Chunk(("id",), [1]))
-    (db.folder / "rows").write_bytes(len(chunk).to_bytes(LENGTH_BYTES) + chunk)
+    (db.folder / "rows").write_bytes(len(chunk).to_bytes(LENGTH_FIELD_BYTES) + chunk)
     write_trailer(db.folder / "rows", TableLoad("t", {"id": "INTEGER"}))
-    assert apply_load(db.engine, Load(db.folder / "rows", Kind.ROWS, lambda: None), SECONDS).error is None
+    assert (
+        apply_load(db.engine, Load(db.folder / "rows", TransferFormat.ROWS, lambda: None), SECONDS).error
+        is None
+    )
 
 
 def write_in_index_step(db):
     """The real indexer writes only tables that cannot join the feed."""
     vectors = db.engine.extension(VectorExtension)
     vectors._indexer.step = lambda: not db.engine.connection.execute("INSERT INTO t (id) VALUES (1)")
-    assert vectors.index_step(SECONDS, None).error is None
+    assert vectors.run_index_step(SECONDS, None).error is None
 
 
 WRITES = {
@@ -268,7 +277,10 @@ def test_staged_load_records_the_target_and_never_the_staging_table(db):
     with pytest.raises(NotAllowed, match="internal table"):
         db.alter(enable=(staging,))
     write_trailer(db.folder / "rows", TableLoad("t", {"id": "INTEGER"}, StagedChunks(staging, {"first": 1})))
-    assert apply_load(db.engine, Load(db.folder / "rows", Kind.ROWS, lambda: None), SECONDS).error is None
+    assert (
+        apply_load(db.engine, Load(db.folder / "rows", TransferFormat.ROWS, lambda: None), SECONDS).error
+        is None
+    )
     assert db.summary() == "schema:t; schema:t insert:1 insert:2;"
 
 
@@ -395,10 +407,10 @@ def test_copied_row_that_predates_a_column_has_its_default(db, options):
 
 
 def test_vector_indexer_does_not_revive_a_definition_that_was_rolled_back(db):
-    db.run(CREATE_REQUESTS)  # the indexer drops this table, which is one schema change
+    db.run(CREATE_REQUESTS_TABLE_SQL)  # the indexer drops this table, which is one schema change
     with pytest.raises(StatementError):
         db.run("ALTER TABLE t RENAME TO u", "SELECT nothing")
-    assert db.engine.extension(VectorExtension).index_step(SECONDS, None).error is None
+    assert db.engine.extension(VectorExtension).run_index_step(SECONDS, None).error is None
     db.run("INSERT INTO t VALUES (1, 1)")
     assert db.summary() == "insert:1;"
 
@@ -512,7 +524,7 @@ def test_cancellation_stops_a_long_flush(db, monkeypatch):
 
 
 def test_write_path_that_does_not_flush_cannot_commit(db, monkeypatch):
-    monkeypatch.setattr(Recorder, "after_write", lambda self: None)
+    monkeypatch.setattr(ChangeRecorder, "after_write", lambda self: None)
     with pytest.raises(ConstraintError):
         db.run("INSERT INTO t VALUES (1, 1)")
     assert db.run("SELECT * FROM t")[0].rows == []
@@ -584,7 +596,7 @@ def test_feed_without_tables_runs_no_statement_of_its_own(db, monkeypatch):
     db.run("INSERT INTO t (id) VALUES (1)")
     for method in ("execute", "execute_with"):
         monkeypatch.setattr(db.engine.internal, method, None)
-    monkeypatch.setattr(db.engine.extension(Recorder), "_tables", None)  # the hook would raise
+    monkeypatch.setattr(db.engine.extension(ChangeRecorder), "_tables", None)  # the hook would raise
     db.run("INSERT INTO t (id) VALUES (2)")
     db.script("ALTER TABLE t ADD b; DELETE FROM t")
 
@@ -627,7 +639,7 @@ def test_sql_over_http_is_recorded_but_cannot_read_or_configure_the_feed(db):
         with pytest.raises(NotAllowed, match="over HTTP"):
             db.run(sql, dialect=Dialect.D1)
     with pytest.raises(StatementError, match="syntax"):
-        db.run(ALTER_FEED, params=('{"disable": ["t"]}',), dialect=Dialect.D1)
+        db.run(ALTER_FEED_SQL, params=('{"disable": ["t"]}',), dialect=Dialect.D1)
     db.run("VACUUM", dialect=Dialect.D1)
     assert db.summary() == "insert:1;"
 
@@ -636,13 +648,13 @@ def test_bad_settings_change_nothing(db, monkeypatch):
     before = db.info()
     for params in ((), (None,), ('{"keep_bytes": -1}',), ('{"enable": [1]}',)):
         with pytest.raises(ParameterError):
-            db.run(ALTER_FEED, params=params)
+            db.run(ALTER_FEED_SQL, params=params)
     for fields in ({"enable": ("nothing",)}, {"disable": ("t", "nothing")}):
         with pytest.raises(StatementError, match="no such table: nothing"):
             db.alter(**fields)
     refusal = NoQuorum("shop", 2, 3)
     assert (
-        db.engine.execute(query(ALTER_FEED, params=('{"disable": ["t"]}',)), SECONDS, refusal).error
+        db.engine.execute(query(ALTER_FEED_SQL, params=('{"disable": ["t"]}',)), SECONDS, refusal).error
         is refusal
     )
     db.run("CREATE TABLE u (n)")

@@ -11,7 +11,7 @@ from tests.unit.actors.features.files.test_load import Loading
 from raylite.actors.sqlite.engine import Engine
 from raylite.policies import limits
 from raylite.policies.errors import ConstraintError, NoQuorum, NotAllowed, ParameterError, StatementError
-from raylite.policies.features.transfer import Kind
+from raylite.policies.features.transfer import TransferFormat
 from raylite.policies.query import Mode, Query, Statement
 
 WRITABLE = "PRAGMA writable_schema=ON;"
@@ -200,7 +200,7 @@ def test_results_are_kept_for_the_first_statements_and_for_queries(loading, monk
 def test_sqlite_file_with_a_violated_check_is_not_called_corrupt(loading, tmp_path):
     assert loading.load("CREATE TABLE t (id INTEGER PRIMARY KEY AUTOINCREMENT); DROP TABLE t") is None
     load = loading.file("")
-    load.kind = Kind.SQLITE
+    load.kind = TransferFormat.SQLITE
     with closing(apsw.Connection(str(load.path))) as source:
         source.execute(
             "PRAGMA ignore_check_constraints=ON; CREATE TABLE t (a CHECK (a > 0)); INSERT INTO t VALUES (0)"

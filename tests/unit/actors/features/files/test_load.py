@@ -27,7 +27,7 @@ from raylite.policies.errors import (
     NotAllowed,
     StatementError,
 )
-from raylite.policies.features.transfer import Kind
+from raylite.policies.features.transfer import TransferFormat
 from raylite.policies.query import Mode, Query, Statement, Value
 
 
@@ -48,7 +48,7 @@ class Loading:
     def file(self, sql: str, check: Callable[[], None] = lambda: None) -> Load:
         path = self._folder / "file.sql"
         path.write_text(sql)
-        return Load(path, Kind.SQL, check)
+        return Load(path, TransferFormat.SQL, check)
 
     def apply(self, load: Load, seconds: float = 30.0, refusal: Error | None = None) -> Error | None:
         execution = apply_load(self.engine, load, seconds, refusal)
@@ -207,12 +207,12 @@ def test_a_sqlite_file_is_adopted_whole_or_not_at_all(loading: Loading, tmp_path
         if len(calls) > 4:
             raise Interrupted("the test")
 
-    assert isinstance(loading.apply(Load(source, Kind.SQLITE, stop_in_the_middle)), Interrupted)
+    assert isinstance(loading.apply(Load(source, TransferFormat.SQLITE, stop_in_the_middle)), Interrupted)
     refusal = NoQuorum("test", 1, 3)
-    assert loading.apply(Load(source, Kind.SQLITE, lambda: None), refusal=refusal) is refusal
+    assert loading.apply(Load(source, TransferFormat.SQLITE, lambda: None), refusal=refusal) is refusal
     assert loading.commits == []
     assert loading.rows("SELECT count(*) FROM sqlite_schema") == [(0,)]
-    load = Load(source, Kind.SQLITE, lambda: None)
+    load = Load(source, TransferFormat.SQLITE, lambda: None)
     assert loading.apply(load) is None
     assert (len(loading.commits), load.done) == (1, source.stat().st_size)
     assert loading.rows("SELECT length(b) FROM big") == [(8_000_000,)]
@@ -233,7 +233,7 @@ def test_a_sqlite_file_that_was_adopted_is_not_said_to_be_given_up(loading: Load
             if next(left, None) is None:
                 raise Interrupted("the test")
 
-        error = loading.apply(Load(source, Kind.SQLITE, stop))
+        error = loading.apply(Load(source, TransferFormat.SQLITE, stop))
         assert (error is None) == bool(loading.commits)
         if error is None:
             return

@@ -9,7 +9,7 @@ from tests.unit.actors.features.files.test_load import Loading
 from raylite.actors.features.files.load_state import Load
 from raylite.policies.errors import ConstraintError
 from raylite.policies.features.table_load import STAGING_COLUMNS, Chunk, StagedChunks, TableLoad
-from raylite.policies.features.transfer import Kind
+from raylite.policies.features.transfer import TransferFormat
 from raylite.router.features.files.tables.upload import write_trailer
 
 
@@ -23,12 +23,12 @@ def test_failed_commit_writes_no_row_and_keeps_the_staged_rows(tmp_path, conflic
             CREATE TABLE staging {STAGING_COLUMNS}; INSERT INTO staging (attempt, number, chunk)
             VALUES ('first', 0, X'{chunks[0]}'), ('first', 1, X'{chunks[1]}')"""
         assert loading.load(setup) is None
-        error = loading.apply(Load(tmp_path / "rows", Kind.ROWS, lambda: None))
+        error = loading.apply(Load(tmp_path / "rows", TransferFormat.ROWS, lambda: None))
         assert (loading.rows("SELECT a FROM t"), len(loading.commits)) == ([(5,)], 1)
         assert isinstance(error, ConstraintError)
         assert ("row 5:" if conflict == "ABORT" else "rows 3 to 5:") in str(error)
 
         assert loading.load("DELETE FROM t") is None
         for _ in range(2):
-            assert loading.apply(Load(tmp_path / "rows", Kind.ROWS, lambda: None)) is None
+            assert loading.apply(Load(tmp_path / "rows", TransferFormat.ROWS, lambda: None)) is None
         assert loading.rows("SELECT a FROM t ORDER BY a") == [(n,) for n in range(1, 6)]

@@ -30,9 +30,9 @@ from raylite.policies.errors import (
     PartlyApplied,
     StatementError,
 )
-from raylite.policies.features.feed import ALTER_FEED, Alteration
-from raylite.policies.features.transfer import Kind
-from raylite.policies.features.vectors import CREATE_REQUESTS, REQUESTS, IndexRequest
+from raylite.policies.features.feed import ALTER_FEED_SQL, Alteration
+from raylite.policies.features.transfer import TransferFormat
+from raylite.policies.features.vectors import CREATE_REQUESTS_TABLE_SQL, REQUESTS_TABLE, IndexRequest
 from raylite.policies.query import Dialect, Mode, Query, Statement
 from raylite.router.features.vectors.search import search_statement
 from raylite.router.features.vectors.training import train
@@ -75,9 +75,10 @@ class Database:
         )
 
     def request(self, request):
-        self.rows(CREATE_REQUESTS)
+        self.rows(CREATE_REQUESTS_TABLE_SQL)
         self.rows(
-            f"INSERT INTO {REQUESTS} VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)", *msgspec.structs.astuple(request)
+            f"INSERT INTO {REQUESTS_TABLE} VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)",
+            *msgspec.structs.astuple(request),
         )
 
     def steps(self):
@@ -85,7 +86,7 @@ class Database:
         for _ in range(100):
             if not self.engine.extension(VectorExtension).is_due:
                 return
-            yield self.engine.extension(VectorExtension).index_step(60.0, None).error
+            yield self.engine.extension(VectorExtension).run_index_step(60.0, None).error
         raise AssertionError("the indexer does not finish")
 
     def settle(self):
@@ -165,10 +166,10 @@ def test_search_reranks_a_small_part_of_the_table_on_every_kind_of_connection(db
         Engine.replica_reader,
         Engine.primary_reader,
         Engine.in_process_reader,
-        Engine.past_reader,
+        Engine.past_state_reader,
     ):
         reader = open_reader(
-            db.path if open_reader == Engine.past_reader else path, extensions=READER_EXTENSIONS
+            db.path if open_reader == Engine.past_state_reader else path, extensions=READER_EXTENSIONS
         )
         with closing(reader):
             assert db.candidates(query, engine=reader) == db.candidates(query)
@@ -255,7 +256,7 @@ def test_build_runs_in_bounded_steps_while_writes_and_searches_continue(db, stor
 def test_step_writes_nothing_while_writes_are_refused(db):
     db.request(IndexRequest("docs", "e"))
     refusal = NoQuorum("d", 1, 3)
-    assert db.engine.extension(VectorExtension).index_step(60.0, refusal).error is refusal
+    assert db.engine.extension(VectorExtension).run_index_step(60.0, refusal).error is refusal
     assert db.candidates(vectors(1)[0])
 
 
@@ -271,7 +272,7 @@ def test_step_can_be_interrupted_anywhere(db, monkeypatch):
             return next(calls) == allowed and not db.engine.commits.begun > db.engine.commits.ended
 
         db.engine.connection.set_progress_handler(interrupts, 1)
-        if db.engine.extension(VectorExtension).index_step(60.0, None).error is None:
+        if db.engine.extension(VectorExtension).run_index_step(60.0, None).error is None:
             break
     db.engine.connection.set_progress_handler(None)
     assert allowed > 300
@@ -331,7 +332,7 @@ def run_as(db, way, *statements):
         db.script(";\n".join(statements))
     elif way == "file":
         (path := db.path.with_suffix(".sql")).write_text(";\n".join(statements) + ";")
-        db.load(path, Kind.SQL)
+        db.load(path, TransferFormat.SQL)
     elif way == "transaction":
         for step, sql in enumerate(statements):
             db.rows(sql, transaction=b"tx", step=step)
@@ -356,7 +357,7 @@ WAYS = pytest.mark.parametrize("way", ["script", "file", "transaction", "batch",
 @pytest.mark.parametrize("has_feed", [False, True])
 def test_table_is_writable_directly_after_a_legacy_rename(db, way, has_feed):
     if has_feed:
-        db.rows(ALTER_FEED, msgspec.json.encode(Alteration(enable=("docs",))).decode())
+        db.rows(ALTER_FEED_SQL, msgspec.json.encode(Alteration(enable=("docs",))).decode())
     [new] = vectors(1, seed=5)
     run_as(
         db, way, *LEGACY_RENAME, f"REPLACE INTO papers (rowid, name, e) VALUES (5000, '7', {literal(new)})"
@@ -434,8 +435,8 @@ def test_waiting_request_follows_a_rename(tmp_path, way):
         db,
         way,
         "CREATE TABLE docs (a, e, z)",
-        CREATE_REQUESTS,
-        f"INSERT INTO {REQUESTS} VALUES ('docs', 'e', 'l2', 2, 0, 0, 0, 1, NULL)",
+        CREATE_REQUESTS_TABLE_SQL,
+        f"INSERT INTO {REQUESTS_TABLE} VALUES ('docs', 'e', 'l2', 2, 0, 0, 0, 1, NULL)",
         "ALTER TABLE docs DROP a",
         "ALTER TABLE docs RENAME TO papers",
         "ALTER TABLE papers RENAME e TO v",
@@ -457,8 +458,8 @@ def test_sql_cannot_reach_vec1(db):
         f"SELECT 1 FROM other, '{VEC1}'(zeroblob(64), 1)",
         f"DROP TRIGGER {VEC1}_insert",
         f"DROP TABLE [{VEC1}_base]",
-        f"ALTER TABLE other RENAME TO {REQUESTS}",
-        f"CREATE TABLE {REQUESTS} (a)",
+        f"ALTER TABLE other RENAME TO {REQUESTS_TABLE}",
+        f"CREATE TABLE {REQUESTS_TABLE} (a)",
         f"CREATE TABLE child (a REFERENCES {VEC1}_idx ON DELETE CASCADE)",
         f"CREATE TRIGGER t AFTER INSERT ON other BEGIN DELETE FROM {VEC1}_idx; END",
         f"CREATE VIEW w AS SELECT * FROM {VEC1}",
@@ -478,7 +479,7 @@ def test_dump_cannot_declare_a_vec1_table_or_a_reserved_name(tmp_path, definitio
         f"VALUES('table','{name}','{name}',0,'CREATE VIRTUAL TABLE {definition}');"
     )
     with pytest.raises(NotAllowed):
-        Database(tmp_path / "db").load(tmp_path / "dump.sql", Kind.SQL)
+        Database(tmp_path / "db").load(tmp_path / "dump.sql", TransferFormat.SQL)
 
 
 def test_http_dialect_can_write_and_search(db, stored):
@@ -510,9 +511,9 @@ def test_damaged_model_is_reported_and_never_reaches_vec1(db, stored):
 
 def test_malformed_requests_are_discarded(db):
     before = db.indexes()
-    db.rows(CREATE_REQUESTS)
+    db.rows(CREATE_REQUESTS_TABLE_SQL)
     db.rows(
-        f"""INSERT INTO {REQUESTS} VALUES (NULL, 1, 2, 3, 4, 5, 6, 7, 8),
+        f"""INSERT INTO {REQUESTS_TABLE} VALUES (NULL, 1, 2, 3, 4, 5, 6, 7, 8),
         (CAST(x'ff' AS TEXT), 'e', 'l2', 2, 0, 0, 0, 1, 0),
         ('docs', 'e', 'l2', 1e9, 0, 0, 0, 1, NULL), ('missing', 'e', 'l2', 2, 0, 0, 0, 1, NULL),
         ('{VEC1}_base', 'vector', 'l2', 2, 0, 0, 0, 1, NULL), ('sqlite_schema', 'sql', 'l2', 2, 0, 0, 0, 1, NULL)"""
@@ -527,7 +528,7 @@ def test_imported_file_supplies_no_part_of_an_index(db, stored, tmp_path):
     )
     db.engine.close()
     target = Database(tmp_path / "target")
-    target.load(db.path, Kind.SQLITE)
+    target.load(db.path, TransferFormat.SQLITE)
     target.settle()
     assert target.indexed() == set(stored)
     assert recall(target, stored) >= 0.9
@@ -546,7 +547,7 @@ def test_imported_file_that_could_reach_vec1_is_refused(db, tmp_path, sql):
     db.tamper(sql)
     db.engine.close()
     with pytest.raises(ParameterError):
-        Database(tmp_path / "target").load(db.path, Kind.SQLITE)
+        Database(tmp_path / "target").load(db.path, TransferFormat.SQLITE)
 
 
 def test_index_that_fails_during_an_update_is_built_again(db, stored):

@@ -16,9 +16,9 @@ from raylite.policies.status import ActorStatus, QueryInFlight
 from raylite.router.cli import session
 from raylite.router.cli.printing.output import names, note, problem, show, table
 from raylite.router.cli.printing.progress import reserve_stdout
-from raylite.router.cli.printing.wording import ACTOR_COLUMNS
+from raylite.router.cli.printing.wording import ACTOR_COLUMN_HELP
 from raylite.router.cli.session import SystemStatus
-from raylite.router.cli.status.insights import Insight
+from raylite.router.cli.status.insights import QueryInsight
 from raylite.router.cli.status.reports import actors, databases, insights, queries, replaced, system
 
 PLACE = str(Bookmark(12, 34_567, b"four", bytes(12)))
@@ -112,7 +112,7 @@ def test_no_report_prints_a_control_character(capsys: pytest.CaptureFixture[str]
         table([{text: text}], as_json=False)
         show({"path": text}, as_json=False)
         names("applied", [text], as_json=False)
-        insights([Insight(runs=1, scans=(text,), index=text)], as_json=False)
+        insights([QueryInsight(runs=1, scans=(text,), index=text)], as_json=False)
         note(text)
         problem(StatementError(text))
     printed = "".join(capsys.readouterr())
@@ -128,7 +128,7 @@ def test_reports_are_not_wrapped_or_shortened_in_a_pipe(capsys: pytest.CaptureFi
     text = " ".join(["word"] * 100)
     with reserve_stdout():
         queries([QueryInFlight(1, "primary:shop", text, 1.0)], as_json=False)
-        insights([Insight(runs=1, text=text, index=text)], as_json=False)
+        insights([QueryInsight(runs=1, text=text, index=text)], as_json=False)
         names("applied", [text], as_json=False)
         problem(StatementError(text))
     assert "".join(capsys.readouterr()).count(text) == 5
@@ -136,7 +136,7 @@ def test_reports_are_not_wrapped_or_shortened_in_a_pipe(capsys: pytest.CaptureFi
 
 def test_replica_without_a_process_is_reported_as_starting(capsys: pytest.CaptureFixture[str]) -> None:
     missing = ("follower:1", "replica:shop:weur", "replica:shop:apac")
-    starting = session._starting(missing, {"replica:shop:apac"})
+    starting = session._starting_replicas(missing, {"replica:shop:apac"})
     with reserve_stdout():
         system(SystemStatus((), missing, 0, starting=starting), as_json=False)
     assert capsys.readouterr().out.splitlines()[:3] == [
@@ -149,8 +149,8 @@ def test_replica_without_a_process_is_reported_as_starting(capsys: pytest.Captur
 def test_help_names_the_columns_as_the_table_does() -> None:
     lines = shown(80, STATUSES[:1])
     assert [line.split() for line in lines[:2]] == [
-        [name.split()[0] for name in ACTOR_COLUMNS],
-        ["actor", "region", "pid", "state", *(name.split()[1] for name in ACTOR_COLUMNS)],
+        [name.split()[0] for name in ACTOR_COLUMN_HELP],
+        ["actor", "region", "pid", "state", *(name.split()[1] for name in ACTOR_COLUMN_HELP)],
     ]
 
 

@@ -8,7 +8,7 @@ from io import StringIO
 import pytest
 from rich.cells import cell_len
 
-from raylite.router.cli.printing.rendering import MODES, SAMPLE_ROWS, render
+from raylite.router.cli.printing.rendering import OUTPUT_MODES, SAMPLE_ROWS, render
 
 CONTROLS = "a\x1b[2J\r\n\t\x07\x08\x7f\x9b\u202ez"
 
@@ -31,7 +31,7 @@ def test_table_distinguishes_null_empty_text_and_blobs():
     ]
 
 
-@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.parametrize("mode", OUTPUT_MODES)
 def test_every_value_is_whole_in_a_pipe(mode):
     row = [*range(1234567800, 1234567830), "long " * 200 + "end"]
     text = rendered(["id"] * len(row), [row], mode)
@@ -39,7 +39,8 @@ def test_every_value_is_whole_in_a_pipe(mode):
 
 
 @pytest.mark.parametrize(
-    ("mode", "width"), [*((mode, 80) for mode in MODES), ("table", None), ("line", None), ("markdown", None)]
+    ("mode", "width"),
+    [*((mode, 80) for mode in OUTPUT_MODES), ("table", None), ("line", None), ("markdown", None)],
 )
 def test_control_characters_are_escaped_in_values_and_names(mode, width):
     text = rendered([CONTROLS], [[CONTROLS]], mode, width=width)
@@ -70,7 +71,7 @@ def test_one_huge_value_does_not_pad_the_other_rows():
     assert len(rendered(["a", "b"], [("x" * 100_000, 1), *[("y", 2)] * 100])) < 120_000
 
 
-@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.parametrize("mode", OUTPUT_MODES)
 def test_rows_are_printed_before_the_last_one_arrives(mode):
     file = StringIO()
 

@@ -9,13 +9,13 @@ from raylite.policies import limits
 from raylite.policies.errors import LimitExceeded, ParameterError
 from raylite.router.cli.shell import history, script
 from raylite.router.cli.shell.history import PrivateHistory, history_path
-from raylite.router.cli.shell.script import entries, is_complete, lines_of, read_lines
+from raylite.router.cli.shell.script import entries, is_complete, read_lines, split_at_line_feeds
 
 TRIGGER = "CREATE TRIGGER x AFTER INSERT ON t BEGIN\nSELECT 1;\nEND;"
 
 
 def split(text):
-    return [(one.line, one.text.strip()) for one in entries(lines_of(text))]
+    return [(one.line, one.text.strip()) for one in entries(split_at_line_feeds(text))]
 
 
 @pytest.mark.parametrize(

@@ -9,9 +9,9 @@ import pytest
 
 from raylite.policies import limits
 from raylite.policies.head import RECONNECT_SETTING, RECONNECT_VARIABLE, head_status, reconnect_seconds
-from raylite.policies.restarts import Cause, Restart, recent, with_restart
+from raylite.policies.restarts import Restart, RestartCause, recent_restarts, with_restart
 from raylite.router.cli.printing.progress import reserve_stdout
-from raylite.router.cli.printing.wording import head_loss, restart_lines, tolerance_summary
+from raylite.router.cli.printing.wording import describe_head_loss, restart_lines, tolerance_summary
 from raylite.router.cli.session import SystemStatus
 from raylite.router.cli.status import reports
 
@@ -28,8 +28,10 @@ def test_shortest_timeout_of_a_process_counts(variable, configured, expected):
 
 
 def test_laptop_is_healthy_although_its_head_is_a_single_point_of_failure(capsys):
-    status = SystemStatus((), (), 0, head=LAPTOP, restarts=(Restart("registry", Cause.CRASH, time.time()),))
-    assert status.is_well
+    status = SystemStatus(
+        (), (), 0, head=LAPTOP, restarts=(Restart("registry", RestartCause.CRASH, time.time()),)
+    )
+    assert status.is_healthy
     with reserve_stdout():
         reports.system(status, as_json=False)
     shown = capsys.readouterr().out
@@ -39,25 +41,25 @@ def test_laptop_is_healthy_although_its_head_is_a_single_point_of_failure(capsys
 
 
 def test_cluster_without_gcs_fault_tolerance_lasts_as_long_as_its_shortest_worker():
-    (line,) = head_loss(head_status("memory", ["follower:0", "replica:shop:a"], [86_400, 60]), 1)
+    (line,) = describe_head_loss(head_status("memory", ["follower:0", "replica:shop:a"], [86_400, 60]), 1)
     assert "single point of failure: GCS fault tolerance is off" in line
     assert "for 60 s" in line
     assert "raylite up" in line
 
 
 def test_cluster_with_gcs_fault_tolerance_names_what_stops_with_the_head():
-    summary, actors = head_loss(head_status("redis", ["primary:shop", "follower:0"], [86_400]), 0)
+    summary, actors = describe_head_loss(head_status("redis", ["primary:shop", "follower:0"], [86_400]), 0)
     assert "is on (redis). Awake databases keep serving for 24 h" in summary
     assert "lose its quorum" in summary
     assert actors == "These actors stop with the head: primary:shop."
 
 
 def test_unknown_storage_does_not_count_as_fault_tolerance():
-    assert "was not detected" in head_loss(head_status("", [], [60]), 1)[0]
+    assert "was not detected" in describe_head_loss(head_status("", [], [60]), 1)[0]
 
 
 def test_json_has_the_head_and_the_restarts(capsys):
-    status = SystemStatus((), (), 0, head=LAPTOP, restarts=(Restart("registry", Cause.MEMORY, 5.0),))
+    status = SystemStatus((), (), 0, head=LAPTOP, restarts=(Restart("registry", RestartCause.MEMORY, 5.0),))
     with reserve_stdout():
         reports.system(status, as_json=True)
     found = json.loads(capsys.readouterr().out)
@@ -66,9 +68,9 @@ def test_json_has_the_head_and_the_restarts(capsys):
 
 
 def test_crash_loop_does_not_hide_other_restarts():
-    history = (Restart("follower:0", Cause.MEMORY, 0.0),)
+    history = (Restart("follower:0", RestartCause.MEMORY, 0.0),)
     for second in range(2 * limits.KEPT_RESTARTS):
-        history = with_restart(history, Restart("primary:shop", Cause.CRASH, second))
+        history = with_restart(history, Restart("primary:shop", RestartCause.CRASH, second))
     assert restart_lines(history, 200.0) == [
         "primary:shop restarted 1 s ago: crash (200 times)",
         "follower:0 restarted 3 min ago: out of memory",
@@ -79,7 +81,7 @@ def test_crash_loop_does_not_hide_other_restarts():
 def test_history_is_limited_in_length_and_age():
     history = ()
     for number in range(limits.KEPT_RESTARTS + 1):
-        history = with_restart(history, Restart(f"primary:{number}", Cause.NODE_LOST, number))
+        history = with_restart(history, Restart(f"primary:{number}", RestartCause.NODE_LOST, number))
     assert len(history) == limits.KEPT_RESTARTS
     assert restart_lines(history, 200.0)[-1] == "`raylite status --json` lists 90 more restarts."
-    assert recent(history, limits.KEPT_RESTARTS + limits.RESTART_HISTORY_SECONDS) == history[:1]
+    assert recent_restarts(history, limits.KEPT_RESTARTS + limits.RESTART_HISTORY_SECONDS) == history[:1]

@@ -14,9 +14,9 @@ from rich.console import Console
 from raylite.policies.head import HeadStatus
 from raylite.policies.status import ActorStatus, Work
 from raylite.router.cli.session import SystemStatus
-from raylite.router.cli.status.keyboard import quit_key
+from raylite.router.cli.status.keyboard import watch_quit_key
 from raylite.router.cli.status.top import (
-    LOAD_COLUMNS,
+    LOAD_COLUMN_HELP,
     DatabaseLoad,
     actor_rates,
     database_loads,
@@ -129,7 +129,7 @@ def test_notes_are_complete_in_80_columns() -> None:
 def test_help_names_the_columns_as_the_table_does() -> None:
     lines = frame(SystemStatus((), (), 0))
     headers = " ".join(lines[lines.index("") + 1 :][:2])
-    assert sorted(headers.split()) == sorted(" ".join(LOAD_COLUMNS).split())
+    assert sorted(headers.split()) == sorted(" ".join(LOAD_COLUMN_HELP).split())
 
 
 def test_registry_is_not_listed_as_a_database() -> None:
@@ -153,7 +153,7 @@ def test_q_quits_and_the_terminal_is_restored() -> None:
     ours, theirs = pty.openpty()
     with open(ours, "wb"), open(theirs) as keyboard:
         mode = termios.tcgetattr(theirs)
-        with quit_key(keyboard) as wait:
+        with watch_quit_key(keyboard) as wait:
             os.write(ours, b"x")
             assert not wait(0.01)
             os.write(ours, b"q")

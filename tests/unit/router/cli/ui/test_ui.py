@@ -11,11 +11,11 @@ from fastapi.testclient import TestClient
 
 from raylite.policies.catalogue import DatabaseEntry, DatabasePage
 from raylite.policies.errors import Unreachable
-from raylite.policies.patterns import matches
+from raylite.policies.patterns import matches_pattern
 from raylite.policies.status import ActorStatus, Work
 from raylite.router.cli.session import SystemStatus
-from raylite.router.cli.ui.monitor import LISTED_DATABASES, SystemMonitor
-from raylite.router.cli.ui.serving import COOKIE, KeyMiddleware
+from raylite.router.cli.ui.monitor import DATABASES_PER_PAGE, SystemMonitor
+from raylite.router.cli.ui.serving import KEY_COOKIE_NAME, AccessKeyMiddleware
 
 
 def status(*queries: int, problems: Sequence[str] = ()) -> SystemStatus:
@@ -34,7 +34,7 @@ def test_what_is_watched_is_rates_by_copy_and_all_databases_asleep_or_not() -> N
         Unreachable("registry", "it is failing over"),
         status(10, 30, problems=["it is full"]),
     ]
-    known = [entry(name) for name in ("shop", *(f"quiet-{n}" for n in range(2 * LISTED_DATABASES)))]
+    known = [entry(name) for name in ("shop", *(f"quiet-{n}" for n in range(2 * DATABASES_PER_PAGE)))]
 
     def ask(names: Sequence[str]) -> SystemStatus:
         answer = answers.pop(0)
@@ -44,7 +44,7 @@ def test_what_is_watched_is_rates_by_copy_and_all_databases_asleep_or_not() -> N
 
     def page(pattern: str, limit: int, after: str) -> DatabasePage:
         found = sorted(
-            (one for one in known if matches(one.name, pattern) and one.name > after),
+            (one for one in known if matches_pattern(one.name, pattern) and one.name > after),
             key=lambda one: one.name,
         )
         return DatabasePage(tuple(found[:limit]), len(found))
@@ -57,15 +57,15 @@ def test_what_is_watched_is_rates_by_copy_and_all_databases_asleep_or_not() -> N
         assert "failing over" in monitor.problems[0]
         await monitor.sample()
         assert monitor.problems == ["primary:shop: it is full"]
-        first = await monitor.listing()
+        first = await monitor.list_databases()
         busiest = [load for load, _ in first.rows]
-        assert (busiest[0].database, len(busiest)) == ("shop", LISTED_DATABASES + 1)
+        assert (busiest[0].database, len(busiest)) == ("shop", DATABASES_PER_PAGE + 1)
         assert busiest[0].replica_share == pytest.approx(0.75)
-        assert [(one.database, place) for one, place in (await monitor.listing("quiet-399")).rows] == [
+        assert [(one.database, place) for one, place in (await monitor.list_databases("quiet-399")).rows] == [
             ("quiet-399", "dedicated")
         ]
-        second = await monitor.listing("", first.next_after)
-        last = await monitor.listing("", second.next_after)
+        second = await monitor.list_databases("", first.next_after)
+        last = await monitor.list_databases("", second.next_after)
         listed = {load.database for one in (first, second, last) for load, _ in one.rows}
         assert (listed, last.next_after) == ({one.name for one in known}, "")
         lines = monitor.series("shop", lambda one: one.queries)
@@ -82,11 +82,11 @@ def entry(name: str) -> DatabaseEntry:
 def test_only_who_has_the_key_is_let_in() -> None:
     app = FastAPI()
     app.add_api_route("/", lambda: "hello")
-    app.add_middleware(KeyMiddleware, key="secret")
+    app.add_middleware(AccessKeyMiddleware, key="secret")
     with TestClient(app) as stranger:
         assert stranger.get("/").status_code == 403
         assert stranger.get("/?key=guessed").status_code == 403
-        assert stranger.get("/", headers={"cookie": f"{COOKIE}=guessed"}).status_code == 403
+        assert stranger.get("/", headers={"cookie": f"{KEY_COOKIE_NAME}=guessed"}).status_code == 403
     with TestClient(app) as known:
         assert known.get("/?key=secret").json() == "hello"
         assert known.get("/").json() == "hello"

@@ -4,8 +4,8 @@ import math
 
 import pytest
 
-from raylite.router.cli.ui.downloads import SPREADSHEET, write_rows
-from raylite.router.cli.ui.values import SHOWN_LENGTH, display, editable_text, parse, sort_key
+from raylite.router.cli.ui.downloads import SPREADSHEET_FORMAT, write_rows
+from raylite.router.cli.ui.values import MAX_CELL_LENGTH, display_value, editable_text, parse, sort_key
 
 TEXTS = [
     "",
@@ -40,9 +40,9 @@ def test_typed_digits_are_a_number_unless_that_would_change_them():
 
 
 def test_value_that_an_editor_would_change_is_read_only():
-    for value in ["x" * (SHOWN_LENGTH + 1), bytes(SHOWN_LENGTH + 1), "a\r\nb", "a\0b", "caf\udce9"]:
+    for value in ["x" * (MAX_CELL_LENGTH + 1), bytes(MAX_CELL_LENGTH + 1), "a\r\nb", "a\0b", "caf\udce9"]:
         assert editable_text(value, is_text=True) is None
-        assert len(display(value).encode()) <= SHOWN_LENGTH + 3
+        assert len(display_value(value).encode()) <= MAX_CELL_LENGTH + 3
 
 
 def test_results_sort_as_in_sqlite():
@@ -50,7 +50,7 @@ def test_results_sort_as_in_sqlite():
 
 
 def test_only_the_spreadsheet_download_disarms_formulas(tmp_path):
-    for form, expected in (("CSV", "a,a\n=1,-2\n"), (SPREADSHEET, "\ufeffa,a\n'=1,-2\n")):
+    for form, expected in (("CSV", "a,a\n=1,-2\n"), (SPREADSHEET_FORMAT, "\ufeffa,a\n'=1,-2\n")):
         write_rows(tmp_path / "rows", form, ["a", "a"], [[("=1", -2)]])
         assert (tmp_path / "rows").read_text("utf-8") == expected
 

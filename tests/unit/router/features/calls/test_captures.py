@@ -29,7 +29,7 @@ def price(tx, extra=0):
 
 
 def sent(function):
-    return FunctionCall(function, ())._code.pickled
+    return FunctionCall(function, ())._pickled_function.pickled
 
 
 def test_unchanged_function_is_pickled_once(monkeypatch):

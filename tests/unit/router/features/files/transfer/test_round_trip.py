@@ -9,7 +9,7 @@ import pytest
 from tests.unit.actors.features.files.test_load import Loading
 
 from raylite.actors.features.files.load_state import Load
-from raylite.policies.features.transfer import Kind
+from raylite.policies.features.transfer import TransferFormat
 from raylite.policies.sql.tokens import quoted
 from raylite.router.features.files.transfer.dump import dump
 from raylite.router.features.files.transfer.formats import Selection
@@ -136,7 +136,7 @@ def export_and_import(source, loading, selection):
     file = source.with_suffix(".sql")
     file.write_bytes("\n".join(dump(source, selection)).encode())
     prepared = prepare(file, "export.sql", source.parent, lambda: None)
-    assert loading.apply(Load(prepared.path, Kind.SQL, lambda: None)) is None
+    assert loading.apply(Load(prepared.path, TransferFormat.SQL, lambda: None)) is None
     return file.read_bytes().decode()
 
 

@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import pytest
 from starlette.requests import Request
 
-from raylite.router.features.files.transfer.common import on_thread
+from raylite.router.features.files.transfer.common import run_on_thread
 from raylite.router.http import imports
 from raylite.router.http.transfers import Spool
 
@@ -38,7 +38,7 @@ class Blocked:
 
 def test_transfer_waits_for_its_thread_when_cancelled_repeatedly():
     work = Blocked()
-    assert asyncio.run(work.outlasts_cancellation(on_thread(work)))
+    assert asyncio.run(work.outlasts_cancellation(run_on_thread(work)))
 
 
 def test_spool_waits_for_the_thread_that_creates_its_folder(tmp_path):
@@ -59,5 +59,5 @@ def test_upload_closes_its_file_after_the_thread_ends(step):
         return {"type": "http.request", "body": b"SELECT 1;"}
 
     request = Request({"type": "http", "headers": []}, receive)
-    assert asyncio.run(work.outlasts_cancellation(imports._receive(request, upload)))
+    assert asyncio.run(work.outlasts_cancellation(imports._receive_upload(request, upload)))
     assert closed_after_release == [True]
