@@ -147,7 +147,9 @@ def test_transaction_refuses_and_stays_usable(shop):
 
 
 def test_copy_does_not_reach_a_new_database_with_the_same_name(shop, monkeypatch):
-    monkeypatch.setattr("raylite.router.query.request._RETRIED_BRIEFLY", ())  # skip the wait for a new route
+    monkeypatch.setattr(
+        "raylite.router.query.request._ERRORS_RETRIED_BRIEFLY", ()
+    )  # skip the wait for a new route
     data = pickle.dumps(raylite.connect("reused", create=True))
     raylite.delete_database("reused")
     raylite.connect("reused", create=True)

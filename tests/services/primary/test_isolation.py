@@ -144,7 +144,7 @@ def test_neighbour_is_served_while_slow_reads_hold_every_slot(
 ) -> None:
     monkeypatch.setattr(shared, "LONG_READS", 2)
     monkeypatch.setattr(shared, "FURTHER_LONG_READS", 1)
-    monkeypatch.setattr("raylite.actors.scheduler.thread_pool.NEW_JOBS", 1)
+    monkeypatch.setattr("raylite.actors.scheduler.thread_pool.MAX_FAST_JOBS", 1)
 
     async def main() -> None:
         async with tenants(tmp_path, monkeypatch) as host:

@@ -344,7 +344,7 @@ def test_folder_store_does_not_need_the_threads_of_obstore(
     """A forked child does not have them, and `raylite.local()` must work there."""
     for function in ("get", "get_range", "head", "put", "rename", "list", "delete"):
         monkeypatch.delattr(f"obstore.{function}")
-    monkeypatch.setattr("raylite.actors.cold.folder_store._PAGE_OBJECTS", 2)
+    monkeypatch.setattr("raylite.actors.cold.folder_store._OBJECTS_PER_LIST_PAGE", 2)
     store, names = FolderStore(tmp_path / "cold"), ["a/1", "a/2", "a/b/3", "a/b/4", "a/c"]
     for name in names:
         store.put(name, b"data")

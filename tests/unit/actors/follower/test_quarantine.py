@@ -92,7 +92,7 @@ def later_chunk(disk, patch):
 
 
 def later_kind(disk, patch):
-    patch.setattr("raylite.actors.follower.journal.record_fields", lambda _: RecordFields(99, b"new"))
+    patch.setattr("raylite.actors.follower.journal.encode_record_fields", lambda _: RecordFields(99, b"new"))
     stored(disk, begin("new"))
 
 

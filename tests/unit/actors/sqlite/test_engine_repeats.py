@@ -108,7 +108,7 @@ class Database:
 @contextmanager
 def made(tracer: type[QueryTracer]) -> Generator[Database]:
     with tempfile.TemporaryDirectory() as folder, pytest.MonkeyPatch.context() as patch:
-        patch.setattr("raylite.actors.sqlite.engine.Tracer", tracer)
+        patch.setattr("raylite.actors.sqlite.engine.QueryTracer", tracer)
         database = Database(Path(folder))
         yield database
         database.close()
