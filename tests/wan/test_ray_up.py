@@ -22,6 +22,8 @@ MACHINE = """
 set -e
 mount --bind {disk}/root /root
 mount --bind {disk}/tmp /tmp
+mount -t tmpfs run /run
+mkdir -m 755 /run/sshd
 exec /usr/sbin/sshd -D -f {disk}/sshd
 """
 

@@ -14,7 +14,7 @@ PREREQUISITES = {
     "compat": ("npm",),
     "compat-prometheus": ("prometheus",),
     "compat-ui": ("chromium",),
-    "wan": ("root", "ip", "/usr/sbin/sshd"),
+    "wan": ("root", "ip", "/usr/sbin/sshd", "rsync"),
 }
 DEADLINE_MINUTES = {"compat-django": 60, "compat-programs": 40, "wan": 40}
 DEFAULT_DEADLINE_MINUTES = 30
