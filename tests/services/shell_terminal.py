@@ -48,7 +48,7 @@ class Terminal:
         self.wait(lambda: self.lines[: self.screen.cursor.y + 1][-len(lines) :] == list(lines))
 
     def wait_for_exit(self):
-        self.child.expect_reply_since(pexpect.EOF, timeout=DEADLINE_SECONDS)
+        self.child.expect(pexpect.EOF, timeout=DEADLINE_SECONDS)
         return self.child.wait()
 
     def close(self):

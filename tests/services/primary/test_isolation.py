@@ -224,7 +224,7 @@ def test_transaction_that_a_neighbour_left_without_memory_can_be_retried(
             long = host.start(host.shop, ENDLESS, number=number)
             await until(lambda: host.resources.memory._meters)
             await host.run(host.blog, "INSERT INTO t VALUES (1)", transaction=b"t")
-            host.resources.memory._pressure_bytes = pressure_bytes
+            host.resources.memory._pressure_threshold_bytes = pressure_bytes
             apsw.hard_heap_limit(apsw.memory_used() + (2 << 20))
             with pytest.raises(expected, match="memory"):
                 await host.run(
@@ -239,7 +239,7 @@ def test_transaction_that_a_neighbour_left_without_memory_can_be_retried(
 def test_results_have_a_budget_for_the_host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         async with tenants(tmp_path, monkeypatch) as host:
-            host.resources.memory._result_bytes = 100_000
+            host.resources.memory._max_result_bytes = 100_000
             with pytest.raises(Overloaded, match="this query has the largest"):
                 await host.run(host.shop, f"{COUNT} SELECT i FROM n WHERE i < 5000")
 

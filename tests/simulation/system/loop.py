@@ -59,7 +59,7 @@ class GoOn:
     def __call__(self, woken: bool) -> None:
         if not self._done:
             self._done = True
-            self._thread.apply_pragma(woken)
+            self._thread.switch(woken)
 
 
 class Process:
@@ -99,12 +99,12 @@ class Process:
         if of_thread:
             handle._run()
         else:
-            self._turns.apply_pragma(handle)
+            self._turns.switch(handle)
 
     def _run_all(self, handle: asyncio.Handle) -> None:
         while True:
             handle._run()
-            handle = self._loop.hub.apply_pragma()
+            handle = self._loop.hub.switch()
 
     @contextmanager
     def blocked(self, *, by_thread: bool) -> Generator[None]:
@@ -342,7 +342,7 @@ class Loop(asyncio.BaseEventLoop):
             self.call_later(max(0.0, seconds), go_on, False)
         is_brief = seconds is not None and seconds <= BRIEF_SECONDS
         with process.blocked(by_thread=waiting is not None and not is_brief) if process else nullcontext():
-            return bool(self.hub.apply_pragma())
+            return bool(self.hub.switch())
 
 
 def _settle(future: asyncio.Future[Any], found: object, error: Exception | None) -> None:
