@@ -76,7 +76,7 @@ class AsyncDatabase(AsyncDatabaseOrSession):
     ) -> None:
         seconds = router.config.query_seconds if seconds is None else seconds
         self.name, self.seconds = router.name, seconds
-        self._router, self._admin = router, desk
+        self._router, self._desk = router, desk
         self._asker = PrimaryAsker(router, database_id, seconds)
 
     def __repr__(self) -> str:
@@ -154,7 +154,7 @@ class AsyncDatabase(AsyncDatabaseOrSession):
 
     async def restore(self, moment: Moment) -> Restored:
         """Restore the database to its state at an earlier bookmark or time. See `Database.restore`."""
-        return await self._admin.restore(await self._bookmark_at(moment))
+        return await self._desk.restore(await self._bookmark_at(moment))
 
     async def fork(
         self, name: str, moment: Moment | None = None, *, placement: str = "auto"
@@ -162,18 +162,18 @@ class AsyncDatabase(AsyncDatabaseOrSession):
         """Create an independent copy of the database's current or earlier state. See `Database.fork`."""
         mode = PlacementMode.parse(placement)
         bookmark = "" if moment is None else await self._bookmark_at(moment)
-        return await self._admin.fork(name, bookmark, mode)
+        return await self._desk.fork(name, bookmark, mode)
 
     async def _bookmark_at(self, moment: Moment) -> str:
-        return parse_bookmark_or_none(moment) or await self._admin.moment(parse_past_time_us(moment))
+        return parse_bookmark_or_none(moment) or await self._desk.moment(parse_past_time_us(moment))
 
     async def verify(self) -> Verified:
         """Compare the live database with a copy that is rebuilt from cold storage. See `Database.verify`."""
-        return await self._admin.verify()
+        return await self._desk.verify()
 
     async def span(self) -> TimeSpan:
         """Return the earliest and latest points that are available for time travel. See `Database.span`."""
-        return await self._admin.span()
+        return await self._desk.span()
 
     async def export(
         self,
@@ -301,11 +301,11 @@ class AsyncDatabase(AsyncDatabaseOrSession):
 
     async def info(self) -> DatabaseInfo:
         """Return the database's id, its regions and the status of its actors. See `Database.info`."""
-        return await self._admin.describe()
+        return await self._desk.describe()
 
     async def set_placement(self, placement: str) -> None:
         """Choose where the database runs: `"auto"`, `"dedicated"` or `"shared"`. See `Database.set_placement`."""
-        await self._admin.set_placement(PlacementMode.parse(placement))
+        await self._desk.set_placement(PlacementMode.parse(placement))
 
 
 async def run_script(database: AsyncDatabase, sql: str, timeout: float | None = None) -> TimedAnswer:

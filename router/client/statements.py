@@ -40,7 +40,7 @@ class AsyncStatement:
     """The asyncio version of `Statement`: an immutable SQL statement with its bound values."""
 
     def __init__(self, asker: Asker, text: SqlStatement) -> None:
-        self._asker, self._statement = asker, text
+        self._asker, self._text = asker, text
 
     def __repr__(self) -> str:
         return f"<statement {self.sql[:60]!r} with {len(self.params)} parameters>"
@@ -53,16 +53,16 @@ class AsyncStatement:
     @property
     def sql(self) -> str:
         """The SQL of the statement."""
-        return self._statement.sql
+        return self._text.sql
 
     @property
     def params(self) -> tuple[Value, ...]:
         """The values that are bound to the statement's parameters."""
-        return self._statement.params
+        return self._text.params
 
     def bind(self, *values_: Bindable) -> AsyncStatement:
         """Return a copy of the statement with values bound to its parameters. See `Statement.bind`."""
-        sql = OwnSql(self.sql) if self._statement.is_own else self._statement.sql
+        sql = OwnSql(self.sql) if self._text.is_own else self._text.sql
         return AsyncStatement(self._asker, checked_statement(Mode.RUN, sql, sqlite_values(values_)))
 
     async def all(self, *, timeout: float | None = None) -> Result:
@@ -98,15 +98,15 @@ class AsyncStatement:
 
     async def stream(self, *, timeout: float | None = None) -> AsyncRowStream:
         """Run the statement and return its rows in batches. See `Statement.stream`."""
-        return await open_stream(self._asker, self._statement, timeout)
+        return await open_stream(self._asker, self._text, timeout)
 
     def watch(self, *, timeout: float | None = None, idle_timeout: float | None = None) -> AsyncLiveQuery:
         """Return an iterator over the statement's changing results, for `async for`. See `Statement.watch`."""
-        return AsyncLiveQuery(self._asker, self._statement, timeout, idle_timeout)
+        return AsyncLiveQuery(self._asker, self._text, timeout, idle_timeout)
 
     def batched(self) -> AsyncStatement:
         """Internal: return a copy of the statement whose response holds only the first batch of rows."""
-        return AsyncStatement(self._asker, with_cursor_request(self._statement))
+        return AsyncStatement(self._asker, with_cursor_request(self._text))
 
     def text_for(self, database_id: str) -> SqlStatement:
         """Internal: return the SQL and values to send. Raise `ParameterError` if `database_id` is another database."""
@@ -115,15 +115,15 @@ class AsyncStatement:
                 f"the statement {self.sql[:60]!r} was prepared for another database",
                 "Prepare it on the database that runs the batch.",
             )
-        return self._statement
+        return self._text
 
     def read(self, seconds: float) -> TimedAnswer | None:
         """Internal: try to run a read on the calling thread within `seconds`. Return None if it needs an event loop."""
-        return self._asker.read(Mode.RUN, (self._statement,), seconds)
+        return self._asker.read(Mode.RUN, (self._text,), seconds)
 
     async def ask(self, seconds: float | None, permit: WritePermit | None = None) -> TimedAnswer:
         """Internal: run the statement and return the raw response."""
-        return await self._asker.ask(Mode.RUN, (self._statement,), seconds, permit)
+        return await self._asker.ask(Mode.RUN, (self._text,), seconds, permit)
 
 
 class AsyncQueries:
