@@ -46,7 +46,7 @@ def install() -> None:
     _put(service, Identity=named, connect=dialling(world))
     _put(machine, here=WrongClocks(world))
     _cut_sockets(world)
-    _put(journal, RealFiles=wrong_files(world))
+    _put(journal, RealFileSystem=wrong_files(world))
 
 
 def install_in_driver(folder: Path, undo: ExitStack) -> None:
