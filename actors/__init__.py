@@ -1,4 +1,4 @@
-"""The server side: the actors, and everything that they are built from."""
+"""The server side of raylite: its Ray actors, and the replication, storage and SQLite code that they run."""
 
 import sys
 

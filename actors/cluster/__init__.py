@@ -1,1 +1,1 @@
-"""The Ray cluster: starts a system on Ray, and implements the ports with Ray's actors, nodes and GCS."""
+"""Runs raylite on a Ray cluster: starts its actors, and implements `actors.ports` with Ray's actors, nodes and GCS."""

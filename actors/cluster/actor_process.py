@@ -28,7 +28,10 @@ _PRELOADED_MODULES: Final = ("raylite.actors.cluster.launch", "raylite.actors.re
 
 
 def prepare(name: str) -> None:
-    """Protect the process from the kernel's OOM killer, and start its background work. Never waits for the head."""
+    """Prepare an actor's process: undo Ray's raised OOM score, and start the background threads.
+
+    Never waits for Ray's head node.
+    """
     machine.here.inherit_oom_score()  # Ray gives its workers the score that makes the kernel kill them first
     progress.make_loop_observable()
     restarts.listeners.add(restart_history.add)

@@ -41,7 +41,7 @@ class RayConnection:
 
     @property
     def is_connected(self) -> bool:
-        """Whether the process has neither left its Ray cluster nor changed to another."""
+        """Whether this process is still connected to the Ray cluster that `connect` joined."""
         return nodes.cluster_name() == self._cluster
 
     @property
@@ -63,7 +63,7 @@ class RayConnection:
         return False
 
     def connect(self, address: str | None, path: Path, cold: str = "") -> None:
-        """Connect this process to Ray, unless the program has done so, and record the cluster."""
+        """Connect this process to Ray unless it is connected already. Remember the cluster's name and address."""
         if not nodes.is_connected():
             self._init_ray(address or os.environ.get("RAY_ADDRESS"), path, cold)
         self._cluster, self._address = nodes.cluster_name(), nodes.address()
@@ -98,11 +98,11 @@ class RayConnection:
         )
 
     def running_settings(self) -> Settings | None:
-        """Return the settings of the system in the connected cluster, or None."""
+        """Return the settings of the raylite system that runs in the connected Ray cluster, or None if none runs."""
         return system.running_settings()
 
     def start(self, path: Path, options: StartOptions) -> Settings:
-        """Start a system, or join the one that another process of the cluster starts at the same time."""
+        """Start a raylite system, or join the one that another process is starting. Return its settings."""
         is_embedded = self._locked_directory is not None
         start = partial(
             system.start_system,
@@ -130,11 +130,14 @@ class RayConnection:
         return self._address if system.is_listening(self._address) else ""
 
     def disown_connection(self) -> None:
-        """Make `close` leave Ray connected."""
+        """Give up ownership of the Ray connection, so that `close` does not call `ray.shutdown`."""
         self._owns_connection = False
 
     def flush(self) -> str:
-        """Upload the acknowledged writes if this process runs the node. Return a warning if that fails."""
+        """Upload all acknowledged writes to cold storage, if this process runs an embedded Ray node.
+
+        Return a warning if the upload fails, and "" otherwise.
+        """
         if self._node is None or not self.is_connected:  # the program may have shut Ray down itself
             return ""
         from raylite.actors.cluster import final_upload  # noqa: PLC0415 - it imports the primary's code
@@ -155,7 +158,7 @@ class RayConnection:
             self._locked_directory = None
 
     async def node_names(self) -> list[NodeNames]:
-        """Return the names of all nodes that Ray remembers."""
+        """Return the id, IP address and host name of every node that Ray lists, alive or dead."""
         return await run_head_request(drain_requests.node_names)
 
     async def node_regions(self) -> list[str]:
@@ -163,11 +166,11 @@ class RayConnection:
         return sorted({node.region for node in await run_head_request(nodes.live_nodes)})
 
     async def node_report(self) -> NodeReport:
-        """Return the nodes that raylite holds, with the reasons."""
+        """Return the Ray nodes that raylite keeps in use, each with the reason."""
         return await run_head_request(nodes.report)
 
     async def followers(self) -> list[str]:
-        """Return the names of the followers in the system's plan."""
+        """Return the actor names of all followers, as recorded in the GCS."""
         plan = await run_head_request(nodes.load_plan)
         return [site.follower for site in plan.sites] if plan else []
 

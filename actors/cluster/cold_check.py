@@ -12,7 +12,10 @@ from raylite.policies.system import Settings
 
 
 def problems(settings: Settings) -> list[str]:
-    """Describe each node with a follower that cannot read, write, list and delete in cold storage. Blocks."""
+    """Test cold storage from every node that has a follower, and return a message for each node that fails.
+
+    Each node must be able to read, write, list and delete objects. Blocks.
+    """
     plan = nodes.load_plan() if settings.cold else None
     if plan is None:
         return []
@@ -28,7 +31,7 @@ def problems(settings: Settings) -> list[str]:
 
 
 def probe_cold_storage(address: str, system_id: str) -> bool:
-    """Use cold storage in every way that a primary does. Raise the store's error if that fails."""
+    """Read, write, list and delete an object in cold storage, as a primary does. Raise the store's error on failure."""
     store = open_store(address, limits.NODE_SCAN_SECONDS / 3)
     marker.check(store, system_id)
     store.now()  # writes, lists and deletes an object

@@ -47,7 +47,10 @@ def node_version_error(node: str, found: str) -> UnsupportedVersion:
 
 @cache
 def version_checked_task() -> Callable[[str, bytes], tuple[str, object]]:
-    """Return a task function that reports its node's raylite version, and runs pickled work only if that matches."""
+    """Return a Ray task function that runs pickled work only if its node has the expected raylite version.
+
+    The task returns the node's version and the work's result.
+    """
 
     def run(expected: str, work: bytes) -> tuple[str, object]:
         importlib.import_module("raylite")

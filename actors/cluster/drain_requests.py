@@ -18,12 +18,12 @@ _KEY_PREFIX: Final = b"draining-node:"
 
 
 def requested_nodes() -> set[str]:
-    """Return the ids of the nodes with a request. Some of them may be dead."""
+    """Return the ids of the nodes for which a drain was requested. Some of these nodes may be dead."""
     return {key.removeprefix(_KEY_PREFIX).decode() for key in ray_private.kv_keys(_KEY_PREFIX)}
 
 
 def set_requested(node: str, is_requested: bool) -> None:
-    """Record or withdraw the request for a node."""
+    """Record or withdraw, in the GCS, the request to drain a node."""
     if is_requested:
         ray_private.kv_put(_KEY_PREFIX + node.encode(), b"1")
     else:
@@ -31,7 +31,7 @@ def set_requested(node: str, is_requested: bool) -> None:
 
 
 def node_names() -> list[NodeNames]:
-    """Return the names of all nodes that Ray remembers."""
+    """Return the id, IP address and host name of every node that Ray lists, alive or dead."""
     return [
         NodeNames(one["NodeID"], one["NodeManagerAddress"], one["NodeManagerHostname"], one["Alive"])
         for one in ray.nodes()
@@ -39,5 +39,5 @@ def node_names() -> list[NodeNames]:
 
 
 def draining() -> dict[str, bool]:
-    """Return the ids of the draining nodes, each with whether Ray itself drains it."""
+    """Map the id of each draining node to True if Ray is draining it, or to False if only raylite is."""
     return dict.fromkeys(sorted(requested_nodes()), False) | dict.fromkeys(ray_private.draining_nodes(), True)

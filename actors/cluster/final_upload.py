@@ -32,9 +32,15 @@ from raylite.policies.system import REGISTRY, primary_name
 
 JOIN_SECONDS: Final = 30
 UPLOAD_SECONDS: Final = limits.COLD_FLUSH_SECONDS + 5
-"""The time for the first upload. It exceeds a primary's own timeout, so that the reason for a failure arrives."""
+"""The timeout of the first round of uploads, in which primaries still accept writes.
+
+It exceeds a primary's own upload timeout, so that the primary can report why it failed.
+"""
 CLOSE_SECONDS: Final = limits.QUIESCED_RESTART_SECONDS / 2
-"""The time to upload writes that arrived during the first upload. A closed primary reopens unless stopped soon."""
+"""The timeout for quiescing the primaries and uploading the writes that arrived during the first round.
+
+It is short, because a quiesced primary resumes unless it is stopped soon.
+"""
 TOTAL_SECONDS: Final = JOIN_SECONDS + UPLOAD_SECONDS + CLOSE_SECONDS + limits.CALL_SECONDS
 _MAX_LISTED_FAILURES: Final = 5
 
@@ -43,7 +49,7 @@ Step = Callable[[Primary, str, str], Awaitable[None]]
 
 
 class UploadOutcome(Enum):
-    """How an upload ended. The values are what `raylite down` prints."""
+    """How the final upload to cold storage ended. The values are what `raylite down` prints."""
 
     COMPLETE = "complete"
     COLD_OFF = "skipped: cold storage is off"
@@ -67,7 +73,7 @@ class UploadReport(msgspec.Struct, frozen=True):
 
 
 def run(cluster: ClusterFile, *, closing: bool) -> UploadReport:
-    """Upload every awake database and the catalogue, within `TOTAL_SECONDS`.
+    """Upload the writes of every awake database and of the catalogue to cold storage, within `TOTAL_SECONDS`.
 
     Args:
         cluster: How to join the cluster.
@@ -134,7 +140,9 @@ def _join_and_upload(cluster: ClusterFile, *, closing: bool) -> UploadReport:
 async def upload(
     call: ActorCall, registry_id: str, primaries: Sequence[str], hosts: Sequence[str] = (), *, closing: bool
 ) -> UploadReport:
-    """Flush every awake database and the catalogue. With `closing`, then close each and upload what came since.
+    """Have the primaries of all awake databases and of the catalogue upload their writes to cold storage.
+
+    With `closing`, then quiesce each primary, which uploads the writes that it has accepted meanwhile.
 
     Args:
         call: Calls an actor.

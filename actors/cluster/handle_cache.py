@@ -39,4 +39,4 @@ class HandleCache:
 
 
 cache: Final = HandleCache()
-"""The handles of this process."""
+"""This process's cache of Ray actor handles."""

@@ -43,7 +43,7 @@ class HeadNodeMonitor:
 
     @property
     def silent_seconds(self) -> float:
-        """The time for which the current probe has waited, or 0."""
+        """The seconds for which the head node has left the current probe unanswered, or 0 if no probe is running."""
         probed_at = self._probe_started_at
         return 0.0 if probed_at is None else self._clock() - probed_at
 
@@ -54,7 +54,10 @@ class HeadNodeMonitor:
 
     @contextlib.contextmanager
     def request(self) -> Generator[None]:
-        """Wrap a wait for the head on an event loop. Raise `Unreachable` at once if the head is down."""
+        """Monitor a request to the head node that the block awaits, and start a probe if the request is slow.
+
+        Raise `Unreachable` at once if the head is known to be down.
+        """
         if (seconds := self.silent_seconds) >= limits.HEAD_DOWN_SECONDS:
             raise Unreachable("Ray", f"the head node has not responded for {seconds:.0f} s", _ADVICE)
         timer = asyncio.get_running_loop().call_later(limits.HEAD_SLOW_SECONDS, self.start_probe)
@@ -94,7 +97,10 @@ watch: Final = HeadNodeMonitor(_probe_head)
 
 
 async def run_head_request(work: Callable[..., T], *arguments: object) -> T:
-    """Run a function that needs Ray's head on a thread. Raise `Unreachable` if the head does not respond."""
+    """Call a blocking function that contacts Ray's head node on a thread, and return its result.
+
+    Raise `Unreachable` if the head does not respond.
+    """
     try:
         with watch.request():
             async with asyncio.timeout(limits.START_SECONDS):

@@ -12,13 +12,19 @@ _RECONNECT_KEY_PREFIX: Final = b"reconnect-seconds:"
 
 
 def publish_reconnect_timeout() -> None:
-    """Record this actor's reconnect timeout for its node. Ray does not publish the environment of a node."""
+    """Store in the GCS how long this process would wait for a lost head node, under the id of its node.
+
+    The timeout can come from an environment variable, and Ray does not publish a node's environment.
+    """
     seconds = reconnect_seconds(os.environ, ray_private.system_config())
     ray_private.kv_put(_RECONNECT_KEY_PREFIX + nodes.own_node_id().encode(), str(seconds).encode())
 
 
 def read() -> HeadStatus:
-    """Return the status of the cluster that this process is connected to."""
+    """Return how a loss of Ray's head node would affect raylite in the connected cluster.
+
+    That depends on the GCS's storage, the actors on the head, and the workers' reconnect timeouts.
+    """
     actors = nodes.actors_by_node()
     heads = {node.id for node in nodes.live_nodes() if node.head}
     worker_seconds = [

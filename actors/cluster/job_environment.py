@@ -34,7 +34,11 @@ _EMPTY_FILE_FIELDS: Final[Mapping[str, object]] = {
 _FILE_INDEPENDENT_FIELDS: Final = frozenset(
     (*_EMPTY_FILE_FIELDS, "env_vars", "excludes", "config", "pip", "uv", "conda")
 )
-"""Fields that work without the job's files, unless they name `_WORKING_DIR_VARIABLE`. A setup hook may not."""
+"""The `runtime_env` fields that work without the Ray job's uploaded files.
+
+A field still needs those files if its value names `_WORKING_DIR_VARIABLE`. A setup hook may need them, so it is not
+listed.
+"""
 _WORKING_DIR_VARIABLE: Final = "RAY_RUNTIME_ENV_CREATE_WORKING_DIR"
 _HARMLESS_FIELDS: Final = ("excludes", "config")
 _JOB_FOLDERS: Final = ("working_dir_files", "py_modules_files")
@@ -42,7 +46,10 @@ _JOB_FOLDERS: Final = ("working_dir_files", "py_modules_files")
 
 
 def choose_runtime_env() -> None:
-    """Choose the environment of the system that this process starts. Warn about what it inherits. Blocks."""
+    """Derive the `runtime_env` of all raylite actors from that of the current job, and store it in the GCS.
+
+    Warn about the fields that the actors inherit from the job. Blocks.
+    """
     chosen = system_environment(_current_runtime_env(), _needs_job_files)
     ray_private.kv_put(_RUNTIME_ENV_KEY, json.dumps(chosen).encode())
     if kept := inherited_fields(chosen):
@@ -55,7 +62,7 @@ def choose_runtime_env() -> None:
 
 
 def actor_options() -> dict[str, Any]:
-    """Return the options that give an actor the system's environment instead of this process's. Blocks."""
+    """Return Ray actor options that select raylite's stored `runtime_env` instead of this process's. Blocks."""
     stored = ray_private.kv_get(_RUNTIME_ENV_KEY)
     changed = overrides(json.loads(stored), _current_runtime_env()) if stored else {}
     if any(changed.get(field) == empty for field, empty in _EMPTY_FILE_FIELDS.items()):
@@ -73,13 +80,19 @@ def system_environment(job: Mapping[str, Any], needs_files: Callable[[], bool]) 
 
 
 def overrides(system: Mapping[str, Any], own: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the `runtime_env` fields that give an actor the environment `system`, if its creator's is `own`."""
+    """Return the fields that a new actor must override to get the `runtime_env` `system`.
+
+    `own` is the `runtime_env` of the creating process, which the actor would otherwise inherit.
+    """
     wanted = {field: empty for field, empty in _EMPTY_FILE_FIELDS.items() if field in own} | dict(system)
     return {field: value for field, value in wanted.items() if own.get(field) != value}
 
 
 def inherited_fields(environment: Mapping[str, Any]) -> list[str]:
-    """Name the fields that affect actors. The values of variables may be secret, so only their names appear."""
+    """Return the names of the fields of a `runtime_env` that affect actors, for a warning.
+
+    Environment variables are listed without their values, which may be secret.
+    """
     return [
         f"env_vars ({', '.join(sorted(value))})" if field == "env_vars" else field
         for field, value in sorted(environment.items())
@@ -93,7 +106,10 @@ def _current_runtime_env() -> dict[str, Any]:
 
 
 def _needs_job_files() -> bool:
-    """Return whether raylite needs the job's files. A worker checks, because a driver has other import paths."""
+    """Return whether raylite needs the Ray job's `working_dir` or `py_modules`.
+
+    The check runs in a worker, because a driver has other import paths.
+    """
     variables = tuple(_current_runtime_env().get("env_vars", {}).values())
     found = nodes.run_on_nodes([Node(nodes.own_node_id(), "")], partial(_uses_job_files, variables), {})
     return next(iter(found.values()), True)

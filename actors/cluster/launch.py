@@ -65,7 +65,7 @@ class RayCluster:
     async def start_host(
         self, name: str, region: str, node: str = "", avoid: str = "", *, strictly: bool = False
     ) -> None:
-        """Start a host on a node that raylite holds."""
+        """Start a host actor, which runs many primaries and replicas, on one of raylite's nodes."""
         from raylite.actors.host.host import Host
 
         options = await run_head_request(
@@ -76,7 +76,7 @@ class RayCluster:
     async def start_primary(
         self, config: PrimaryConfig, avoid: str = "", *, strictly: bool = False, node: str = ""
     ) -> None:
-        """Start a dedicated primary on a node that raylite holds."""
+        """Start a primary as its own Ray actor, on one of raylite's nodes."""
         from raylite.actors.primary.primary import Primary
 
         options = await run_head_request(
@@ -87,7 +87,7 @@ class RayCluster:
     async def start_replica(
         self, entry: DatabaseEntry, region: str, avoid: str = "", *, strictly: bool = False
     ) -> None:
-        """Start a dedicated replica. It may run on the head, where drivers can read its file in-process."""
+        """Start a replica as its own Ray actor. It may run on the head node, where drivers can read its file."""
         from raylite.actors.replica.replica import Replica
 
         options = await run_head_request(
@@ -100,27 +100,27 @@ class RayCluster:
         await run_head_request(actor.remote, *arguments, self._settings, RayActorEnvironment(self._call))
 
     async def start_followers(self, sites: Sequence[FollowerSite]) -> None:
-        """Start those of the followers that have no actor."""
+        """Start each follower in `sites` on its node, unless its actor is already running."""
         running = await run_head_request(named, "follower:")
         for site in sites:
             if site.follower not in running:
                 await run_head_request(start_follower, site, self._settings, self._call)
 
     async def kill(self, actor: str) -> None:
-        """Kill the named actor permanently, and delete its recipe."""
+        """Kill the named actor, and cancel its automatic restart."""
         await run_head_request(kill_named, actor)
 
     async def hosts(self) -> Sequence[str]:
-        """Return the names of the hosts that run or have a recipe."""
+        """Return the names of the host actors that are running or awaiting a restart."""
         return await run_head_request(list_running_or_restarting, HOST_PREFIX)
 
     async def copies(self) -> Sequence[str]:
-        """Return the names of the dedicated primaries and replicas that run or have a recipe."""
+        """Return the names of the primaries and replicas with their own Ray actor, running or awaiting a restart."""
         kinds = "primary:", "replica:"
         return [name for kind in kinds for name in await run_head_request(list_running_or_restarting, kind)]
 
     async def whereabouts(self, actor: str) -> ActorProcessState:
-        """Return the named actor's state in Ray. A dead actor that has a recipe counts as starting."""
+        """Return the named actor's node and process state. A dead actor that awaits a restart counts as starting."""
 
         def look_up() -> ActorProcessState:
             if (handle := find(actor)) is not None:
@@ -163,11 +163,11 @@ class RayCluster:
         )
 
     async def note_registry_members(self, members: Members) -> None:
-        """Store the catalogue's members in the GCS."""
+        """Store in the GCS which followers currently replicate the catalogue's log."""
         await run_head_request(nodes.store_registry_members, members)
 
     async def draining(self) -> Mapping[str, bool]:
-        """Return the ids of the draining nodes, each with whether Ray itself drains it."""
+        """Map the id of each draining node to True if Ray is draining it, or to False if only raylite is."""
         return await run_head_request(drain_requests.draining)
 
     async def request_drain(self, node: str, is_requested: bool) -> None:
@@ -186,10 +186,13 @@ class RayCluster:
 
 
 class RayRoutingEnvironment(RayActorEnvironment):
-    """Gives the routing actor what it needs of a Ray cluster. Implements `RoutingEnvironment`."""
+    """Lets the routing actor move the registry and store the routing policy. Implements `RoutingEnvironment`."""
 
     async def replace_registry(self, node: str) -> None:
-        """Move the registry off a node. If this process dies midway, the registry's next caller starts it."""
+        """Kill the registry actor if it runs on `node`, and start a new one, on another node if possible.
+
+        If this process dies between the two steps, the next process that calls the registry starts it.
+        """
 
         def replace() -> None:
             plan, handle = nodes.load_plan(), find(REGISTRY)
@@ -204,12 +207,12 @@ class RayRoutingEnvironment(RayActorEnvironment):
         await run_head_request(nodes.store_policy, policy)
 
     async def load_policy(self) -> bytes:
-        """Return the routing policy in the GCS, or b""."""
+        """Return the pickled routing policy from the GCS, or b"" if none is stored."""
         return await run_head_request(nodes.load_policy)
 
 
 def start_follower(site: FollowerSite, settings: Settings, call_process: ActorCall) -> Any:
-    """Return the handle of a follower. Start it if necessary, on the node that has or gets its directory. Blocks."""
+    """Return a follower's actor handle. If the follower is not running, start it on the node of `site`. Blocks."""
     from raylite.actors.follower.follower import Follower
 
     actor = ray_actors.NamedActor(
@@ -220,7 +223,10 @@ def start_follower(site: FollowerSite, settings: Settings, call_process: ActorCa
 
 
 def start_registry(plan: RegistryPlan, call_process: ActorCall, avoid: str = "") -> Any:
-    """Return the handle of the registry. Start it if necessary, off the node `avoid` if there is another. Blocks."""
+    """Return the registry's actor handle. Start the registry if it is not running. Blocks.
+
+    A new registry runs on the node `avoid` only if there is no other node.
+    """
     from raylite.actors.registry.registry import Registry
 
     config = registry_config(plan.record.registry_id, plan.members, plan.sites[0].region)
@@ -230,9 +236,10 @@ def start_registry(plan: RegistryPlan, call_process: ActorCall, avoid: str = "")
 
 
 def start_routing(call_process: ActorCall, avoid: str = "", sites: Sequence[FollowerSite] = ()) -> Any:
-    """Return the handle of the routing actor. Start it if necessary, off the node `avoid` if there is another.
+    """Return the routing actor's handle. Start the actor if it is not running. Blocks.
 
-    `sites` says where the followers run, if Ray does not have the system's plan yet. Blocks.
+    A new actor runs on the node `avoid` only if there is no other node. `sites` says where the followers run, for use
+    before the `RegistryPlan` is stored in the GCS.
     """
     from raylite.actors.routing.routing import Routing
 

@@ -1,4 +1,4 @@
-"""The nodes of the Ray cluster and their disks, the system's plan in the GCS, and this process's connection to Ray."""
+"""Lists Ray's nodes, runs tasks on their disks, keeps raylite's state in the GCS, and connects this process to Ray."""
 
 from __future__ import annotations
 
@@ -50,9 +50,9 @@ ACCELERATOR_LABEL = "ray.io/accelerator-type"
 _HEAD_RESOURCE = "node:__internal_head__"
 _ACCELERATORS = ("GPU", "TPU", "neuron_cores", "HPU", "NPU")
 _PLAN_DECODER = msgspec.msgpack.Decoder(RegistryPlan)
-"""The plan's decoder. It is built at import, because msgspec can crash if two threads first decode a type at once."""
+"""Decodes a `RegistryPlan`. Built at import, as msgspec can crash if two threads first decode a type at once."""
 _plan_lock = threading.Lock()
-"""Keeps the registry's threads from undoing each other's changes of the plan."""
+"""Serializes updates of the `RegistryPlan` in the GCS, so that the registry's threads lose no update."""
 _PLAN = b"registry-plan"
 _POLICY_KEY = b"routing-policy"
 _VERSION = b"version"
@@ -79,7 +79,10 @@ def _autoscaled_nodes(workers: frozenset[str]) -> frozenset[str]:
 def node_from_record(
     record: dict[str, Any], draining: Collection[str] = (), autoscaled: Collection[str] = ()
 ) -> Node:
-    """Convert an item of `ray.nodes()`. A storage label with any value but `true` excludes the node."""
+    """Convert an item of `ray.nodes()` to a `Node`.
+
+    A node whose storage label has any value but `true` is marked as excluded from storing data.
+    """
     labels: dict[str, str] = record.get("Labels", {})
     resources: dict[str, float] = record.get("Resources", {})
     node, storage = record["NodeID"], labels.get(STORAGE_LABEL)
@@ -125,7 +128,7 @@ def store_metadata(
     next_follower: int,
     failed: dict[str, str],
 ) -> int:
-    """Store the system's metadata durably on these nodes, and return how many succeeded.
+    """Write the system's metadata durably to each node's data directory. Return the number of nodes that succeeded.
 
     The reasons for failures are added to `failed`, by node id.
     """
@@ -149,7 +152,10 @@ def store_metadata_in_followers(
 
 
 def move_system_aside(nodes: Sequence[Node], data_dir: str, system_id: str) -> None:
-    """Move a system's files aside on each of these nodes. Raise `Unreachable` if a node does not respond in time."""
+    """Move a raylite system's files into a new subdirectory of the data directory, on each of these nodes.
+
+    Raise `Unreachable` if a node does not respond in time.
+    """
     done = run_on_nodes(nodes, partial(_move_local_system_aside, data_dir, system_id))
     if len(done) < len(nodes):
         raise Unreachable(
@@ -166,7 +172,10 @@ def _move_local_system_aside(data_dir: str, system_id: str) -> bool:
 
 
 def _holding(data_dir: str) -> DirectoryContents:
-    """Read this node's data directory. raylite 0.1.0 pickles this name as the argument of `_call`."""
+    """Return the contents of this node's data directory.
+
+    The function must keep its name, because raylite 0.1.0 pickles it by name as the argument of `_call`.
+    """
     return DataDirectory(node_data_directory(data_dir)).read_contents()
 
 
@@ -233,7 +242,10 @@ def _describe_disk_problem(cause: object) -> str:
 
 
 def _task_error_cause(error: RayTaskError, node: str) -> object:
-    """Return what a task raised. A version error names a path, which all nodes share, so it gets the node's id."""
+    """Return the exception that a Ray task raised.
+
+    An `UnsupportedVersion` gets the node's id added, because the path that it names is the same on all nodes.
+    """
     cause: object = error.cause
     if isinstance(cause, UnsupportedVersion):
         return UnsupportedVersion(
@@ -243,7 +255,10 @@ def _task_error_cause(error: RayTaskError, node: str) -> object:
 
 
 def _make_remote_task(function: Callable[..., object], **options: Any) -> Any:
-    """Return a Ray task for a function, whose definition Ray stores only once. Ray never deletes a definition."""
+    """Wrap a function with `ray.remote`, such that the GCS stores its definition only once.
+
+    Ray never deletes a definition, so repeated calls would otherwise fill the GCS.
+    """
     made = ray.remote(num_cpus=0, max_retries=0, **options)(function)
     ray_private.share_task_definition(made)
     return made
@@ -300,18 +315,21 @@ def cluster_lock(name: str, seconds: float) -> Generator[None]:
 
 
 def store_plan(plan: RegistryPlan) -> None:
-    """Store the system's plan in the GCS, where every process that can start an actor can read it."""
+    """Store the `RegistryPlan`, from which the registry is started, in the GCS, so that any process can read it."""
     ray_private.kv_put(_VERSION, compatibility.VERSION.encode())
     ray_private.kv_put(_PLAN, msgspec.msgpack.encode(plan))
 
 
 def store_registry_members(members: Members) -> None:
-    """Change the catalogue's members in the plan. The nodes' disks keep the first members."""
+    """Update the followers of the catalogue's log in the `RegistryPlan` in the GCS.
+
+    The nodes' data directories keep the initial membership.
+    """
     _change_plan(members=members)
 
 
 def store_sites(sites: Sequence[FollowerSite], goal: NodeGoal) -> None:
-    """Update the followers' sites and the node goal in the plan that the GCS stores."""
+    """Update the followers' locations and the target number of nodes in the `RegistryPlan` in the GCS."""
     _change_plan(sites=tuple(sites), goal=goal)
 
 
@@ -323,7 +341,10 @@ def _change_plan(**changes: object) -> None:
 
 
 def load_plan() -> RegistryPlan | None:
-    """Return the plan that is stored in the GCS, or None. Raise `UnsupportedVersion` if another version stored it."""
+    """Return the `RegistryPlan`, from which the registry is started, or None if the GCS has none.
+
+    Raise `UnsupportedVersion` if another version of raylite stored it.
+    """
     found = ray_private.kv_get(_PLAN)
     if not found:
         return None
@@ -353,13 +374,16 @@ def store_policy(policy: bytes) -> None:
 
 
 def load_policy() -> bytes:
-    """Return the routing policy that is stored in the GCS, or b""."""
+    """Return the pickled routing policy from the GCS, or b"" if none is stored."""
     found = ray_private.kv_get(_POLICY_KEY)
     return found or b""
 
 
 def whereabouts(handle: Any) -> ActorProcessState:
-    """Return Ray's record of a handle's actor. A dead actor counts as starting, because its restart is due."""
+    """Return an actor's node and process id according to Ray.
+
+    A dead actor counts as starting, because it is about to be restarted.
+    """
     record = ray_private.actor_record(handle)
     node, is_running = str(record.get("Address", {}).get("NodeID", "")), record.get("State") == "ALIVE"
     return ActorProcessState(
@@ -401,7 +425,7 @@ def actors_by_node() -> dict[str, list[str]]:
 
 
 def report() -> NodeReport:
-    """Return the nodes that raylite holds in the connected Ray cluster, and why. Needs no raylite actor. Blocks."""
+    """Return the Ray nodes that raylite keeps in use, each with the reason. Calls no raylite actor. Blocks."""
     plan = load_plan()
     if plan is None:
         return NodeReport()

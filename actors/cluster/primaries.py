@@ -52,7 +52,7 @@ async def _call_in_host(
     *arguments: object,
     seconds: float = limits.CALL_SECONDS,
 ) -> Any:
-    """Call an actor in the host that the catalogue named, and look for it only if it has moved since."""
+    """Call an actor through `host`, where the catalogue last placed it. If it no longer runs there, look it up."""
     try:
         return await through_host(call, host)(actor, method, *arguments, seconds=seconds)
     except Unreachable as error:

@@ -44,7 +44,10 @@ def running() -> Iterator[ProcessInfo]:
 
 
 def uses(pid: int, temp_dir: str) -> bool:
-    """Return whether a process names this directory on its command line. A reused process id does not."""
+    """Return whether the command line of process `pid` contains `temp_dir`.
+
+    This tells a process of raylite's Ray node from an unrelated process that has reused its id.
+    """
     try:
         return bool(temp_dir) and temp_dir in " ".join(psutil.Process(pid).cmdline())
     except psutil.Error:

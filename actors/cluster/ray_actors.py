@@ -47,7 +47,10 @@ def named(prefix: str) -> list[str]:
 
 
 def list_running_or_restarting(prefix: str) -> list[str]:
-    """Return the names with this prefix of the actors that run or may be restarted. Use it to find those to stop."""
+    """Return the names, starting with `prefix`, of the actors that are running or awaiting a restart.
+
+    Use this function, rather than `named`, to find the actors to stop.
+    """
     return sorted({*restarter.names_with_recipe(prefix), *named(prefix)})
 
 
@@ -145,14 +148,14 @@ has used a new database. Those calls must leave capacity for all others.
 
 
 class NamedActor(NamedTuple):
-    """An actor that may not have been started yet. Once `remote` has started it, it is restarted after a failure."""
+    """The class, name and Ray options of an actor to start. Once started, the actor is restarted after a failure."""
 
     kind: type
     name: str
     options: dict[str, Any]
 
     def remote(self, *arguments: object) -> Any:
-        """Return the handle of the actor that has the name. Start the actor if there is none. Blocks."""
+        """Return the handle of the actor with this name, and start that actor first if it does not exist. Blocks."""
         while (handle := find(self.name)) is None:
             options = {**_ACTOR_OPTIONS, **self.options, "name": self.name}
             recipe = Recipe(
@@ -169,9 +172,10 @@ class NamedActor(NamedTuple):
 
 @cache
 def _with_process_setup(kind: type) -> type:
-    """Return a subclass whose constructor first calls a function with the actor's name.
+    """Return a subclass of an actor class whose constructor first calls `prepare(name)` to set up the process.
 
-    The function is an argument, because other releases load the class too. See `compatibility`.
+    `prepare` is a constructor argument, because other raylite releases unpickle the class too, and so it must not refer
+    to raylite's functions. See `compatibility`.
     """
     construct_base = cast("Any", kind).__init__
 
@@ -184,9 +188,10 @@ def _with_process_setup(kind: type) -> type:
 
 @cache
 def forwarding_actor_class(service: type) -> type:
-    """Return an actor class that constructs a service and forwards its public coroutine methods.
+    """Return a thin Ray actor class that creates a `service` object and forwards its public coroutine methods.
 
-    Ray wraps every method of an actor's class for tracing, also those that the service calls itself for each message.
+    Ray adds tracing overhead to every method of an actor's class. The wrapper avoids that overhead for the methods that
+    the service calls on itself for each message.
     """
 
     def construct(self: Any, *arguments: object) -> None:
@@ -213,9 +218,9 @@ def options_for_node(node: str) -> dict[str, Any]:
 
 
 _MAX_SPARE_WORKER_ATTEMPTS = 2
-"""The number of tasks that `ensure_spare_worker` runs at most."""
+"""The maximum number of tasks that `ensure_spare_worker` runs to make Ray start an idle worker process."""
 _BUSY_LOAD_PER_CPU = 3
-"""Load average per CPU above which a spare process would only delay the actors that callers wait for."""
+"""The load average per CPU above which no spare Ray worker is started, as that would delay starting actors."""
 
 
 async def ensure_spare_worker(marker: Path, run_task: Callable[[], Awaitable[bool]]) -> None:

@@ -30,7 +30,7 @@ ray: Any = _ray  # Ray leaves parts of its API untyped
 _lookup_executor: Final = DaemonExecutor(8, "raylite-lookup")
 """Threads that look up actor handles. A lookup blocks while Ray's head is down, and must not starve other work."""
 _registry_checks: Final[dict[tuple[asyncio.AbstractEventLoop, Any], asyncio.Task[bool]]] = {}
-"""The checks in progress of whether a registry hangs, by event loop and handle."""
+"""The running tasks that check whether the registry actor hangs, by event loop and actor handle."""
 
 
 async def call_process(
@@ -48,7 +48,7 @@ async def call_process(
                         _lookup_executor, _look_up_handle, actor
                     )
                 handle_cache.cache.put(actor, handle)
-            guard = {"protocol": PROTOCOL} if actor in (REGISTRY, ROUTING) else {}  # see `guarded`
+            guard = {"protocol": PROTOCOL} if actor in (REGISTRY, ROUTING) else {}  # see `compatibility`
             reply = getattr(handle, method).remote(*arguments, **guard)
             return await (_await_registry_reply(handle, reply) if actor == REGISTRY else reply)
     except RayActorError as error:
@@ -63,7 +63,7 @@ async def call_process(
 
 
 peers: Final = ray_peers(call_process)
-"""The actors of the system in the Ray cluster that this process is connected to."""
+"""The `Peers` object through which this process calls raylite's actors by name."""
 call: Final = peers.call
 """Calls a method of a named actor, which may be a hosted primary or replica. See `Peers.call`."""
 
@@ -86,7 +86,10 @@ def _look_up_handle(actor: str) -> Any:
 
 
 async def _await_registry_reply(registry: Any, reply: Any) -> Any:
-    """Return the registry's reply. Raise `Unreachable` if this process of the registry hangs and has been replaced."""
+    """Wait for the result of a call to the registry actor, and check meanwhile whether the actor hangs.
+
+    Raise `Unreachable` if the actor hung and has been replaced.
+    """
     waiting = asyncio.ensure_future(reply)
     try:
         while not (await asyncio.wait([waiting], timeout=limits.REGISTRY_WAIT_SECONDS))[0]:

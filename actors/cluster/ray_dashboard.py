@@ -12,11 +12,14 @@ import sys
 
 
 async def _skip(_module: object) -> None:
-    """Do nothing in place of the statistics task. Its module stays loaded, as the dashboard uses its routes."""
+    """Do nothing. This replaces the dashboard's usage statistics task.
+
+    The task's module stays loaded, because the dashboard uses its routes.
+    """
 
 
 def main() -> None:
-    """Run the script that the first argument names."""
+    """Disable the usage statistics task, then run Ray's dashboard script, whose path is the first argument."""
     importlib.import_module("ray.dashboard.modules.usage_stats.usage_stats_head").UsageStatsHead.run = _skip
     del sys.argv[0]
     runpy.run_path(sys.argv[0], run_name="__main__")

@@ -19,7 +19,7 @@ NODE_IP_VARIABLE = "RAYLITE_NODE_IP"
 _MULTI_NODE_VARIABLE = "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"  # despite its name, Ray reads it on Linux too
 _LOOPBACK_ALIAS = "127.0.0.01"
 RAY_COMMAND = (sys.executable, "-c", f"from {__name__} import main; main()")
-"""The `ray` command, with `adjusted_commands` applied."""
+"""The command line that runs Ray's CLI with raylite's changes to the dashboard's and the raylet's commands."""
 
 
 def node_ip() -> str:
@@ -49,7 +49,10 @@ def _is_own_address(text: str) -> bool:
 
 
 def node_environment(ip: str) -> dict[str, str]:
-    """Return the variables that a node needs to listen on `ip`. Without them Ray replaces loopback."""
+    """Return the environment variables that make a Ray node listen on `ip`.
+
+    Without them, Ray replaces a loopback address with the machine's external address.
+    """
     return {_MULTI_NODE_VARIABLE: "0" if ip == LOOPBACK else "1"}
 
 
@@ -95,8 +98,9 @@ def _without_usage_stats(command: list[str]) -> list[str]:
 
 
 def _with_joinable_gcs_address(command: list[str]) -> list[str]:
-    """Give the raylet the `joinable_address` address of its head, because `ray.init("auto")` reads it from that
-    command.
+    """Return the raylet's command with a loopback `--gcs-address` spelled as `joinable_address` spells it.
+
+    `ray.init("auto")` reads the head's address from that command.
     """
     if os.environ.get("RAY_USE_TLS", "0").lower() in ("1", "true"):
         return command  # certificates name the usual spelling

@@ -42,13 +42,13 @@ def _module(name: str) -> Any:
 
 
 def kv_get(key: bytes) -> bytes | None:
-    """Return the value of a key in raylite's namespace, or None."""
+    """Return the value of a key in raylite's namespace of the GCS key-value store, or None."""
     value: bytes | None = _module("ray.experimental.internal_kv")._internal_kv_get(key, namespace=_NAMESPACE)
     return value
 
 
 def kv_put(key: bytes, value: bytes) -> None:
-    """Set the value of a key in raylite's namespace."""
+    """Set the value of a key in raylite's namespace of the GCS key-value store."""
     _module("ray.experimental.internal_kv")._internal_kv_put(key, value, overwrite=True, namespace=_NAMESPACE)
 
 
@@ -213,7 +213,10 @@ def override_constant(name: str, value: object) -> Generator[None]:
 
 @contextmanager
 def adjusted_commands(**adjustments: Callable[[list[str]], list[str]]) -> Generator[None]:
-    """Rewrite the commands with which Ray starts processes inside the block. A keyword is Ray's process type."""
+    """Rewrite the command lines of the processes that Ray starts inside the block.
+
+    Each keyword is a Ray process type, such as `raylet`, and its value is the function that rewrites the command.
+    """
     services = _module("ray._private.services")
     start = services.start_ray_process
 

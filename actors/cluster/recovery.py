@@ -24,7 +24,7 @@ from raylite.policies.system import RECORD_VERSION, SystemRecord
 
 
 def begin(directory: DataDirectory, address: str, disks: Iterable[DirectoryContents]) -> SystemRecord:
-    """Store in `directory`, and return, the record of a system that continues from the cold storage at `address`.
+    """Begin a recovery from the cold storage at `address`: store and return the new system's `SystemRecord`.
 
     A record that an earlier attempt left here or in `disks` is reused. After an error, nothing was changed. The
     store's errors propagate.
@@ -44,9 +44,9 @@ def begin(directory: DataDirectory, address: str, disks: Iterable[DirectoryConte
 
 
 def take_over_cold_storage(record: SystemRecord, address: str) -> None:
-    """Mark cold storage as this system's, and write the state with which the catalogue's new log begins. Idempotent.
+    """Make the recovered system the owner of cold storage, and write the initial state of its catalogue's log.
 
-    Raises `ForeignDirectory` if another system was rebuilt from the store. The store's errors propagate.
+    Idempotent. Raises `ForeignDirectory` if another system was rebuilt from the store. The store's errors propagate.
     """
     assert record.rebuilt is not None, "the system was rebuilt from a store"
     mark = OwnerMarker(record.system_id, record.registry_id)
@@ -89,7 +89,10 @@ def _successor_record(address: str) -> SystemRecord:
 
 
 def _check_no_other_system(held: Iterable[DirectoryContents], begun: SystemRecord | None) -> None:
-    """Raise `NotAllowed` if a disk has files of a system other than `begun`. They may be newer than cold storage."""
+    """Raise `NotAllowed` if a data directory has files of any system but `begun`, the one being recovered.
+
+    Such files may have newer writes than cold storage.
+    """
     own = begun.system_id if begun else ""
     for one in held:
         owners = [journal.system_id for journal in one.journals]

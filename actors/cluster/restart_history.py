@@ -29,7 +29,7 @@ def read() -> tuple[Restart, ...]:
 
 
 def add(restart: Restart) -> None:
-    """Store a restart in the background."""
+    """Append an actor's restart to the history in the GCS, on a background thread."""
     _writer.submit(_store, restart)
 
 

@@ -32,9 +32,9 @@ ray: Any = _ray  # Ray leaves parts of its API untyped
 
 _RECIPE_KEY_PREFIX: Final = "recipe/"
 _DEATH_CHECK_SECONDS: Final = 0.04
-"""Interval at which the states that Ray has sent to this process are checked. That costs no request."""
+"""The interval between checks for dead actors. A check reads locally cached states, and sends no request."""
 _RECIPE_SCAN_SECONDS: Final = 0.5
-"""Interval at which the GCS is asked for new recipes."""
+"""The interval at which the restarter reads the GCS to find newly started actors to watch."""
 BACKOFF: Final = Backoff(0.5, 30.0)
 """Delays of the restarts of an actor that keeps failing soon after its start. Its first restart is immediate."""
 HEALTHY_SECONDS: Final = 2.0
@@ -42,7 +42,10 @@ HEALTHY_SECONDS: Final = 2.0
 
 
 class Recipe(NamedTuple):
-    """How to start an actor. `options` includes the actor's name, but no `runtime_env`."""
+    """The class, Ray options and constructor arguments with which an actor is started and restarted.
+
+    `options` includes the actor's name, but no `runtime_env`.
+    """
 
     kind: type
     options: dict[str, Any]
@@ -50,7 +53,7 @@ class Recipe(NamedTuple):
 
 
 class RestarterBackend(Protocol):
-    """What the restarter needs of Ray. Every method but `is_known_alive` and `is_known_dead` blocks."""
+    """The Ray operations that `Restarter` uses. All but `is_known_alive` and `is_known_dead` block."""
 
     def keys(self, prefix: bytes) -> list[bytes]:
         """Return the keys in the GCS that start with `prefix`."""
@@ -68,7 +71,7 @@ class RestarterBackend(Protocol):
         """Start an actor and return its handle. Return None if another actor has the name."""
 
     def follow(self, name: str) -> Any:
-        """Return a handle of the named actor for `is_known_dead`, or None if no actor has the name."""
+        """Subscribe to the named actor's state changes, and return its handle. Return None if it does not exist."""
 
     def id_of(self, handle: Any) -> str:
         """Return the hexadecimal id of a handle's actor."""
@@ -143,7 +146,10 @@ def cancel(name: str, actors: RestarterBackend = RAY) -> None:
 
 
 def names_with_recipe(prefix: str, actors: RestarterBackend = RAY) -> set[str]:
-    """Return the names with this prefix that have a recipe. Ray does not list an actor that awaits its restart."""
+    """Return the names, starting with `prefix`, of the actors that are registered for automatic restart.
+
+    Unlike Ray's list of actors, the result includes dead actors that await their restart.
+    """
     return {_parse_recipe_key(key)[0] for key in actors.keys(f"{_RECIPE_KEY_PREFIX}{prefix}".encode())}
 
 
@@ -154,7 +160,10 @@ def has_recipe(name: str, actors: RestarterBackend = RAY) -> bool:
 
 @dataclass(slots=True)
 class _WatchedProcess:
-    """One process of an actor. `handle` is None if the process died unobserved. Times are those of `boottime`."""
+    """The current process of an actor that the restarter watches.
+
+    `handle` is None if the process died before it was watched. The times come from `machine.boottime`.
+    """
 
     handle: Any
     alive_at: float | None = None
@@ -162,11 +171,13 @@ class _WatchedProcess:
 
 
 class Restarter:
-    """Starts each actor that has failed again, from its recipe. A new restarter catches up on what it missed.
+    """Restarts failed actors with the class, options and arguments that are stored in the GCS.
+
+    A new restarter also handles the actors that died while none was running.
 
     Args:
         report: Called with the name of each failed actor, the cause and Ray's message.
-        actors: Ray.
+        actors: The operations on Ray, which tests replace.
     """
 
     def __init__(
@@ -177,7 +188,7 @@ class Restarter:
         self._failure_counts: dict[str, int] = {}
 
     def run(self) -> NoReturn:
-        """Watch the actors on this thread. While the head is down, the thread blocks."""
+        """Watch for dead actors and restart them, forever. Blocks while Ray's head node is down."""
         while True:
             with contextlib.suppress(RayError):  # the next scan repeats what was left undone
                 self.scan_recipes()
@@ -187,7 +198,7 @@ class Restarter:
                     self.check()
 
     def scan_recipes(self) -> None:
-        """Follow the actors of new recipes, and handle those that have died unobserved."""
+        """Start watching the actors that were newly registered in the GCS, and restart those that are already dead."""
         keys = self._backend.keys(_RECIPE_KEY_PREFIX.encode())
         self._watched_processes = {
             key: self._watched_processes[key] for key in keys if key in self._watched_processes
@@ -203,7 +214,7 @@ class Restarter:
         self.check()
 
     def check(self) -> None:
-        """Handle the deaths that Ray has announced, once their restarts are due."""
+        """Restart each watched actor that Ray has reported dead, once its backoff delay has passed."""
         now = machine.boottime()
         for key, one in [*self._watched_processes.items()]:
             if one.handle is None or self._backend.is_known_dead(one.handle):

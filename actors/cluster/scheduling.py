@@ -21,7 +21,7 @@ def options_for_held_nodes(
     off_head: bool = True,
     sites: Sequence[FollowerSite] = (),
 ) -> dict[str, Any]:
-    """Return actor options that keep the actor on the nodes that raylite holds. Blocks.
+    """Return Ray scheduling options that confine an actor to the nodes that have a follower. Blocks.
 
     Every restart reuses the options, even after some nodes were drained. The first choice is therefore a
     single node, which also has the actor's files. No choice admits a node that joins later. If all named nodes are
@@ -54,7 +54,7 @@ def options_for_held_nodes(
 
 
 def storage_nodes() -> list[Node]:
-    """Return the live nodes that have a follower, without those that raylite should leave. Blocks."""
+    """Return the live nodes that have a follower, except draining and excluded ones if possible. Blocks."""
     plan, alive = nodes.load_plan(), nodes.live_nodes()
     held = {site.node for site in plan.sites} if plan else set[str]()
     kept = [one for one in alive if one.id in held and one.suitability < NodeSuitability.EXCLUDED]

@@ -1,4 +1,4 @@
-"""The surroundings of an actor that has its own Ray worker process."""
+"""Implements `ActorEnvironment` for an actor that has its own Ray worker process."""
 
 from __future__ import annotations
 
@@ -23,18 +23,24 @@ ray: Any = _ray  # Ray leaves parts of its API untyped
 
 
 def ray_peers(call_process: ActorCall) -> Peers:
-    """Return `Peers` that ask the routing actor for endpoints while Ray's head is slow."""
+    """Return a `Peers` object for calling actors through Ray.
+
+    While Ray's head node is slow, it gets the actors' endpoints from the routing actor instead of looking them up.
+    """
     return Peers(call_process, _is_lookup_slow)
 
 
 def _is_lookup_slow(actor: str) -> bool:
-    """Return whether this actor's lookup would wait for a slow head node, while the routing actor needs no lookup."""
+    """Return whether it is better to ask the routing actor for an actor's endpoint than to look the actor up in Ray.
+
+    That is so if the head node is slow, the actor's handle is not cached, and the routing actor's handle is.
+    """
     cache = handle_cache.cache
     return head.watch.is_slow and cache.get(actor) is None and cache.get(ROUTING) is not None
 
 
 class RayActorEnvironment:
-    """Gives an actor access to Ray and its own process. Implements `Surroundings`, and is pickled with the actor."""
+    """Gives an actor access to Ray and its own process. Implements `ActorEnvironment`. Pickled with the actor."""
 
     def __init__(self, call_process: ActorCall) -> None:
         self._call_process = call_process

@@ -1,4 +1,4 @@
-"""Scans the nodes' disks, starts the followers that it finds, and starts new ones on the nodes that raylite takes.
+"""Finds the followers' journals on the nodes' disks, starts those followers, and starts new ones on added nodes.
 
 Ray gives a node a new id whenever it starts, so after a restart only the disks can tell where a follower belongs.
 """
@@ -57,7 +57,7 @@ def choose_sites(
     goal: NodeGoal = EMPTY_NODE_GOAL,
     growth: NodeGrowth = FULL_GROWTH,
 ) -> tuple[FollowerSite, ...]:
-    """Return where followers run: beside each journal, on each node that raylite takes, and at least five in all.
+    """Assign followers to nodes: one for each existing journal, one on each added node, and at least five in all.
 
     A known follower whose journal is on none of these disks stays where it was started, if that node is in `disks`.
     Otherwise it is not placed, and its number is not used again.
@@ -94,10 +94,11 @@ def choose_sites(
 def sites_at_start(
     nodes: Sequence[Node], disks: Disks, virtual: Sequence[str], *, spare: bool, take_autoscaled: bool
 ) -> tuple[tuple[FollowerSite, ...], NodeGoal]:
-    """Return the sites and the goal of a system that starts. See `choose_sites`.
+    """Return the followers' nodes and the target number of nodes for a starting system. See `choose_sites`.
 
-    A program may start raylite at any moment, when the autoscaler's workers are there for its tasks. Such a start takes
-    them only if there is no other usable node. An operator's start sets `take_autoscaled`.
+    A program may start raylite while the autoscaler's workers exist only for that program's tasks. Such workers
+    therefore get followers only if no other node is usable, or if `take_autoscaled` is set, as it is when an operator
+    starts raylite.
 
     Raises:
         Unreachable: raylite may use no node.
@@ -120,10 +121,10 @@ def sites_at_start(
 
 
 def scan_at_start(data_dir: str, failed: dict[str, str]) -> tuple[list[Node], dict[str, DirectoryContents]]:
-    """Return the nodes that count for a start, and the contents of their disks. See `nodes.run_on_nodes` for `failed`.
+    """Scan the live nodes' data directories at startup. Return the nodes to consider, and the contents by node id.
 
-    Any node may have a journal. But a node that raylite would not take cannot prevent the start, because raylite need
-    not be installed there.
+    Any node may have a journal, so unusable nodes are scanned too. A failure on such a node cannot prevent the start,
+    because raylite need not be installed there. See `nodes.run_on_nodes` for `failed`.
 
     Raises:
         UnsupportedVersion: A node that raylite may take has another version of raylite, or data of an unknown format.
@@ -209,7 +210,7 @@ def _in_virtual_region(site: FollowerSite, virtual: Sequence[str]) -> FollowerSi
 
 
 Start = Callable[[FollowerSite], object]
-"""Starts a follower on the node that has, or gets, its directory."""
+"""A function that starts a follower's actor on the node that a `FollowerSite` names."""
 
 
 def run_survey(
@@ -220,10 +221,11 @@ def run_survey(
     spare: bool,
     scope: SurveyScope = HELD_NODES_SCOPE,
 ) -> DiskSurvey:
-    """Start the followers that are on the nodes' disks and not among `sites`, and new ones where raylite needs them.
+    """Scan the nodes' disks, and start the followers whose journals are found there but that `sites` lacks.
 
-    A scan runs a task on the node, which resets the autoscaler's idle timer. A survey therefore scans as few nodes as
-    it can. A registry restarts with the arguments of its first process, so the plan may know further sites.
+    Also start new followers where raylite needs more. A scan runs a task on the node, which resets the autoscaler's
+    idle timer, so as few nodes as possible are scanned. The sites in the stored `RegistryPlan` are added to `sites`,
+    because a restarted registry has only the arguments of its first start.
     """
     plan = nodes.load_plan()
     assert plan is not None, "a registry is started with a plan"
@@ -282,7 +284,10 @@ def describe_failures(failed: Mapping[str, str]) -> list[str]:
 
 
 def _start_at_site(site: FollowerSite, start: Start) -> None:
-    """Start a follower at its site. First kill an actor that Ray still lists under the node's previous id."""
+    """Start a follower on its assigned node.
+
+    First kill the follower's old actor if Ray still lists it on another node id, as it may after a node's restart.
+    """
     running = ray_actors.find(site.follower)
     if running is not None and nodes.node_of(running) not in ("", site.node):
         ray_actors.kill(running)

@@ -231,7 +231,7 @@ def _error_headline(error: Exception) -> str:
 
 
 def join(cluster: ClusterFile) -> None:
-    """Connect this process to a recorded cluster, with the cluster's token. Raises `Unreachable`."""
+    """Connect this process to the Ray cluster that a `cluster.json` describes, with its token. Raises `Unreachable`."""
     if cluster.token:
         os.environ["RAY_AUTH_MODE"] = "token"
         os.environ["RAY_AUTH_TOKEN"] = cluster.token
@@ -329,7 +329,7 @@ def start_system(
 
 
 def _wait_until_open(plan: RegistryPlan, retry_seconds: float) -> None:
-    """Start the registry, and wait until it is open."""
+    """Start the registry actor, and wait until it is ready to serve requests."""
     end = time.monotonic() + retry_seconds
     while True:
         registry = launch.start_registry(plan, ray_calls.call_process)  # a restarted actor has a new handle
@@ -376,7 +376,10 @@ def recover_system(
 
 
 def recovered(settings: Settings) -> tuple[Recovery, list[str]]:
-    """Return what a recovery rebuilt, and the ids of databases that are in cold storage but not in the catalogue."""
+    """Return the registry's report on a recovery from cold storage, and the ids of the databases that were left out.
+
+    Those databases have objects in cold storage, but no entry in the catalogue.
+    """
     registry = ray_actors.find(REGISTRY)
     found: list[Recovery] = ray_actors.wait_for(
         [registry.recovered.remote(protocol=PROTOCOL)], "the registry"
@@ -441,7 +444,10 @@ def _join_registry(
     sites: Sequence[FollowerSite],
     actors: Mapping[str, Any],
 ) -> Members:
-    """Choose the first members of the catalogue's log. Store them on every node before the log is bootstrapped."""
+    """Choose and return the followers that first replicate the catalogue's log.
+
+    The membership is stored on every node before the log is bootstrapped.
+    """
     chosen = choose_followers(record.registry_id, sites, sites[0].region, settings.regions)
     join = encode_payload(m.Join(record.registry_id))
     answers = ray_actors.wait_for([actors[one].ask.remote(join) for one in chosen], "durability followers")

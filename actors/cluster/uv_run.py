@@ -28,7 +28,10 @@ def skip_environment_copy() -> Generator[None]:
 
 
 def ray_init_context() -> AbstractContextManager[None]:
-    """Return the context for `ray.init`. A user's own value of Ray's variable takes precedence."""
+    """Return a context manager for `ray.init` that applies an active `skip_environment_copy`.
+
+    It does nothing if the user has set `RAY_ENABLE_UV_RUN_RUNTIME_ENV`.
+    """
     if _active_skip_blocks and _UV_RUN_VARIABLE not in os.environ:
         return ray_private.override_constant(_UV_RUN_VARIABLE, False)
     return nullcontext()

@@ -15,7 +15,10 @@ from raylite.policies.system import Settings
 
 
 class InProcessBackend:
-    """Implements `LocalBackend`. `run` runs a coroutine on the actors' event loop, and waits for it with a timeout."""
+    """The client's backend for `raylite.local()`, whose actors run in this process. Implements `LocalBackend`.
+
+    The argument `run` runs a coroutine on the actors' event loop, and waits for it with a timeout.
+    """
 
     is_connected = True
 
@@ -31,7 +34,7 @@ class InProcessBackend:
         return msgspec.structs.replace(settings, data_dir=str(self.path / "elsewhere"))
 
     def flush(self) -> str:
-        """Upload nothing. The writes stay in the data directory, and the next start uploads them."""
+        """Do nothing. Pending writes stay in the data directory, and the next start uploads them to cold storage."""
         return ""
 
     def close(self) -> None:

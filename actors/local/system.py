@@ -69,7 +69,10 @@ _LOOPBACK = "127.0.0.1"
 
 
 class LocalSystem:
-    """Runs named actors on the event loop that awaited `start`. Other event loops may call them too."""
+    """A raylite system without Ray, whose actors are objects on the event loop that awaited `start`.
+
+    Other event loops may call the actors too.
+    """
 
     def __init__(self, path: Path) -> None:
         self.path, self._directory = path, DataDirectory(path)
@@ -154,7 +157,7 @@ class LocalSystem:
         return decode_payload(answer)
 
     def start_actor(self, name: str, make: Callable[[_LocalEnvironment], Any]) -> None:
-        """Start an actor, unless one has the name."""
+        """Create an actor with the factory `make`, unless an actor with this name is already running."""
         if name not in self._services:
             self._restart_scheduler.cancel(name)
             self._factories[name], self._surroundings[name] = make, _LocalEnvironment(self, name)
@@ -171,12 +174,12 @@ class LocalSystem:
             await self._remove_and_fence(name).stop()
 
     def leave(self, name: str, surroundings: _LocalEnvironment) -> None:
-        """Stop the actor that has these surroundings. A successor with the same name is left alone."""
+        """Stop the actor instance that was given this environment. A newer actor with the same name keeps running."""
         if self._surroundings.get(name) is surroundings:
             self._spawn(self._remove_and_fence(name).stop())
 
     def crash(self, name: str, surroundings: _LocalEnvironment, error: BaseException) -> None:
-        """Fence the actor that has these surroundings at once, as the end of its process would, and restart it."""
+        """Simulate a process crash of the actor instance that was given this environment: fence it, then restart it."""
         if self._surroundings.get(name) is surroundings:
             traceback.print_exception(error)
             make = self._factories[name]
@@ -206,7 +209,7 @@ class LocalSystem:
 
     @property
     def hosts(self) -> list[str]:
-        """The names of all hosts."""
+        """The names of all host actors, each of which runs many primaries and replicas."""
         return [name for name in self._services if name.startswith(HOST_PREFIX)]
 
     def is_running(self, name: str) -> bool:
@@ -216,7 +219,10 @@ class LocalSystem:
     async def call_process(
         self, actor: str, method: str, *arguments: object, seconds: float = limits.CALL_SECONDS
     ) -> Any:
-        """Call a method of an actor that does not run in a host, from any event loop. Implements `Call`."""
+        """Call a method of a named top-level actor, from any event loop. Implements `ActorCall`.
+
+        It does not reach the primaries and replicas that run inside a host actor.
+        """
         work = self._invoke(actor, method, arguments)
         try:
             async with asyncio.timeout(seconds):
@@ -252,7 +258,7 @@ class LocalSystem:
 
 
 class _LocalEnvironment:
-    """Implements `Surroundings` and `RoutingEnvironment` for one run of an actor."""
+    """Implements `ActorEnvironment` and `RoutingEnvironment` without Ray. Each start of an actor gets a new one."""
 
     def __init__(self, system: LocalSystem, name: str) -> None:
         self._system, self._name = system, name
@@ -268,7 +274,7 @@ class _LocalEnvironment:
         """Do nothing, because the actors write to the program's own log."""
 
     def set_gauge(self, name: str, value: float, **tags: str) -> None:
-        """Do nothing, because no Ray exports metrics."""
+        """Do nothing, because metrics are exported through Ray, which a local system does not use."""
 
     def leave(self) -> None:
         self._system.leave(self._name, self)
@@ -378,7 +384,7 @@ class _LocalCluster:
         return DiskSurvey(tuple(sites))
 
     async def note_registry_members(self, members: Members) -> None:
-        """Do nothing, because a starting registry asks the same five followers in any case."""
+        """Do nothing. A local system always has the same five followers, so their names need not be stored."""
 
 
 if TYPE_CHECKING:  # calls by name rely on each actor class implementing its interface

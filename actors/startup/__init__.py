@@ -1,1 +1,1 @@
-"""What every start of a system does with its data directory, on Ray or in one process."""
+"""The startup steps that Ray clusters and local systems share: data directory, cold storage and machine checks."""

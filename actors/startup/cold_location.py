@@ -1,4 +1,4 @@
-"""Chooses a system's cold storage when the system starts, and marks that storage as the system's."""
+"""Chooses the address of cold storage at startup, and writes the marker that says which system owns that storage."""
 
 from __future__ import annotations
 
@@ -41,7 +41,10 @@ def claim_cold_storage(directory: DataDirectory, record: SystemRecord, given: st
 
 
 def check_unclaimed(address: str) -> None:
-    """Raise `NotAllowed` if cold storage belongs to a system. A new system checks this before it writes anything."""
+    """Raise `NotAllowed` if any raylite system already owns this cold storage.
+
+    A new system checks this before it writes anything.
+    """
     owner = None if address == COLD_OFF else marker.owner(open_store(address))
     if owner is not None:
         raise NotAllowed(

@@ -1,4 +1,4 @@
-"""The directories and configurations with which every cluster starts followers, replicas and the registry."""
+"""Builds the directory paths and configurations of followers, replicas and the registry, with or without Ray."""
 
 from __future__ import annotations
 

@@ -126,7 +126,7 @@ class DataDirectory:
             os.close(lock)
 
     def ensure_record(self, elsewhere: Iterable[DirectoryContents] = ()) -> SystemRecord:
-        """Store and return the system's record: this directory's, else that of another node, else a new one.
+        """Store and return the `SystemRecord`, which identifies the system. Create it if no node has one yet.
 
         `elsewhere` has the contents of the other nodes. Raises `ForeignDirectory` if any belongs to another system.
         """
@@ -146,7 +146,7 @@ class DataDirectory:
         return record
 
     def store_metadata(self, record: SystemRecord, members: Members | None, next_follower: int) -> None:
-        """Store the record, the catalogue's first members if given, and the next unused follower number.
+        """Write the `SystemRecord`, the catalogue's initial followers if given, and the next follower number.
 
         Raises `ForeignDirectory` or `Corrupt` if the directory has another record or other members.
         """
@@ -199,7 +199,10 @@ class DataDirectory:
         return found.version
 
     def _read_record(self) -> SystemRecord | None:
-        """Return the record with the current version, so that nodes compare equal midway through an upgrade."""
+        """Return the `SystemRecord` from `system.json`, or None if the file does not exist.
+
+        Its version is set to the current one, so that the records of all nodes compare equal midway through an upgrade.
+        """
         self._read_format_version()
         found = self._read("system.json", SystemRecord)
         if found is None:
@@ -212,11 +215,11 @@ class DataDirectory:
         return msgspec.structs.replace(found, version=RECORD_VERSION, rebuilt=rebuilt)
 
     def registry_members(self) -> Members | None:
-        """Return the first members of the catalogue's log, or None before they are chosen."""
+        """Return the followers that first replicated the catalogue's log, or None if they have not been chosen yet."""
         return self._read("registry.json", Members)
 
     def set_registry_members(self, members: Members) -> None:
-        """Store the first members of the catalogue's log. Raise `FileExistsError` if they are stored already."""
+        """Store the followers that first replicate the catalogue's log. Raise `FileExistsError` if already stored."""
         self._create_file("registry.json", msgspec.json.encode(members))
 
     def cold(self) -> str:
@@ -290,7 +293,7 @@ class DataDirectory:
         return found.next if found else 0
 
     def _list_journals(self) -> tuple[JournalDirectory, ...]:
-        """Return the journals in this directory. One that was never opened has no owner and no data, and is omitted."""
+        """Return the followers' journals in this directory. Omit those never opened, which have no data."""
         folder = self.path / "followers"
         names = sorted(one.name for one in folder.iterdir()) if folder.is_dir() else []
         found = [_read_journal_directory(folder / name, int(name)) for name in names if name.isdecimal()]
@@ -342,7 +345,7 @@ def _new_record() -> SystemRecord:
 
 
 def _read_journal_directory(path: Path, number: int) -> JournalDirectory | None:
-    """Return the journal in a follower's directory, or None if it has no owner yet. Raises `Corrupt`."""
+    """Describe the journal in a follower's directory, or return None if its owner file is missing. Raises `Corrupt`."""
     try:
         owner = msgspec.json.decode((path / OWNER_FILE).read_bytes(), type=JournalOwner)
     except FileNotFoundError:

@@ -35,7 +35,7 @@ def check(path: Path, cold: str = "") -> None:
 
 
 def check_follower_responses(answers: Iterable[object]) -> None:
-    """Raise the `UnsupportedVersion` with which followers have answered, if the others are too few for a quorum."""
+    """Raise `UnsupportedVersion` if so many followers responded with that error that the rest are no quorum."""
     errors = [from_failure(one) for one in answers if isinstance(one, Failure)]
     refusals = [one for one in errors if isinstance(one, UnsupportedVersion)]
     if len(refusals) >= majority(limits.FOLLOWERS):

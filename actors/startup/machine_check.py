@@ -12,7 +12,7 @@ from raylite.policies.system import Settings
 
 
 def check_local_machine(settings: Settings, host: str) -> None:
-    """Check a system whose actors all listen on `host`, an address of this machine.
+    """Check the ports and the disk of this machine, for a system whose actors all listen on its address `host`.
 
     Warn if the data directory is on a network file system. Raise `Unreachable` if too few ports are free.
     """
@@ -22,7 +22,10 @@ def check_local_machine(settings: Settings, host: str) -> None:
 
 
 def inspect_machine(settings: Settings, host: str) -> tuple[str, str]:
-    """Return the data directory and its network file system, or "". Raise `Unreachable` if too few ports are free."""
+    """Return the data directory's path, and the type of its network file system or "" if the disk is local.
+
+    Raise `Unreachable` if too few ports are free.
+    """
     if (allowed := parse_port_range(settings.config.actor_ports)) is not None:
         ports.check_free_ports(host, allowed, MIN_PORT_COUNT)
     directory = node_data_directory(settings.data_dir, settings.virtual)

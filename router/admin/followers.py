@@ -44,7 +44,7 @@ def replace_follower(follower: str, other: str = "", progress: Progress | None =
 
 
 def rebalance(progress: Progress | None = None) -> dict[str, str]:
-    """Take the nodes that raylite can use, and spread each database's followers over them, one move at a time.
+    """Add followers on all usable nodes, and spread each database's followers over the nodes, one move at a time.
 
     Return the new members by database name. Raises as `replace_follower` does.
     """

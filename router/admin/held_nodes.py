@@ -1,4 +1,4 @@
-"""Reports which Ray nodes raylite holds."""
+"""Reports which Ray nodes raylite uses, and so keeps the autoscaler from removing."""
 
 from __future__ import annotations
 

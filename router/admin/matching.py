@@ -20,7 +20,10 @@ from raylite.router.execution.background import background
 T = TypeVar("T")
 
 RETRY_SECONDS: Final = 60.0
-"""No attempt starts later than this after the first. It outlasts a failover and the restart of a full host."""
+"""The time after an operation's first attempt beyond which `with_retries` starts no retry.
+
+It is longer than a failover, and than the restart of a host actor that is full of databases.
+"""
 BACKOFF: Final = Backoff(0.1, 5.0)
 
 
@@ -103,7 +106,10 @@ async def with_retries(attempt: Callable[[], Awaitable[T]]) -> T:
 
 
 def blocking(results: AsyncGenerator[T]) -> Generator[T]:
-    """Iterate over an asynchronous generator on the background loop. Each of its steps must have a deadline."""
+    """Iterate over an asynchronous generator from synchronous code, by running it on the background event loop.
+
+    This function has no timeout, so each step of the generator must have its own.
+    """
 
     async def step() -> list[T]:
         async for result in results:

@@ -1,4 +1,4 @@
-"""Ask a primary to continue with its own history, after it reported data loss or a clone."""
+"""Makes a primary accept its own log as authoritative, after it has reported lost data or a cloned system."""
 
 from __future__ import annotations
 
@@ -15,7 +15,9 @@ from raylite.policies.system import REGISTRY, REGISTRY_DATABASE, primary_name
 
 
 async def resolve(call: ActorCall, name: str, *, take_cold_storage: bool) -> list[str]:
-    """Resolve the conflicts of one database, and return what was done. After an error it is safe to call again.
+    """Make a database's primary resolve the conflicts between its log and its followers or cold storage.
+
+    Return a line for each action taken. After an error it is safe to call again.
 
     Args:
         call: Calls a method of a named actor, like `ray_calls.call`.

@@ -17,9 +17,10 @@ from raylite.router.query.router import Router
 
 
 class GatewayDatabases:
-    """Implements `Databases` and `Management` for one event loop and one client region.
+    """Finds and manages databases for the HTTP API, on one event loop and for one client region.
 
-    The route of an awake database is cached, so the registry is not on the path of its queries.
+    Implements `Databases` and `Management`. The route of an awake database is cached, so the registry is not on the
+    path of its queries.
     """
 
     def __init__(self, runtime: Runtime, region: str) -> None:

@@ -38,7 +38,7 @@ Endpoint = Callable[..., Coroutine[Any, Any, Response]]
 
 
 class EndpointRegistry:
-    """Collects guarded REST endpoints in the FastAPI router `router`."""
+    """Registers REST endpoints in a FastAPI router, and wraps each with authorization and auditing."""
 
     def __init__(self, guard: EndpointGuard) -> None:
         self._guard = guard

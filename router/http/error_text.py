@@ -44,7 +44,7 @@ class RefusedQuery(Exception):
 
 
 def query_error_text(error: Error) -> str:
-    """Return the text for a failed query. D1 has its own words for the statements that it does not allow."""
+    """Return the error message for a failed query. A forbidden statement gets the message that D1 gives for it."""
     if isinstance(error, NotAllowed):
         return (
             _NO_TRANSACTION_MESSAGE
@@ -57,7 +57,7 @@ def query_error_text(error: Error) -> str:
 
 
 def error_text(error: Error) -> str:
-    """Return the text for any failed request."""
+    """Return the message that an HTTP client receives for a raylite error."""
     match error:
         case StatementError():
             return _sqlite_error_text(error)

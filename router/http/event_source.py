@@ -31,7 +31,10 @@ def is_event_source(scope: Scope) -> bool:
 
 
 def with_retryable_refusals(send: Send) -> Send:
-    """Return a `send` that turns a temporary refusal into a stream with a `retry` field and an `error` event."""
+    """Wrap an ASGI `send` so that a 429 or 503 response becomes an event stream with status 200.
+
+    The stream has a `retry` field and an `error` event, so that an `EventSource` reconnects.
+    """
     refusal: Message | None = None
     body = bytearray()
 

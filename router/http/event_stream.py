@@ -21,7 +21,10 @@ from raylite.router.http.reading import RejectedRequest, cancel_on_disconnect, c
 MEDIA_TYPE: Final = "text/event-stream"
 
 EncodedEvents = AsyncGenerator[bytes]
-"""A stream of encoded events. Its first item, which may be empty, confirms the request and must not wait."""
+"""An asynchronous generator of encoded server-sent events.
+
+The response begins only after the first item, so that item must not wait for a change. It may be empty.
+"""
 
 _HEADERS: Final = {"cache-control": "no-store", "x-accel-buffering": "no"}
 """The response headers of an event stream. `x-accel-buffering` keeps nginx from holding events back."""
@@ -91,7 +94,7 @@ class EventStream(Response):
         self._streams, self._events, self._check_access = streams, events, check_access
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Respond with an error status if the first item fails, and with the stream otherwise."""
+        """Send the event stream, or an HTTP error response if producing the first event fails."""
         request = Request(scope, receive)
         try:
             async with aclosing(self._events):

@@ -93,7 +93,7 @@ class EventRoutes:
         )
 
     def register(self, endpoints: EndpointRegistry) -> None:
-        """Add the routes."""
+        """Register the `watch` and `changes` endpoints."""
         rule = AccessRule(Scope.READ, alternatives=(Scope.WRITE,))
         endpoints.add("GET", f"{DATABASE}/watch", self.watch, rule, response_media_type=MEDIA_TYPE)
         endpoints.add("POST", f"{DATABASE}/watch", self.watch_with_body, rule, response_media_type=MEDIA_TYPE)
@@ -193,7 +193,10 @@ class EventRoutes:
     async def _open(
         self, request: Request, database: str, session: str | None, dialect: Dialect
     ) -> tuple[SessionAsker, bool]:
-        """Return the stream's session, and whether the client may write. If not, its queries run isolated."""
+        """Open a database session for an event stream. Return the session, and whether the client may write.
+
+        The queries of a read-only client run in a separate process.
+        """
         _, may_write = await authorize_query(
             self._authorizer, bearer_token(request), normalize_name_or_id(database)
         )

@@ -163,7 +163,10 @@ class EndpointGuard:
 
 @contextlib.contextmanager
 def audited(who: str, audit_action: str, database: str) -> Generator[None]:
-    """Write an audit record when the block exits. This is for an action that outlives its request."""
+    """Write an audit record with the block's success or error when the block exits.
+
+    Use this for an action that outlives its HTTP request, such as an import.
+    """
     outcome = _STOPPED_OUTCOME
     try:
         yield
@@ -184,9 +187,9 @@ def _write_audit_record(who: str, audit_action: str, database: str, outcome: str
 
 
 def _audited_database(request: Request) -> str:
-    """Return the database as the request names it.
+    """Return the database name or id for the audit log, as the client wrote it.
 
-    An endpoint that takes it from the body sets `request.state`.
+    It comes from the URL, or from `request.state.database` if the endpoint reads the name from the body.
     """
     named = str(getattr(request.state, "database", "") or request.path_params.get("database", ""))
     return without_surrogates(named[:_MAX_AUDITED_NAME_CHARACTERS])

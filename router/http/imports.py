@@ -57,7 +57,7 @@ class CompletedImport(msgspec.Struct, frozen=True):
 
 
 class Upload:
-    """One import, from its `init` request until it is forgotten.
+    """The uploaded file and the state of one HTTP import, from its `init` request until it expires.
 
     Attributes:
         etag: The MD5 that the uploaded file must have.
@@ -83,7 +83,7 @@ class Upload:
 
     @property
     def keep_seconds(self) -> float:
-        """How long the import waits for its upload or its `ingest` request, or keeps its outcome."""
+        """The seconds for which an idle import is kept, while it awaits its file, `ingest`, or a poll of its result."""
         return limits.HTTP_FILE_SECONDS
 
     def drop(self) -> None:

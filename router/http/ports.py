@@ -84,7 +84,10 @@ class Authorizer(Protocol):
 
 
 async def authorize(authorizer: Authorizer, token: str, scope: Scope, database: str) -> Leave | None:
-    """Return the authorizer's explicit grant, or None. Routes call this instead of `Authorizer.check`."""
+    """Ask the authorizer for access, and return the granted permission, or None if access is denied.
+
+    Only True or a `Leave` grants access. Routes call this instead of `Authorizer.check`.
+    """
     decision: object = await authorizer.check(token, scope, database)
     if decision is True:
         return Leave(database)

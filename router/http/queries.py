@@ -107,7 +107,10 @@ class QueryRoutes:
 
 
 def _one_group_per_statement(sent: Sequence[Sql]) -> list[StatementGroup]:
-    """Return one group for each statement, so that each gets its own result. Raises `RefusedQuery`."""
+    """Split the request's SQL into a `StatementGroup` for each statement, so that each gets its own result.
+
+    Raises `RefusedQuery`.
+    """
     groups = split_entries([SqlEntry(one.sql, one.params) for one in sent])
     return [StatementGroup((statement,)) for group in groups for statement in group.statements]
 

@@ -20,7 +20,7 @@ HOUR_SECONDS: Final = 3600
 
 
 class QueryTotals(msgspec.Struct, frozen=True):
-    """Totals over the runs of a statement. `writes` counts the runs that changed the database."""
+    """Statistics summed over the executions of a statement. `writes` counts those that changed the database."""
 
     runs: int = 0
     writes: int = 0
@@ -35,7 +35,7 @@ class QueryTotals(msgspec.Struct, frozen=True):
 
 
 StatsKey = tuple[str, int, str]
-"""A database id, the start of an hour as Unix time, and the SQL."""
+"""The key of the query statistics: a database id, the start of an hour as Unix time, and the SQL."""
 
 
 class QueryStats:

@@ -103,7 +103,10 @@ def estimate_response_bytes(asked: TimedAnswer) -> int:
 def format_results(
     asked: TimedAnswer, groups: Sequence[StatementGroup], results_format: str
 ) -> list[dict[str, object]]:
-    """Return one D1 result for each group, with the rows of its last statement and the changes of all."""
+    """Format a query's results as D1's JSON, with one result for each `StatementGroup`.
+
+    A result has the rows of the group's last statement, and the summed changes of all its statements.
+    """
     formatted: list[dict[str, object]] = []
     begin = 0
     for one in groups:

@@ -45,7 +45,7 @@ _BAD_PARAMETER_MESSAGE: Final = (
 
 
 class SqlEntry(msgspec.Struct):
-    """One prepared statement as the binding sends it."""
+    """One SQL string with its parameters, as a Worker's D1 binding sends it."""
 
     sql: str
     params: list[object] | None = None

@@ -47,7 +47,7 @@ class TokenAuthorizer:
             await asyncio.sleep(limits.TOKENS_SECONDS)
 
     async def check(self, token: str, scope: Scope, database: str) -> Leave | None:
-        """Return a `Leave` if the token is valid and has the scope for the database, and None otherwise."""
+        """Grant access if the token is valid and has the scope for the database. Return None to deny access."""
         parts = parse_token(token)
         if parts is not None and parts[0] not in self._tokens:
             await self._refresh(parts[0])
@@ -59,7 +59,7 @@ class TokenAuthorizer:
         return None
 
     async def who(self, token: str) -> str:
-        """Return the name of a valid token, or "" for any other."""
+        """Return the token's name for the audit log, or "" if the token is not valid."""
         valid = self.find_valid_token(token)
         return valid.name if valid else ""
 

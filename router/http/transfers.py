@@ -186,7 +186,7 @@ class Transfer(Protocol):
 
     @property
     def is_evictable(self) -> bool:
-        """Whether the transfer may be dropped to free its slot for another one."""
+        """Whether this import or export may be discarded early, to make room for another in a full table."""
         ...
 
     @property
