@@ -1,1 +1,4 @@
-"""The server side of the features. The engine, the scheduler and the writer import none of them."""
+"""The server side of optional features, such as the change feed, live queries and vector indexes.
+
+The engine, the scheduler and the writer import none of them.
+"""

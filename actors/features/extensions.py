@@ -1,4 +1,4 @@
-"""The extensions that primaries and replicas hand to their engines."""
+"""The lists of extensions (change feed, vector search) that primaries and replicas install in their SQLite engines."""
 
 from __future__ import annotations
 
@@ -10,7 +10,10 @@ from raylite.actors.features.vectors.functions import VectorFunctions
 from raylite.actors.sqlite.engine import ExtensionFactories
 
 WRITER_EXTENSIONS: Final[ExtensionFactories] = (ChangeRecorder, VectorExtension)
-"""For the write connection. The feed comes first, so that it sees the schema after the indexes have adapted to it."""
+"""The engine extensions of the write connection.
+
+The change feed comes first, so that it sees the schema after the vector indexes have adapted to it.
+"""
 
 READER_EXTENSIONS: Final[ExtensionFactories] = (VectorFunctions,)
-"""For every connection that reads a user's database, or checks its integrity."""
+"""The engine extensions of every connection that reads a user's database, or checks its integrity."""

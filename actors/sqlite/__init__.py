@@ -1,1 +1,1 @@
-"""One SQLite connection: runs SQL within raylite's limits and rules, and knows no feature."""
+"""The SQLite engine: runs SQL on one connection within raylite's limits and rules. It imports no feature."""

@@ -59,7 +59,10 @@ class Connection(Protocol):
         ...
 
     def read(self, schema: str, which: int, offset: int, amount: int) -> tuple[bool, bytes]:
-        """Read from the database file (0) or its WAL (1). Return whether all bytes exist, and them, zero-padded."""
+        """Read bytes from the database file (0) or its WAL (1).
+
+        Return whether the whole range exists, and the bytes, padded with zeros if it does not.
+        """
         ...
 
     def release_memory(self) -> None:
@@ -144,7 +147,7 @@ class Connection(Protocol):
         ...
 
     def create_module(self, name: str, datasource: None) -> None:
-        """Remove a virtual table module."""
+        """Remove a virtual table module by registering None under its name."""
         ...
 
     def load_extension(self, filename: str) -> None:

@@ -131,7 +131,10 @@ _OFF_VALUES: Final = ("off", "0", "false", "no")
 _FORBIDDEN_FUNCTIONS: Final = frozenset({"load_extension", "fts3_tokenizer", "readfile", "writefile", "edit"})
 _CACHEABLE_PREFIXES: Final = ("SE", "I", "U", "DE", "W", "REP")
 _SPACE_OR_COMMENT: Final = r"(?:[\s;\ufeff]|--[^\n]*\n|/\*(?>(?:[^*]|\*(?!/))*)\*/)"
-"""One separator or comment. Patterns repeat it in an atomic group, so that matching takes linear time."""
+"""A regular expression for one space, semicolon or SQL comment.
+
+Patterns repeat it in an atomic group, so that matching takes linear time.
+"""
 _VACUUM_PATTERN: Final = re.compile(rf"(?>{_SPACE_OR_COMMENT}*)VACUUM\b", re.IGNORECASE)
 _ROW_CHANGE_PATTERN: Final = re.compile(
     rf"(?>{_SPACE_OR_COMMENT}*)(?:INSERT|UPDATE|DELETE|REPLACE|WITH)\b", re.IGNORECASE
@@ -147,7 +150,7 @@ def is_cacheable(sql: str) -> bool:
 
 
 def is_vacuum(sql: str) -> bool:
-    """Return whether a single statement is a VACUUM, which SQLite does not report."""
+    """Return whether a single statement is a VACUUM. SQLite's authorizer has no action code for one."""
     return _VACUUM_PATTERN.match(sql) is not None
 
 
@@ -252,7 +255,10 @@ class Authorizer:
         return None
 
     def _check_feed_table(self, action: int, table: str) -> NotAllowed | None:
-        """Protect a table of the change feed. It holds deleted rows, which SQL over HTTP could not read otherwise."""
+        """Return an error if the action writes a change feed table, or reads one over HTTP.
+
+        Such a table holds deleted rows, which SQL over HTTP could not read otherwise.
+        """
         if self.allows_vacuum:
             return None
         if action in _WRITE_ACTIONS:

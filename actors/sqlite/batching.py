@@ -26,14 +26,17 @@ class BatchSink(Protocol):
 
     @property
     def has_started(self) -> bool:
-        """Whether `start` was called. The statement must not run again then."""
+        """Whether `start` was called. If so, rows may have been sent, and the statement must not be run again."""
         ...
 
     def check_space(self, size_bytes: int) -> None:
         """Raise unless a batch of this size can be stored. The error is `StorageFull` if the disk is too full."""
 
     def start(self, first: Rows) -> float | None:
-        """Open a cursor, because more rows follow `first`. Return the statement's new timeout, if it changes."""
+        """Open a cursor for a result that has more rows than its first batch, `first`.
+
+        Return the statement's new timeout, if it changes.
+        """
 
     def add(self, rows: list[Row], *, is_last: bool) -> None:
         """Store the next batch."""
@@ -91,7 +94,10 @@ class ResultBatcher:
             self._add_batches(self.sink, later, max_rows, max_bytes)
 
     def _yield_rows_without_cursor(self, rows: Iterator[Row], full: StorageFull) -> Iterator[Row]:
-        """Yield the remaining rows for a single response, because the disk is full. Raise `full` if they do not fit."""
+        """Yield all remaining rows into one response, because the disk is too full to store batches.
+
+        Raise `full` if they exceed the result limits.
+        """
         try:
             yield from rows
         except apsw.InterruptError:

@@ -9,7 +9,7 @@ import apsw
 from raylite.actors.sqlite.execution import Execution
 
 CommitCallback = Callable[[int, Sequence[Execution]], None]
-"""Receives the WAL's frame count at a commit, and the outcomes of the committed queries if they are known."""
+"""A callback that receives the WAL's frame count at a commit, and the committed queries' results if they are known."""
 
 
 class CommitNotifier:
@@ -35,11 +35,15 @@ class CommitNotifier:
 
     @property
     def lost(self) -> bool:
-        """Whether a commit never reached `on_commit`, so that no query may follow. Valid between queries."""
+        """Whether a commit never reached `on_commit`, so that no further query may run. Valid only between queries."""
         return self.is_delivery_incomplete or self._held is not None
 
     def on_commit_start(self) -> bool:
-        """Count a commit in SQLite's commit hook. From then on, other connections may see it before its delivery."""
+        """Count a commit that is starting.
+
+        This is SQLite's commit hook. From now on, other connections may see the commit before it is passed to
+        `on_commit`.
+        """
         self.begun += 1
         return False
 
@@ -49,7 +53,11 @@ class CommitNotifier:
         return apsw.SQLITE_OK
 
     def deliver_pending_commit(self) -> bool:
-        """Pass the commit that the WAL hook reported to `on_commit`, or hold it back. Return whether there was one."""
+        """Pass the commit that the WAL hook reported to `on_commit`.
+
+        Return whether there was such a commit. If `is_holding_commit` is set, the commit is kept for
+        `deliver_held_commit` instead.
+        """
         frames, self._reported_frame_count = self._reported_frame_count, None
         if frames is None:
             if self._held is None:
@@ -64,7 +72,7 @@ class CommitNotifier:
         return True
 
     def deliver_held_commit(self, done: Sequence[Execution]) -> None:
-        """Pass the commit that was held back, if any, to `on_commit` with the outcomes of its queries."""
+        """Pass the deferred commit, if there is one, to `on_commit` together with the results of its queries."""
         frames, self._held, self.is_holding_commit = self._held, None, False
         if frames is not None:
             self._deliver(frames, done)

@@ -18,7 +18,7 @@ _NULL_CONTEXT: Final = nullcontext()
 
 
 class D1Limits:
-    """Switches one connection between raylite's rules and D1's.
+    """Switches one connection between raylite's SQL limits and rules and those of Cloudflare D1.
 
     Attributes:
         last_dialect: The dialect of the previous query.
@@ -30,7 +30,7 @@ class D1Limits:
         self.last_dialect = Dialect.RAYLITE
 
     def enforce(self, dialect: Dialect) -> AbstractContextManager[None]:
-        """Return a context in which the rules of `dialect` apply."""
+        """Return a context manager in which the limits and authorizer rules of `dialect`, raylite or D1, apply."""
         before, self.last_dialect = self.last_dialect, dialect
         return _NULL_CONTEXT if dialect is Dialect.RAYLITE else self._enforce_d1(before)
 

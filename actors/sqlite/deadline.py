@@ -68,7 +68,10 @@ class Deadline:
             raise self._timeout_error()
 
     def should_stop(self, now: float) -> bool:
-        """Return whether the running statement must stop, and if so set `error`. For SQLite's progress handler."""
+        """Return whether the running statement must stop, and if so set `error`.
+
+        SQLite's progress handler calls this.
+        """
         if self.pause is not None:
             self.pause()
         if self._query_number in cancelled_queries:

@@ -91,7 +91,10 @@ from raylite.policies.sql.tokens import first_word, quoted, statement_end
 from raylite.policies.sql.validation import are_params_cacheable, check
 
 _FORWARDED_ERRORS: Final = (StatementError, NotAllowed, Unreachable)
-"""Errors that a replica forwards, because they may be due to its stale or read-only file."""
+"""The errors after which a replica forwards the query to the primary.
+
+They may be due to the replica's stale or read-only file.
+"""
 _WRITE_KEYWORDS: Final = frozenset(("INSERT", "UPDATE", "DELETE", "REPLACE", "WITH", *SCHEMA_KEYWORDS))
 _STATEMENT_SEPARATOR_PATTERN: Final = re.compile(r"[ \t\r\n;]*")
 _CHECKPOINT_ATTEMPTS: Final = 3
@@ -239,7 +242,7 @@ class Engine:
     def past_state_reader(
         cls, path: Path, config: Config = DEFAULT_CONFIG, extensions: ExtensionFactories = ()
     ) -> Self:
-        """Open a database file that never changes, without a WAL or locks.
+        """Open a read-only connection to a database file that never changes, without a WAL or locks.
 
         A query that would write is forwarded. All other errors are final.
         """
@@ -367,11 +370,14 @@ class Engine:
         return executions
 
     def is_point_query(self, query: Query) -> bool:
-        """Return whether the query is one statement that cannot take long. See `PointStatements`."""
+        """Return whether the query is one statement that touches a fixed number of rows, and so cannot take long.
+
+        See `PointStatements`.
+        """
         return self._has_default_plan(query) and self._point_statements.contains(query.statements[0])
 
     def record_query_plan(self, query: Query) -> None:
-        """Record a successful run of the query, so that it can be recognized as a point query later."""
+        """Record that the query ran successfully, so that `is_point_query` can recognize it later."""
         if self._has_default_plan(query):
             self._point_statements.record_run(query.statements[0])
 
@@ -389,7 +395,7 @@ class Engine:
             self._has_changed_settings = self._has_written = False
 
     def begin_subtransaction(self, query: Query) -> None:
-        """Start a subtransaction of the interactive transaction, on behalf of `query`.
+        """Open a savepoint in the interactive transaction, to run `query` as a subtransaction.
 
         Its statements see the connection as a transaction of their own would. If this method or
         `end_subtransaction` raises an `Error`, the whole transaction was rolled back.
@@ -404,7 +410,10 @@ class Engine:
             self._roll_back_and_raise(caught)
 
     def end_subtransaction(self, *, keep: bool) -> None:
-        """Keep or undo the subtransaction's writes, and reset its settings. Do nothing if the transaction has ended."""
+        """Keep or undo the subtransaction's writes, and reset the PRAGMAs that it set.
+
+        Do nothing if the transaction has ended.
+        """
         self.running_query = None
         if not self.in_transaction:
             return
@@ -478,12 +487,15 @@ class Engine:
         return Execution([one.result(size) for one in done], changed, problem)
 
     def run_statement(self, sql: str) -> None:
-        """Run one statement of a client within a job, with all the checks of a query."""
+        """Run one client-supplied statement inside `execute_job`, with all the checks that apply to a query."""
         with self.watch_statement(sql):
             self._run_sql(sql)
 
     def watch_statement(self, sql: str) -> AbstractContextManager[None]:
-        """Return the context in which extensions watch a statement. A job needs it for its own schema changes."""
+        """Return a context manager that runs the extensions' `around_statement` hooks for `sql`.
+
+        A job must run its own schema changes inside it.
+        """
         watchers = [one for one in self._extensions if one.should_watch_statement(sql)]
         return self._run_with_watchers(watchers, sql) if watchers else _NULL_CONTEXT
 
@@ -493,7 +505,10 @@ class Engine:
         authorize: Callable[[int, str | None, str | None, str | None, str | None], int],
         after_compile: Callable[[apsw.Cursor], None],
     ) -> Generator[None]:
-        """Let a job observe how its statements are compiled. `authorize` must leave each decision to `authorizer`."""
+        """Install a job's own authorizer and after-compile callback for the duration of a `with` block.
+
+        `authorize` may only observe, and must leave each decision to `authorizer`.
+        """
 
         def before_statement(cursor: apsw.Cursor, sql: str, bindings: object) -> bool:
             after_compile(cursor)
@@ -543,7 +558,10 @@ class Engine:
         return self._counters
 
     def set_counters(self, counters: tuple[int, int, int]) -> None:
-        """Make SQL on a `primary_reader` report the writer's `counters`. A query's `recalls` take precedence."""
+        """Make a `primary_reader` report the writer's `last_insert_rowid()`, `changes()` and `total_changes()`.
+
+        The session's own values in a query's `recalls` take precedence.
+        """
         if counters is not self._counters:
             self._counters = counters
             self.trace.writer_changes = counters[1]
@@ -598,7 +616,7 @@ class Engine:
 
     @property
     def commits(self) -> CommitNotifier:
-        """The progress of this connection's commits. Any thread may read this."""
+        """The object that counts this connection's started and delivered commits. Any thread may read this."""
         return self._commits
 
     @property
@@ -641,7 +659,7 @@ class Engine:
             raise translate_error(error, self.path) from error
 
     def release_memory(self) -> None:
-        """Free the page cache, and close the descriptors that the next commit can open again."""
+        """Free SQLite's page cache, and close the WAL file descriptor, which the next commit opens again."""
         self.connection.release_memory()
         self._size.close()
 
@@ -661,7 +679,7 @@ class Engine:
         self.internal.execute(COMMIT)
 
     def _prepare_extensions(self) -> bool:
-        """Call `before_write`, and return whether an extension records writes."""
+        """Call each extension's `before_write`, and return whether any of them has `records_writes` set."""
         is_recorded = False
         for extension in self._extensions:
             extension.before_write()
@@ -710,7 +728,10 @@ class Engine:
             yield
 
     def _clean_up(self) -> None:
-        """Roll back what the failed query left open, and make SQLite report any commit that the failure hid."""
+        """Roll back what a failed query left open.
+
+        Then make SQLite call the WAL hook for any commit that preceded the failure.
+        """
         for extension in self._extensions:
             extension.after_rollback()
         self._point_statements.is_schema_checked = False
@@ -730,7 +751,7 @@ class Engine:
         self.internal.execute_idempotent("SELECT 1")
 
     def _reset_after_rollback(self, row_id: int) -> None:
-        """After a rollback, set the last rowid back to `row_id`, and make point statements check the schema again."""
+        """Restore `last_insert_rowid()` to `row_id` after a rollback, and mark the schema as possibly changed."""
         self._point_statements.is_schema_checked = False
         self.trace.last_row_id = row_id
         self.connection.set_last_insert_rowid(row_id)
@@ -743,7 +764,7 @@ class Engine:
     # Running a query
 
     def _has_default_plan(self, query: Query) -> bool:
-        """Return whether the query is one plain statement, and no PRAGMA setting can have changed its program."""
+        """Return whether the query is one plain statement, and no PRAGMA can have changed how SQLite compiles it."""
         is_single = query.mode is Mode.RUN and len(query.statements) == 1 and not query.statements[0].tables
         return is_single and not self._has_changed_settings
 
@@ -820,7 +841,11 @@ class Engine:
         return self.watch_statement(sql) is not _NULL_CONTEXT
 
     def _run_with_hooks(self, query: Query) -> None:
-        """Run a query's statements. If an extension records writes, they run in a transaction and between its hooks."""
+        """Run a query's statements.
+
+        If an extension has `records_writes` set, they run in a transaction, between its `before_write` and
+        `after_write`.
+        """
         for extension in self._extensions:
             if extension.records_writes and self._prepare_extensions():
                 break
@@ -885,7 +910,10 @@ class Engine:
         run.rows = [*map(row_to_raw_text, run.rows)]
 
     def _run_with_custom_decoding(self, statement: Statement, decode: TextDecoder) -> None:
-        """Run a SELECT through a wrapper that passes TEXT bytes to `decode`. Compile the original for its checks."""
+        """Run a SELECT whose TEXT values may not be valid UTF-8, and decode them with `decode`.
+
+        A wrapper query selects the values as blobs. The original is only compiled, so that it passes the usual checks.
+        """
         trace = self.trace
 
         def compile_only(cursor: apsw.Cursor, sql: str, bindings: object) -> bool:
@@ -1023,7 +1051,10 @@ class Engine:
         return False
 
     def _error_after_partial_commit(self, error: Error) -> Error | None:
-        """Return the error to report: `PartlyApplied` if part of the query was committed, or None if a batch was."""
+        """Return the error to report for a failed query, given what it has already committed.
+
+        That is `PartlyApplied` if part of the query was committed, None if a whole batch was, and otherwise `error`.
+        """
         done = self.trace.finished
         if self.trace.mode in (Mode.BATCH, Mode.MANY):
             if self._commits.deliver_pending_commit():  # the error came after the commit
@@ -1079,7 +1110,7 @@ def _abort_statement(_cursor: apsw.Cursor, _sql: str, _bindings: object) -> bool
 
 
 def _split_script(script: str) -> Iterator[str]:
-    """Yield the statements of a script. Together they are the whole text."""
+    """Yield the statements of a script. Concatenating them gives back the exact script."""
     start = 0
     while start < len(script):
         separators = _STATEMENT_SEPARATOR_PATTERN.match(script, statement_end(script, start) or len(script))

@@ -89,7 +89,10 @@ def error_offset(error: apsw.Error) -> int:
 
 
 def out_of_memory(limit_bytes: int) -> LimitExceeded:
-    """Return the out-of-memory error. Clients do not retry it, because the query needs as much anywhere."""
+    """Return the error for a statement that ran out of memory.
+
+    Clients do not retry it, because the statement needs as much memory on any other node.
+    """
     advice = "Process fewer or smaller rows in each statement."
     return LimitExceeded(_MEMORY_LIMIT_NAME, limit_bytes, limit_bytes, "bytes or more", advice)
 

@@ -1,4 +1,4 @@
-"""The outcomes of running queries on an `Engine`."""
+"""What an `Engine` returns or raises after it has run queries."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from raylite.policies.query import Query, Rows
 
 
 class Execution(msgspec.Struct, frozen=True):
-    """The outcome of one query. If `forward` or `slow_sql` is set, the other fields are meaningless.
+    """The results or the error of one query. If `forward` or `slow_sql` is set, the other fields are meaningless.
 
     Attributes:
         results: One `Rows` for each statement that succeeded. Empty for a failed batch.

@@ -8,7 +8,9 @@ import apsw
 
 
 class Extension:
-    """One feature's state on one connection. Every hook does nothing by default, and runs on the engine's thread.
+    """The base class through which a feature, such as the change feed, hooks into one `Engine`.
+
+    Every hook does nothing by default, and runs on the engine's thread.
 
     The engine creates its extensions before it reads the schema, so a constructor can register SQL functions but must
     run no SQL. Hooks are called in the order of the list that the engine was given.
@@ -22,7 +24,7 @@ class Extension:
     records_writes = False
 
     def on_open(self) -> None:
-        """Forget what is known about the database, which was just opened or replaced."""
+        """Discard any cached state about the database, because it was just opened or replaced."""
 
     def before_write(self) -> None:
         """Prepare for statements that may write, and bring `records_writes` up to date."""
@@ -34,19 +36,25 @@ class Extension:
         """Inspect a client's statement before it runs, if it changes the schema or names an internal object."""
 
     def should_watch_statement(self, sql: str) -> bool:
-        """Return whether a statement must run in `around_statement`. Cached statements are never watched."""
+        """Return whether a statement must run inside `around_statement`. This is never asked for a cached statement."""
         return False
 
     def should_watch_script(self, sql: str) -> bool:
-        """Return whether a script may contain a statement to watch. The engine then runs its statements singly."""
+        """Return whether a script may contain a statement that needs `around_statement`.
+
+        The engine then runs the script one statement at a time.
+        """
         return False
 
     def around_statement(self, sql: str) -> AbstractContextManager[None]:
-        """Return the context of a watched statement. If the context raises, the statement is rolled back."""
+        """Return a context manager to run around a statement that `should_watch_statement` selected.
+
+        If it raises, the statement is rolled back.
+        """
         return nullcontext()
 
     def after_write(self) -> None:
-        """Write what is pending into the open transaction, at the end of a query and before each COMMIT.
+        """Write the extension's buffered changes into the open transaction, after each query and before each COMMIT.
 
         If this raises, the statements since the previous call are rolled back.
         """

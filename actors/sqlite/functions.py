@@ -33,7 +33,7 @@ _FOLDING_AGGREGATES: Final[dict[str, Callable[[Any, Any], Any]]] = {
     "bit_or": lambda result, value: result | value,
     "bit_xor": lambda result, value: result ^ value,
 }
-"""Django's aggregates that combine the result so far with each value."""
+"""Django's aggregate functions by name, each with the function that combines the result so far with the next value."""
 _LENGTH_FUNCTIONS: Final = frozenset(("lpad", "repeat", "rpad"))
 """Functions whose argument sets the length of the result. Without a limit, Python would use up all memory."""
 _SCHEMA_SAFE_FLAGS: Final = apsw.SQLITE_DETERMINISTIC | apsw.SQLITE_INNOCUOUS
@@ -137,7 +137,10 @@ class _FunctionCollector:
         self.functions[name.lower()] = function
 
     def create_aggregate(self, *_: object) -> None:
-        """Ignore an aggregate. Django's keep every value in memory, so this module has its own."""
+        """Ignore an aggregate that Django registers.
+
+        Django's aggregates keep every value in memory, so this module has its own.
+        """
 
     def execute(self, sql: str) -> Any:
         """Run the query with which Django asks which functions SQLite has."""
@@ -158,7 +161,10 @@ def _call_django(name: str, *values: Any) -> Any:
 
 
 def _regexp_matches(text: object, pattern: str | None) -> bool | None:
-    """Search as Python's `re` does, but with a time limit, because some patterns would never finish."""
+    """Return whether `pattern` occurs in `text`, as Python's `re.search` decides it.
+
+    The search has a time limit, because some patterns would never finish.
+    """
     if text is None or pattern is None:
         return None
     if len(pattern) > limits.PATTERN_CHARACTERS:
@@ -176,7 +182,10 @@ def _regexp_matches(text: object, pattern: str | None) -> bool | None:
 
 
 def _repeat_depth(pattern: str) -> int:
-    """Return how deeply groups with a repeat count, such as `(…){2,9}`, are nested. Each multiplies its content."""
+    """Return how deeply a regular expression nests groups that have a repeat count, such as `(…){2,9}`.
+
+    Each level multiplies the size of its content.
+    """
     depths = [0]
     for match in _REGEX_GROUP_PATTERN.finditer(pattern):
         if match[0] == "(":
@@ -188,7 +197,10 @@ def _repeat_depth(pattern: str) -> int:
 
 
 def _call_as_sql_function(function: Callable[..., Any], *values: Any) -> Any:
-    """Call a function for SQL. Raise `apsw.SQLError` if it raises, or returns a value that SQLite cannot store."""
+    """Call a Python function that implements a SQL function.
+
+    Raise `apsw.SQLError` if it raises, or returns a value that SQLite cannot store.
+    """
     try:
         result = function(*values)
     except Exception as error:

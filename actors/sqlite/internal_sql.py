@@ -51,7 +51,7 @@ def make_cacheable(sql: str) -> str:
 
 
 class InternalSql:
-    """Runs internal statements on one connection. It raises APSW's errors.
+    """Runs raylite's own statements on one connection, bypassing the authorizer. It raises APSW's errors.
 
     Only SQL that contains the secret is cached. SQLite does not authorize a cached statement again, so a user could
     otherwise bypass the authorizer by sending the same text.

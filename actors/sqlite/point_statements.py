@@ -32,7 +32,9 @@ class _PlanKind(enum.Enum):
 
 
 class PointStatements:
-    """The point statements of one connection. Only the thread that is using the connection may call these methods.
+    """Recognizes point statements, which touch a fixed number of rows, on one connection.
+
+    Only the thread that is using the connection may call these methods.
 
     Attributes:
         is_schema_checked: The engine clears this whenever it runs something that can change the schema.
@@ -45,7 +47,7 @@ class PointStatements:
         self.is_schema_checked = False
 
     def contains(self, statement: Statement) -> bool:
-        """Return whether the statement is known to be a point statement under the current schema."""
+        """Return whether the statement is known to touch only a fixed number of rows under the current schema."""
         if self._plans.get(statement.sql) is not _PlanKind.POINT or not are_params_cacheable(
             statement.params
         ):
@@ -56,7 +58,10 @@ class PointStatements:
             return False
 
     def record_run(self, statement: Statement) -> None:
-        """Record a successful run. The program is inspected after the second run, so one-off SQL costs nothing."""
+        """Record that a statement ran successfully.
+
+        Its bytecode is inspected only after the second execution, so one-off SQL costs nothing.
+        """
         sql = statement.sql
         plan = self._plans.get(sql)
         if plan is None:

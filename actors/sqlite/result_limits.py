@@ -19,7 +19,7 @@ _RESULT_LIMIT_ADVICE: Final = (
     "In Python, `stream()` and DB-API cursors read a SELECT of any size."
 )
 _MIN_ROW_BYTES: Final = 128
-"""The least size that a row counts for in a batch. Python needs about this much memory for any row."""
+"""The minimum size that is charged for a row in a result batch. Python needs about this much memory for any row."""
 _STATEMENT_OVERHEAD_BYTES: Final = 256
 """The size charged for each statement of a script, in addition to its rows."""
 _UNCOUNTED_COLUMN_NAME_CHARACTERS: Final = 4096
@@ -67,13 +67,13 @@ class ResultLimits:
         return min(rows, self._max_rows), max(1, min(batch_bytes, self._max_bytes // 2))
 
     def uncount_rows(self, rows: Iterable[Row]) -> None:
-        """Subtract rows from the counts, because their statement runs again."""
+        """Subtract these rows from the result's row and byte counts, because their statement will be run again."""
         for row in rows:
             self.rows -= 1
             self.bytes -= row_bytes(row) + self._name_bytes_per_row
 
     def apply_default_limits(self) -> None:
-        """Give the current query at least the default limits, because it is raylite's own."""
+        """Raise the current query's result limits to at least the defaults, because raylite itself sent the query."""
         self._max_rows = max(self._max_rows, DEFAULT_CONFIG.result_rows)
         self._max_bytes = max(self._max_bytes, DEFAULT_CONFIG.result_bytes)
 

@@ -32,11 +32,11 @@ _SCHEMA_ROW_ESTIMATES: Final[dict[tuple[str, str], tuple[int, int]]] = {
     ("DROP", "INDEX"): (0, 0),
     ("DROP", "TRIGGER"): (0, 0),
 }
-"""The rows of the schema that a statement usually reads and writes."""
+"""How many rows of `sqlite_schema` each kind of CREATE and DROP statement usually reads and writes."""
 
 
 def reads_rows(sql: str, readonly: bool) -> bool:
-    """Return whether a statement must read the rows that it returns or changes."""
+    """Return whether a statement reads table rows: a read with FROM, or an UPDATE or DELETE with WHERE."""
     return bool(_FROM_KEYWORD_PATTERN.search(sql) if readonly else _WRITE_WITH_WHERE_PATTERN.match(sql))
 
 

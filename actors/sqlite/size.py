@@ -36,7 +36,10 @@ class DatabaseSize:
         self._page_count = int.from_bytes(os.pread(self._wal_descriptor, 4, at), "big")
 
     def invalidate(self) -> None:
-        """Refresh the size after the next query. A query that reads no table does not notice new commits."""
+        """Mark the cached size as stale, so that it is read again after the next query.
+
+        A query that reads no table would not notice new commits by itself.
+        """
         self._data_version = -1
 
     def current_bytes(self) -> int:

@@ -116,7 +116,10 @@ class Snapshot:
             self.close()
 
     def close(self) -> None:
-        """End the read transaction. Safe to repeat. If another thread is copying, the copy fails and then ends it."""
+        """End the read transaction.
+
+        Safe to repeat. If another thread is copying the snapshot, its copy fails, and that thread ends the transaction.
+        """
         self.is_open = False
         if self._connection_lock.acquire(blocking=False):
             try:
@@ -127,7 +130,7 @@ class Snapshot:
 
     @property
     def is_closed(self) -> bool:
-        """Whether the connection is closed. That is later than `close` if a copy was running."""
+        """Whether the SQLite connection is closed. If a copy was running, this becomes True some time after `close`."""
         return self._is_closed
 
 
@@ -139,7 +142,7 @@ class Snapshots:
 
     @property
     def any_open(self) -> bool:
-        """Whether a snapshot keeps the WAL from restarting."""
+        """Whether any snapshot is still open, which keeps the WAL from restarting."""
         return any(one.is_open for one in self._snapshots)
 
     def add(self, snapshot: Snapshot) -> Snapshot:
@@ -148,7 +151,7 @@ class Snapshots:
         return snapshot
 
     def close(self) -> None:
-        """Close every snapshot, and block until running copies have noticed, which takes one step of theirs.
+        """Close every snapshot, and block until running copies have stopped, which takes one SQLite backup step.
 
         SQLite shares a file's locks and WAL index within a process. A snapshot that stayed open would break the next
         run of the database.
@@ -186,6 +189,6 @@ def _select_integer(connection: Connection, sql: str) -> int:
 
 
 def check_file(engine: Engine, actor: str, region: str, position: Bookmark) -> FileCheck:
-    """Digest and check every page of a primary's or replica's file, which must be at `position`."""
+    """Return the digest and the integrity check of a primary's or replica's file, which must be at `position`."""
     pages, digest = engine.digest()
     return FileCheck(actor, region, str(position), pages, digest, tuple(engine.integrity_check()))

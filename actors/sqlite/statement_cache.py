@@ -31,7 +31,10 @@ class CompiledStatement(msgspec.Struct, frozen=True):
 
 
 class StatementCache(dict[str, CompiledStatement]):
-    """Statements by SQL text. Each is also in APSW's statement cache, so it can run without the execution trace."""
+    """Metadata of compiled statements, by SQL text.
+
+    Each statement is also in APSW's statement cache, so it can run without APSW's execution trace.
+    """
 
     def __init__(self, statements: int = STATEMENT_CACHE_SIZE) -> None:
         super().__init__()

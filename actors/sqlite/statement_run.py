@@ -11,7 +11,10 @@ from raylite.policies.query import Rows, StatementMeta
 
 
 class StatementRun:
-    """One run of a statement. The rows accumulate while it runs, and the counters are set when it finishes."""
+    """The rows and counters of one execution of a statement.
+
+    The rows accumulate while it runs, and the counters are set when it finishes.
+    """
 
     __slots__ = (
         "changed", "changes", "compiled", "duration", "last_row_id", "own_changes", "rows", "scanned_rows", "size",
@@ -27,7 +30,7 @@ class StatementRun:
         self.duration = 0.0
 
     def add(self, other: StatementRun) -> None:
-        """Add the counters of another run of the same statement."""
+        """Add the duration and row counts of another execution of the same statement to this one's."""
         self.duration += other.duration
         self.changes += other.changes
         self.own_changes += other.own_changes
@@ -36,7 +39,10 @@ class StatementRun:
         self.size = other.size
 
     def result(self, size_after: int) -> Rows:
-        """Return the statement's result. `size_after` is the database size, unless the run measured its own."""
+        """Return the statement's rows and metadata.
+
+        `size_after` is reported as the database size, unless the size was measured right after this statement.
+        """
         read, written = estimate_rows(
             self.compiled, self.scanned_rows, len(self.rows), self.changes, self.own_changes
         )
@@ -48,7 +54,10 @@ class StatementRun:
 
 
 def mark_statements_changed(done: Iterable[StatementRun]) -> None:
-    """Set `changed` on the writing statements of a transaction that changed the database. Skip D1's statements."""
+    """Set `changed` on the writing statements of a transaction that changed the database.
+
+    Statements of D1 queries are skipped, because their flag is measured separately.
+    """
     for one in done:
         if one.size is None:
             one.changed = not one.compiled.readonly and (one.changes > 0 or not one.compiled.counts_changes)

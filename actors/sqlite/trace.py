@@ -48,20 +48,26 @@ _PROGRESS_STEPS: Final = 100_000
 _STEPS_PER_CHECK_ON_LOOP: Final = 250
 """SQLite steps between deadline checks on an event loop. One step can be slow, such as a function of a long string."""
 _CHECK_INTERVAL_ROWS: Final = 16
-"""Parameter rows of a MANY query between deadline checks."""
+"""How many parameter rows of a `Mode.MANY` query (`executemany`) run between two deadline checks."""
 
 _CHANGES_CALL_PATTERN: Final = re.compile(r"\bchanges\s*\(", re.IGNORECASE)
 _NEEDS_WRITER_PATTERN: Final = re.compile(
     r"\b(?:last_insert_rowid|changes|total_changes)\s*\(|'(?:localtime|utc)'", re.IGNORECASE
 )
-"""SQL that depends on the writer's counters, or on the time zone of the writer's process."""
+"""Matches SQL that only the primary can answer.
+
+Such SQL calls `changes()`, `total_changes()` or `last_insert_rowid()`, or depends on the process's time zone.
+"""
 _TIME_ZONE_MODIFIERS: Final = frozenset(("localtime", "utc"))
 _TIME_FUNCTION_PATTERN: Final = re.compile(
     r"\b(?:date|time|datetime|julianday|unixepoch|strftime)\s*\(", re.IGNORECASE
 )
-"""Functions that can receive a time zone modifier as a parameter."""
+"""Matches calls of the date and time functions that can receive a time zone modifier as a parameter."""
 _PLACEHOLDER_RUN: Final = StatementRun(CompiledStatement("", (), False, False, False, True, 0), 0.0, 0)
-"""A placeholder for a job's statement that has no result. Describing each one would cost more than running it."""
+"""A shared stand-in for each statement of a job, such as an import, that returns no result.
+
+Collecting metadata for each one would cost more than running it.
+"""
 
 
 class ChangeCounter(Protocol):
@@ -82,7 +88,7 @@ class QueryTracer:
     Attributes:
         finished: The statements that have finished.
         wrote, forward, slow_sql: See `Execution`.
-        recalls: See `Query`.
+        recalls: The session's `last_insert_rowid()` and `changes()`. See `Query`.
         row_number: The number of the current parameter row of a MANY query, or 0.
         last_row_id: The rowid of the last insert by any session.
         writer_changes: The value of `changes()` on a reader.
@@ -152,7 +158,7 @@ class QueryTracer:
             number: Its number, for cancellation.
             refusal: The error to raise instead of running a statement that is not read-only.
             budget_seconds: The time after which a query that has only read stops with `slow_sql`. Scripts never do.
-            recalls: See `Query`.
+            recalls: The session's `last_insert_rowid()` and `changes()`. See `Query`.
         """
         if recalls is not None:
             if self.recalls is None:
@@ -181,7 +187,7 @@ class QueryTracer:
         self.wrote = self.forward = False
 
     def apply_d1_rules(self, metadata: D1Metadata, d1_limits: D1Limits) -> None:
-        """Treat the current query as a D1 query."""
+        """Apply Cloudflare D1's result limits to the current query, and collect D1's metadata for its statements."""
         self._d1_metadata, self._d1_limits = metadata, d1_limits
         self.result_limits.apply_d1_limits()
         metadata.start_query()
@@ -197,7 +203,7 @@ class QueryTracer:
         self.deadline.check_job_aborted = poll
 
     def skip(self, sql: str) -> None:
-        """Record a statement that succeeded without being run by SQLite."""
+        """Record a statement as successful that raylite handled itself, without running it in SQLite."""
         compiled = CompiledStatement(sql, (), True, False, False, True, 0)
         self._current, self._scanned_rows = (
             StatementRun(compiled, boottime(), self._connection.total_changes()),
@@ -323,7 +329,10 @@ class QueryTracer:
         self._cache.add(self._sql, self.finished[-1].compiled)
 
     def repeat(self, cursor: Cursor, statement: Statement) -> bool:
-        """Run a cached statement without inspecting it again. Return False if it must take the full path."""
+        """Run a cached statement without inspecting it again.
+
+        Return False, without running it, if it must be compiled and inspected as a new statement is.
+        """
         cached = self._cache.get(statement.sql)
         if cached is None or not are_params_cacheable(statement.params):
             return False
@@ -353,7 +362,9 @@ class QueryTracer:
         return True
 
     def run_remaining_parameter_rows(self, cursor: Cursor, statement: Statement) -> bool:
-        """Run a statement with its remaining parameter rows. Return False if each must run separately.
+        """Run a statement with all parameter rows after the first, in one `executemany`.
+
+        Return False, without running any, if each row must run separately.
 
         The first row has just run. Profiling is off for the others, because it takes longer than each run.
         """
@@ -472,7 +483,10 @@ class QueryTracer:
         return self._current is not None
 
     def _inspect(self, sql: str, cursor: apsw.Cursor) -> None:
-        """Guard the objects of vector indexes, with or without extensions, and then tell the extensions."""
+        """Reject a statement that misuses a vector index's internal objects, then call each extension's `on_compile`.
+
+        The check applies even if the engine has no extensions.
+        """
         if VECTOR_OBJECT_PREFIX in sql.lower():
             check_statement(sql, readonly=cursor.is_readonly)
         for extension in self.extensions:

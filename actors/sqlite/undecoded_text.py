@@ -36,7 +36,7 @@ def wrapped(sql: str, columns: int) -> str:
 
 
 def unwrapped(rows: Iterable[Row], decode: TextDecoder) -> Iterator[Row]:
-    """Convert type-tagged blobs in rows back to text and blobs. `decode` gets the bytes of each TEXT value."""
+    """Convert the rows of a `wrapped` query back to text and blobs. `decode` receives the bytes of each TEXT value."""
 
     def untagged(value: Value) -> Value:
         if not isinstance(value, bytes):
@@ -47,12 +47,12 @@ def unwrapped(rows: Iterable[Row], decode: TextDecoder) -> Iterator[Row]:
 
 
 def decode_replacing(text: bytes) -> str:
-    """Decode as D1 does, with U+FFFD for each invalid sequence."""
+    """Decode UTF-8 as Cloudflare D1 does, with U+FFFD for each invalid sequence."""
     return text.decode(errors="replace")
 
 
 def decode_bytewise(text: bytes) -> str:
-    """Decode for `Statement.raw_text`, with one character for each byte."""
+    """Decode bytes as Latin-1, one character for each byte, which is the form that `Statement.raw_text` asks for."""
     return text.decode("latin-1")
 
 

@@ -29,7 +29,7 @@ class CallGroup(JobGroup):
 
     A failed call rolls back only its own savepoint. Some errors make SQLite roll back the whole transaction, such as
     `OR ROLLBACK` or an interrupted write. The group then repeats the SQL of the earlier calls. Their functions need not
-    run again if every statement has the same outcome as before.
+    run again if every statement has the same result as before.
 
     Clocks decide only how many calls join a group. They have no influence on what is recorded or committed for a call.
     """
@@ -55,11 +55,11 @@ class CallGroup(JobGroup):
         self._is_interrupted = True
 
     def close(self) -> None:
-        """Return the process to its pool."""
+        """Return the group's function process to the process pool."""
         self._context.pool.release(self.process)
 
     def take_unstarted_jobs(self) -> list[WriteJob]:
-        """Remove and return the unstarted jobs, last first, if the group has run too long. The event loop calls this.
+        """Remove and return the unstarted jobs, last first, if the group has run too long.
 
         They must be able to time out in the writer's queue, with an error that says that they did not run.
         """
@@ -98,7 +98,10 @@ class CallGroup(JobGroup):
             return None
 
     def _following(self) -> Call | None:
-        """Return the next call if it is almost certain to run in this group, so that it can be sent ahead."""
+        """Return the next call if it is almost certain to run in this group, or else None.
+
+        The function process receives that call in advance, which saves a round trip.
+        """
         horizon = boottime() + 2 * QUICK_FUNCTION_SECONDS
         try:
             job = self._later[0]
@@ -115,13 +118,16 @@ class CallGroup(JobGroup):
         return call if is_in_time and is_new else None
 
     def _kill_if_call_unserved(self) -> None:
-        """End the process if it has started a call that will not run now. That function has run no SQL."""
+        """Kill the function process if it has started the next call early, and that call will not run now.
+
+        The call's function has run no SQL yet.
+        """
         if self.process.started is not None:
             self.process.started = None
             self.process.close()
 
     def _run_call(self, job: WriteJob, evict_at: float, free_bytes: int) -> int:
-        """Run one call, and return the size of its result and its recording."""
+        """Run one call, and return the bytes that its result and its recorded queries take."""
         call, file = job.query, self._file
         assert isinstance(call, Call), "the writer groups calls only with calls"
         result = file.stored_result(call)
@@ -184,7 +190,10 @@ class CallGroup(JobGroup):
             self.jobs_to_run_alone += [job for job, _, _ in runs]
 
     def _end_transaction(self, *, commit: bool) -> JobResult:
-        """Commit or roll back. The log entry holds the outcomes of the calls."""
+        """Commit or roll back the group's transaction.
+
+        A commit's log entry also stores each call's result or error, for retries.
+        """
         file, before, error = self._file, self._file.tail, None
         calls, outcomes = (
             [one[1].call for one in self._runs],
@@ -206,7 +215,10 @@ class CallGroup(JobGroup):
         return file.build_result(Execution([], False, error), before)
 
     def _replay(self, runs: Sequence[CallRun]) -> bool:
-        """Repeat the SQL of calls in a new transaction. Return whether their functions would notice no difference."""
+        """Repeat the recorded SQL of the calls in a new transaction.
+
+        Return whether every query had the same result or error as before, so that the functions need not run again.
+        """
         engine = self._file.engine
         if self._begin() is not None:
             return False
@@ -222,7 +234,10 @@ class CallGroup(JobGroup):
 
 
 def _outcome_for_retries(execution: Execution) -> Execution:
-    """Return the outcome to store with the idempotency key: without output, and without a large exception."""
+    """Return the result of a call as it is stored under its idempotency key.
+
+    The function's printed output is left out, and so is a large exception.
+    """
     rows = execution.results[0]
     pickled = CallOutput.from_rows(rows).pickled
     if execution.error is not None and len(pickled) > limits.OUTCOME_BYTES // 2:

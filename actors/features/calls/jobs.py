@@ -1,4 +1,4 @@
-"""Turns calls into write jobs, if the primary may run their functions."""
+"""Turns `Database.call` requests into write jobs, after checking that the primary may run users' functions."""
 
 from __future__ import annotations
 
@@ -40,12 +40,12 @@ class PrimaryCalls:
         return QueryJob(key_check, arrived, seconds)
 
     def take_process(self, wake: RequeueCallback) -> FunctionProcess | None:
-        """Return a free process. If there is none, return None and call `wake` later."""
+        """Return a free process to run functions in. If there is none, return None and call `wake` later."""
         self._on_process_available = wake
         return self.context.pool.take(wake)
 
     def stop(self) -> None:
-        """Stop waiting for a process, and pass on one that was reserved for this database."""
+        """Stop waiting for a function process, and give back to the pool any that was reserved for this database."""
         if self._on_process_available is not None:
             self.context.pool.cancel_wait(self._on_process_available)
 
@@ -71,7 +71,7 @@ class CallJob(WriteJob):
         return None if process is None else CallGroup(jobs, self._calls.context, file, process, refusal)
 
     def describe_wait_timeout(self) -> str:
-        """Return the reason for the error of a call that got no process in time."""
+        """Return the error text for a call that timed out while it waited for a process to run its function."""
         database = self._calls.context.database
         return f"the call on database {database!r} timed out waiting for a process to run its function"
 

@@ -19,13 +19,16 @@ from raylite.policies.errors import Error, Unreachable
 from raylite.policies.features.calls import Call
 
 BorrowerCallback = Callable[[Error | None], None]
-"""The callback of a database that waits for a process. It gets None if one is free, or the error of a failed start."""
+"""The callback of a database that waits for a function process.
+
+It receives None when a process is free, or the error if a process could not be started.
+"""
 
 _PROCESS_DESCRIPTION: Final = "the process that runs functions"
 
 
 class FunctionProcess:
-    """A process that is ready for a function. One thread at a time may use it.
+    """A child process that is ready to run users' functions. One thread at a time may use it.
 
     Attributes:
         is_closed: Whether the process was killed.
@@ -63,7 +66,7 @@ class FunctionPool:
         self._is_stopped = False
 
     def take(self, borrower: BorrowerCallback) -> FunctionProcess | None:
-        """Return a process, which must be released. If none is free, return None and call `borrower` later."""
+        """Borrow a process, which the caller must `release`. If none is free, return None and call `borrower` later."""
         if borrower in self._reserved_processes:
             offered, timer = self._reserved_processes.pop(borrower)
             timer.cancel()
@@ -97,7 +100,7 @@ class FunctionPool:
                 self._idle_timer = self._loop.call_later(limits.CALL_IDLE_SECONDS, self._end_idle_processes)
 
     def cancel_wait(self, borrower: BorrowerCallback) -> None:
-        """Stop waiting for a process, and pass on one that was reserved for the borrower."""
+        """Remove the borrower from the wait queue, and release any process that was reserved for it."""
         self._waiting.pop(borrower, None)
         if borrower in self._reserved_processes:
             offered, timer = self._reserved_processes.pop(borrower)

@@ -1,4 +1,4 @@
-"""The port through which a primary starts a function's process, and its implementation with a real process."""
+"""Starts the child processes that run users' functions, behind an interface that the simulator can replace."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def _start_process(config: Config) -> Child:
 
 
 start: Callable[[Config], Child] = _start_process
-"""Starts a process, or raises `OSError`. The simulator replaces it."""
+"""The function that starts a child process for users' functions, or raises `OSError`. The simulator replaces it."""
 
 
 def describe_exit(status: int | None) -> str:

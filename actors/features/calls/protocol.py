@@ -38,7 +38,10 @@ class Ready(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class Step(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """A function's request to the primary to run a query in the function's transaction. See `Query`."""
+    """A message in which a user's function asks the primary to run a query in the call's transaction.
+
+    See `Query` for the fields.
+    """
 
     mode: Mode
     statements: tuple[Statement, ...]
@@ -57,9 +60,9 @@ class Finished(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """The process's message that the function has returned or raised.
 
     Attributes:
-        pickled: See `CallOutput`.
+        pickled: The pickled return value or exception. See `CallOutput`.
         commits: Whether its writes are to be kept.
-        recalls: See `Query`.
+        recalls: The session's `last_insert_rowid()` and `changes()` after the function.
         failure: The reason, traceback and advice of a `FunctionError`, or None if the function returned.
         is_out_of_memory: Whether the failure was a `MemoryError`.
         is_last: Whether the process must not run another function, because this one left a thread behind.

@@ -16,12 +16,14 @@ _QUERY_DECODER: Final = msgspec.msgpack.Decoder(Query)
 
 
 class QueryRecording:
-    """Holds either every query of one call, or none. A recording that outgrows `limit_bytes` is discarded.
+    """The queries that one function call ran, with their results, kept so that they can be replayed.
+
+    It holds either every query of the call or none, and is discarded if it outgrows `limit_bytes`.
 
     A part of a recording would replay without an error, and the group would then commit only a part of the call.
 
     Attributes:
-        size_bytes: The encoded size of the queries and their outcomes. It stops growing once it exceeds the limit.
+        size_bytes: The encoded size of the queries and their results. It stops growing once it exceeds the limit.
     """
 
     def __init__(self, limit_bytes: int) -> None:
@@ -29,7 +31,7 @@ class QueryRecording:
         self._steps: list[tuple[bytes, bytes]] | None = [] if limit_bytes > 0 else None
 
     def add(self, query: Query, execution: Execution) -> None:
-        """Record a query and its outcome."""
+        """Record a query together with its results or error."""
         if self._steps is None:
             return
         encoded, observed = _ENCODER.encode(query), _encode_visible_outcome(execution)
@@ -39,7 +41,7 @@ class QueryRecording:
             self._steps = None
 
     def replay(self, file: PrimaryFile) -> bool:
-        """Repeat the queries in the open transaction. Return whether all of them ran, with the recorded outcomes."""
+        """Repeat the queries in the open transaction. Return whether all ran, with the recorded results and errors."""
         if self._steps is None:
             return False
         for encoded, observed in self._steps:
@@ -55,6 +57,9 @@ class QueryRecording:
 
 
 def _encode_visible_outcome(execution: Execution) -> bytes:
-    """Encode the results and error that a function sees of a query, for comparison. 1 and 1.0 encode differently."""
+    """Encode a query's results and error as the user's function sees them, so that a replay can be compared.
+
+    1 and 1.0 encode differently.
+    """
     results = [(one.columns, one.rows, one.meta.changes, one.meta.last_row_id) for one in execution.results]
     return _ENCODER.encode((results, repr(execution.error)))

@@ -1,4 +1,4 @@
-"""One run of one function: the writer's thread serves its queries, and enforces its limits."""
+"""Runs one user's function: the writer's thread executes the function's queries, and enforces its limits."""
 
 from __future__ import annotations
 
@@ -60,14 +60,14 @@ class Evicted(Exception):
 
 
 class CallRun:
-    """Runs a call in a savepoint of the open transaction. Everything here belongs to the writer's thread.
+    """Runs one `Database.call` in a savepoint of the open transaction. Only the writer's thread may use it.
 
     Args:
         call: The call.
         context: Its database.
         file: The database's file.
         process: The process that runs the function. It is killed unless the function ends by itself.
-        recording: Receives every query and its outcome, except one that ended the transaction.
+        recording: Receives every query and its result, except one that ended the transaction.
         refusal: Why the function may not write, if so.
         is_interrupted: Returns whether the primary is stopping.
 
@@ -97,7 +97,7 @@ class CallRun:
         self._changes = self._rows_read = self._rows_written = 0
 
     def run(self, deadline: float, evict_at: float, following: Call | None) -> Execution:
-        """Run the function, and return the outcome that it has if the transaction commits.
+        """Run the user's function, and return its result or error, which is valid only if the transaction commits.
 
         Args:
             deadline: When the call times out.
@@ -233,7 +233,7 @@ class CallRun:
     # Limits
 
     def _check(self) -> None:
-        """Raise if the function must stop."""
+        """Raise if the function was interrupted, cancelled or evicted, or has exceeded its time or memory limit."""
         if self._is_interrupted():
             raise Interrupted("the function")
         if self.call.number in cancelled_queries:
@@ -259,7 +259,10 @@ class CallRun:
             raise LimitExceeded(what, process.resident_bytes, limit, "bytes", _MEMORY_ADVICE)
 
     def _inspect_process(self, finished: Finished) -> None:
-        """Check the process's memory after a function, and kill the process if a thread or much memory remains."""
+        """Check the process's memory after a function has ended.
+
+        Kill the process if the function left a thread running or much memory in use.
+        """
         limit, now = self._context.config.function_memory_bytes, boottime()
         if finished.is_out_of_memory:
             what = f"the memory that the function {self.call.function} needs"

@@ -41,7 +41,7 @@ class ChangeBuffer:
         return self._entries > 0
 
     def add(self, entry: FeedEntry, table: FeedTable | None = None) -> None:
-        """Append an entry. A `RowEntry` needs its table. Raises `StorageFull`."""
+        """Append a change feed entry. `table` is required for a `RowEntry`. Raises `StorageFull`."""
         encoded, entries = msgspec.msgpack.encode(entry), 1
         if table is not None and table is not self._table:
             encoded, entries = msgspec.msgpack.encode(ColumnsEntry(table.name, table.columns)) + encoded, 2
@@ -57,7 +57,10 @@ class ChangeBuffer:
         self._table = table
 
     def parts(self) -> Iterator[tuple[bytes, bool]]:
-        """Yield each part in order, with whether its record continues in the next part. Raises `StorageFull`."""
+        """Yield the buffered records in order, as parts of at most `FEED_RECORD_BYTES`.
+
+        Each part comes with a flag that is True if the next part belongs to the same record. Raises `StorageFull`.
+        """
         if self._spill_file is not None:
             with self._translate_disk_errors():
                 self._spill_file.seek(0)

@@ -65,11 +65,11 @@ class ChangeRecorder(Extension):
         self._has_hooks = False
 
     def on_open(self) -> None:
-        """Make `before_write` read the settings again, because they may have changed without the schema."""
+        """Make `before_write` read the feed's settings again, because they can change without a schema change."""
         self.records_writes, self._schema_version = True, None
 
     def before_write(self) -> None:
-        """Read the settings again if a rollback has changed the schema."""
+        """Read the change feed's settings again if the schema version has changed, as it can in a rollback."""
         if (
             self.records_writes
             and (version := self._internal_sql.select_integer(SCHEMA_VERSION_SQL)) != self._schema_version
@@ -126,7 +126,7 @@ class ChangeRecorder(Extension):
         return partial(self._alter_feed, alteration)
 
     def _alter_feed(self, alteration: Alteration) -> None:
-        """Change the settings within the open transaction, and apply the retention limits in full."""
+        """Change the feed's settings within the open transaction, and trim every row beyond the retention limits."""
         self.on_open()
         before = self._store.read_settings()
         settings, gaps = self._schema.settings_after_alteration(before or _EMPTY_FEED_SETTINGS, alteration)
@@ -149,7 +149,10 @@ class ChangeRecorder(Extension):
         self._buffer.clear()
 
     def _iter_parts_within_deadline(self) -> Iterator[tuple[bytes, bool]]:
-        """Yield the pending parts within the query's timeout. SQLite checks it only during long statements."""
+        """Yield the buffered parts of change records, and raise if the query times out meanwhile.
+
+        SQLite itself checks the timeout only during long statements.
+        """
         for number, part in enumerate(self._buffer.parts()):
             if number:
                 self._deadline.check(machine.boottime())
@@ -205,7 +208,10 @@ class ChangeRecorder(Extension):
             self._deferred_insert = None
 
     def _has_pending_changes(self) -> bool:
-        """Return whether changes have not been appended. This is a commit hook, so True rolls the transaction back."""
+        """Return whether some row changes have not yet been appended to the feed.
+
+        This is a commit hook, so True rolls the transaction back.
+        """
         return bool(self._buffer) or self._hook_error is not None or self._deferred_insert is not None
 
 

@@ -15,7 +15,9 @@ _ROWID_NAMES: Final = ("_rowid_", "rowid", "oid")
 
 
 class RecordedTable:
-    """Corrects the preupdate hook's rows for one table. Create it while the table has exactly this definition.
+    """Corrects the rows that SQLite's preupdate hook reports for one table.
+
+    Create it while the table has exactly the definition that `table` gives.
 
     A record that was written before a column was added has no value for it, and SQL reads the column's default. The
     hook does not quite do the same:

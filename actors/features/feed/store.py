@@ -50,11 +50,16 @@ _NEXT_ANCHOR_SQL: Final = make_cacheable(f"""
 """)
 _TRIM_SLACK_DIVISOR: Final = 16
 _MAX_TRIM_SLACK_SECONDS: Final = 60.0
-"""The slack in the feed's retention limits. It makes trimming run in batches, so most writes do not pay for it."""
+"""The longest time that a change may outlive the feed's retention period.
+
+This slack makes trimming run in batches, so most writes do not pay for it.
+"""
 
 
 class FeedStore:
-    """The feed's tables. Every write must run inside a transaction. The methods raise APSW's errors.
+    """Reads and writes the change feed's tables.
+
+    Every write must run inside a transaction. The methods raise APSW's errors.
 
     The first row of the changes table is the *anchor*: the newest trimmed row, without its body. It lets a consumer
     that has missed nothing continue, although the change at its cursor is gone.
@@ -68,7 +73,7 @@ class FeedStore:
         self._total_changes_after_write = -1
 
     def changes(self) -> int:
-        """Return SQLite's `changes()` for the last statement that was not the feed's."""
+        """Return SQLite's `changes()`, ignoring the statements that write the change feed's own tables."""
         connection = self._connection
         # The feed's last statement changes one row. Any later write changes the total, or else changes no row.
         if connection.total_changes() == self._total_changes_after_write and connection.changes() == 1:
@@ -88,12 +93,12 @@ class FeedStore:
         )
 
     def create(self) -> None:
-        """Create the tables."""
+        """Create the change feed's settings table and changes table."""
         with self._hide_from_change_counters(), _writable_schema(self._connection):
             self._internal_sql.execute(_CREATE_TABLES_SQL)
 
     def write_settings(self, settings: FeedSettings) -> None:
-        """Replace the settings."""
+        """Replace the change feed's stored settings."""
         with self._hide_from_change_counters():
             self._internal_sql.execute_with(_WRITE_SETTINGS_SQL, msgspec.json.encode(settings).decode())
 
@@ -132,7 +137,10 @@ class FeedStore:
                 self._trim(transaction, furthest, head - settings.keep_bytes + slack_bytes, expired_us)
 
     def _trim(self, transaction: bytes, furthest: int, excess: int, expired_us: float) -> None:
-        """Trim the oldest rows, up to the position `furthest`, while they start before `excess` or have expired."""
+        """Delete the oldest rows of the feed that start before the position `excess` or have expired.
+
+        No row after the position `furthest` is trimmed.
+        """
         for (anchor,) in self._internal_sql.execute_with(
             _NEXT_ANCHOR_SQL, transaction, furthest, excess, expired_us
         ):

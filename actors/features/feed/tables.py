@@ -55,7 +55,10 @@ class FeedTables:
     def settings_after_alteration(
         self, settings: FeedSettings, alteration: Alteration
     ) -> tuple[FeedSettings, list[GapEntry]]:
-        """Return the settings after an alteration, and the entries that announce it. Raises `Invalid`."""
+        """Return the feed's settings after a request to enable or disable tables, or to change the retention.
+
+        Also return a gap entry for each table that is enabled again. Raises `Invalid`.
+        """
         tables = {fold_table_name(one.name): one for one in settings.tables}
         absent = {fold_table_name(name): name for name in settings.absent}
         disabled = {fold_table_name(name): name for name in settings.disabled}
@@ -85,7 +88,7 @@ class FeedTables:
     def settings_after_schema_change(
         self, settings: FeedSettings, sql: str, rename: TableRename | None
     ) -> tuple[FeedSettings, list[SchemaEntry]]:
-        """Return the settings after the schema statement `sql`, and the entries that announce it.
+        """Return the feed's settings after the schema statement `sql`, and the feed entries that report the change.
 
         The feed follows a renamed table, and also keeps the old name. A migration that rebuilds a table therefore does
         not end the table's feed.

@@ -44,7 +44,10 @@ class DumpSchemaRestorer:
         self._last_declared_table: str | None = None
 
     def intercept_statement(self, word: str, sql: str) -> bool:
-        """Carry out a statement whose first keyword is `word`. Return False if SQLite must run it."""
+        """Handle a dump's statement in place of SQLite, if it restores a virtual table or one of SQLite's own tables.
+
+        Return False if SQLite must run it. `word` is its first keyword.
+        """
         if self._last_declared_table is not None:
             # Python's iterdump lists a virtual table's rows, although the shadow tables that follow contain them.
             if word == "INSERT" and _first_words(sql, 3) == [

@@ -44,7 +44,7 @@ class ImportForeignKeyChecker:
         self._dropped_table: str | None = None
 
     def begin(self) -> None:
-        """Start deferring violations. The transaction must be open."""
+        """Start deferring foreign key violations until the end of the import. The transaction must be open."""
         self._internal_sql.execute(f"PRAGMA {DEFER_FOREIGN_KEYS}=ON")
         self._initial_tables = self._tables()
 
@@ -73,7 +73,10 @@ class ImportForeignKeyChecker:
             self._set_enforcement(True)
 
     def run(self, word: str, sql: str) -> None:
-        """Run a statement whose first keyword is `word`."""
+        """Run one statement of the file, and note whether foreign keys must be checked later.
+
+        `word` is the statement's first keyword.
+        """
         self._is_statement_compiled, self._is_insert_only, self._dropped_table = (
             False,
             word in _INSERT_KEYWORDS,
@@ -96,7 +99,7 @@ class ImportForeignKeyChecker:
             self._internal_sql.execute(f"PRAGMA {DEFER_FOREIGN_KEYS}=OFF; PRAGMA {DEFER_FOREIGN_KEYS}=ON")
 
     def record_action(self, action: int, first: str | None, second: str | None) -> None:
-        """Record an action that SQLite compiles, including those of triggers and foreign keys."""
+        """Record which table an authorizer action changes, including the actions of triggers and foreign keys."""
         if action in _WRITE_ACTIONS:
             self._changed_tables.add((first or "").lower())
             self._is_insert_only &= action == apsw.SQLITE_INSERT
@@ -106,7 +109,7 @@ class ImportForeignKeyChecker:
             self._changed_tables.add((second or "").lower())
 
     def after_compile(self, cursor: apsw.Cursor) -> None:
-        """Decide whether the statement that is about to run needs foreign keys."""
+        """Switch foreign keys off for the statement that is about to run, if the later check can replace them."""
         self._is_statement_compiled = True
         if not self._is_enforcing or self._is_bypassed:
             return
@@ -136,9 +139,9 @@ class ImportForeignKeyChecker:
         self._needs_check = False
 
     def _is_table_rebuild(self) -> bool:
-        """Return whether the statement drops a parent table, in a file that has switched keys off before.
+        """Return whether the statement drops a parent table, in a file that has switched foreign keys off before.
 
-        Drizzle switches keys on again after the first of several rebuilds, and the later ones would delete their child
+        Drizzle switches them on again after the first of several rebuilds, and the later ones would delete their child
         rows. A drop that is no rebuild leaves orphans, and fails the check.
         """
         if self._dropped_table is None or not self._was_switched_off:

@@ -11,7 +11,10 @@ from raylite.actors.sqlite.functions import add_functions
 
 
 def add_file_functions(connection: apsw.Connection) -> None:
-    """Add the functions that an actor lets a constraint or an index call. vec1's virtual tables stay unavailable."""
+    """Register the SQL functions that constraints and indexes may call, on a connection to an import or export.
+
+    The virtual tables of the vec1 extension stay unavailable.
+    """
     add_functions(typed_connection(connection))
     load_regexp(connection)
     vec1.add_scalar_functions(connection)

@@ -39,7 +39,7 @@ from raylite.policies.features.transfer import (
 
 
 class Import:
-    """One uploaded file. It is applied at most once, and accepts no more data after that has started."""
+    """One uploaded file to import. It is applied at most once, and accepts no more data once it is being applied."""
 
     def __init__(self, database: str, kind: TransferFormat, size: int, file: SpoolFile) -> None:
         self.database, self.kind, self.size, self.file = database, kind, size, file
@@ -50,7 +50,7 @@ class Import:
 
     @property
     def busy(self) -> bool:
-        """Whether the file is being applied, so that its client is waiting for the outcome."""
+        """Whether the file is being applied to the database, so that the client is waiting for the import to end."""
         return self.has_started and not self.finished.is_set()
 
     def begin(self, request: RunImport) -> None:
@@ -105,7 +105,7 @@ class ImportJob(FileJob):
 
 
 class Imports:
-    """The imports of one primary. A draining primary neither opens nor starts one."""
+    """Serves the import requests of one primary. A primary that is draining neither opens nor starts an import."""
 
     def __init__(self, owner: str, region: str, spool: Spool, runner: JobRunner) -> None:
         self._owner, self._region, self._spool, self._runner = owner, region, spool, runner
@@ -184,7 +184,10 @@ class Imports:
         )  # fmt: skip
 
     async def _apply(self, database: str, load: Load, seconds: float) -> str:
-        """Apply a whole file. Return its bookmark or raise its error, once the state that it saw is committed."""
+        """Apply a whole file to the database, and return the bookmark after it or raise the import's error.
+
+        Either happens only once the database state that the import saw is committed by a quorum.
+        """
         result, mark = await self._runner.run(database, ImportJob(load, seconds))
         if result.execution.error is not None:
             raise result.execution.error
@@ -205,7 +208,9 @@ async def _await_progress(upload: Import) -> ImportProgress:
 
 
 class PrimaryTransfers:
-    """The exports and imports of one primary. They queue like writes, and respond only with committed state.
+    """Serves the export and import requests of one primary.
+
+    They queue like writes, and respond only with committed state.
 
     Args:
         name: The primary's name.
@@ -242,7 +247,7 @@ class PrimaryTransfers:
 
 
 class _SnapshotJob(FileJob):
-    """Opens a snapshot between two writes, and has `cleanup` close it."""
+    """A writer job that opens a snapshot between two writes, and registers it with `cleanup` to be closed."""
 
     taken: BookmarkedSnapshot
 

@@ -32,7 +32,7 @@ _COUNT_USER_OBJECTS_SQL: Final = (
 
 
 def apply_load(engine: Engine, load: Load, seconds: float, refusal: Error | None = None) -> Execution:
-    """Apply the file within `seconds`. After an error, the database is unchanged.
+    """Apply an uploaded file to the database within `seconds`. After an error, the database is unchanged.
 
     A SQLite file replaces an empty database page by page. SQL and rows run as a job of the engine.
     """

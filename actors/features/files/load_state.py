@@ -1,4 +1,4 @@
-"""The input, progress and outcome of one file that the engine applies."""
+"""The state of an import or table load: the uploaded file, the progress and the results."""
 
 from __future__ import annotations
 
@@ -12,7 +12,9 @@ from raylite.policies.query import Rows
 
 @dataclass(slots=True)
 class Load:
-    """One file to apply. The database's thread writes the progress and outcome, and any thread may read them.
+    """An uploaded file to apply to a database, with the progress and the results of applying it.
+
+    The database's thread writes those, and any thread may read them.
 
     Attributes:
         check: Polled while the file is applied. It raises to abort the load.

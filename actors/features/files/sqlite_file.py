@@ -17,7 +17,10 @@ from raylite.actors.storage.wal_format import PAGE_SIZE
 from raylite.policies.errors import Error, ParameterError
 
 _REQUIRED_SETTINGS: Final = (("page_size", PAGE_SIZE), ("encoding", "UTF-8"))
-"""Settings that cannot change under the open connections of the primary and its replicas."""
+"""The PRAGMA values that an imported file must have.
+
+They cannot change under the open connections of the primary and its replicas.
+"""
 _DUMP_ADVICE: Final = "Dump the file as SQL with `sqlite3 FILE .dump`, then import the dump."
 CORRUPT_FILE_ADVICE: Final = "Import an intact copy, or salvage the data with `sqlite3 FILE .recover`."
 _RESERVED_BYTES_OFFSET: Final = 20

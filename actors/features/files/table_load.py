@@ -1,4 +1,4 @@
-"""Insert the rows of a table load in one transaction. `policies.features.table_load` has the file format."""
+"""Insert uploaded rows into one table in one transaction. `policies.features.table_load` has the file format."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ _REPLACE_KEYWORD_PATTERN: Final = re.compile(r"\bREPLACE\b", re.IGNORECASE)
 
 
 class TableLoader:
-    """Inserts the rows of a table load. Its SQL passes the same authorizer as any client's."""
+    """Inserts a file of uploaded rows into one table. Its SQL passes the same authorizer as any client's."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine, self._connection, self._cursor = engine, engine.connection, engine.untraced_cursor
@@ -75,7 +75,7 @@ class TableLoader:
             self._check_foreign_keys(target.table)
 
     def _insert(self, table: str, chunk: Chunk, rows_before: int) -> int:
-        """Insert a chunk and return its number of rows."""
+        """Insert one chunk of uploaded rows, and return the number of rows."""
         width, values = len(chunk.columns), chunk.values
         if not width or len(values) % width:
             raise ParameterError("the uploaded rows are malformed: a row is incomplete")
@@ -160,7 +160,10 @@ class TableLoader:
         )
 
     def _take_staged_chunks(self, staged: StagedChunks) -> Iterator[bytes]:
-        """Yield and delete the chosen chunks of the staging table, then replace its rows with a commit marker."""
+        """Yield the chunks of rows that `staged` lists, and delete them from the staging table.
+
+        Then replace the table's remaining rows with a marker that records the load as committed.
+        """
         table = quoted(staged.table)
         # Each chunk is deleted as it is read, so that the target table reuses its pages.
         take = f"DELETE FROM {table} WHERE attempt = ? AND number = ? RETURNING chunk"

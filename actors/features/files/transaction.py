@@ -33,7 +33,7 @@ _STORAGE_PRAGMAS: Final = frozenset({
 
 
 class SqlFileTransaction:
-    """The state of one SQL file, inside the transaction of the job that runs it."""
+    """Runs the statements of one imported SQL file, inside the transaction that the import job has opened."""
 
     def __init__(self, engine: Engine) -> None:
         self._authorizer, self._record_skipped_statement = engine.authorizer, engine.trace.skip
@@ -52,7 +52,7 @@ class SqlFileTransaction:
         return self._authorizer(action, first, second, database, trigger)
 
     def execute(self, sql: str) -> None:
-        """Run one statement, which starts with its first keyword."""
+        """Run one statement of the file. `sql` must start with a keyword, not with a comment or a space."""
         word = first_word(sql)
         if self._schema_restorer.intercept_statement(word, sql) or self._intercept(word, sql):
             self._record_skipped_statement(sql)
@@ -65,7 +65,10 @@ class SqlFileTransaction:
             self._keys.run(word, sql)
 
     def finish(self) -> None:
-        """Prepare the commit. Raise `StatementError` if the file is incomplete, or `ConstraintError` for an orphan."""
+        """Prepare to commit the import.
+
+        Raise `StatementError` if the file is incomplete, or `ConstraintError` if a row violates a foreign key.
+        """
         if self._awaits_commit:
             raise StatementError(
                 "a transaction is still open, so the file may be truncated. "
@@ -75,7 +78,7 @@ class SqlFileTransaction:
         self._keys.check()
 
     def _intercept(self, word: str, sql: str) -> bool:
-        """Carry out a statement that SQLite must not run. Return False for any other statement."""
+        """Handle a BEGIN, COMMIT, VACUUM or PRAGMA that must not reach SQLite. Return False for other statements."""
         if word in ("PRAGMA", "EXPLAIN"):  # SQLite applies a setting even under EXPLAIN
             pragma = parse_pragma(sql)
             return pragma is not None and self._apply_pragma(*pragma)

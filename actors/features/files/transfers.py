@@ -48,7 +48,10 @@ T = TypeVar("T", bound=Transfer)
 
 
 class OpenTransfers(Generic[T]):
-    """An actor's open imports, or its open exports. All methods belong to the event loop. None opens after `stop`."""
+    """The open imports, or the open exports, of one actor.
+
+    All methods must be called on the event loop. No transfer can be opened after `stop`.
+    """
 
     def __init__(self, owner: str) -> None:
         self._owner = owner
@@ -156,7 +159,10 @@ class Export:
         return False
 
     async def part(self, offset: int) -> ExportPart:
-        """Return the part at `offset`, or only the progress until the file is complete. Raise if the copy failed."""
+        """Return the part of the export file at `offset`, or only the progress if the file is not complete yet.
+
+        Raise if copying the snapshot failed.
+        """
         if not self._work.done():
             await asyncio.wait((self._work,), timeout=limits.TRANSFER_HOLD_SECONDS)
         if self._error is not None:
@@ -172,7 +178,7 @@ class Export:
         await asyncio.wait((self._work,))
 
     async def _copy(self, snapshot: Snapshot) -> None:
-        """Copy the snapshot in a thread. Only `_stop` ends that early."""
+        """Copy the snapshot to the export file in a thread. Only `_stop` can end the copy early."""
         try:
             await threads.run(snapshot.copy, self.file.path, self._on_progress)
             self._digest = await threads.run(self.file.digest, self._stop.check)

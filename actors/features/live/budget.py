@@ -1,4 +1,4 @@
-"""What the live queries of one process share: a limit on waiters and a share of the CPU."""
+"""The limits that all live queries of one process share: the number of waiting long polls, and CPU time."""
 
 from __future__ import annotations
 
@@ -31,7 +31,10 @@ class LiveQueryBudget:
         self._timer: asyncio.TimerHandle | None = None
 
     async def pause(self, cost_seconds: float) -> None:
-        """Sleep until the CPU share has paid for a run of `cost_seconds`. The cost counts even if this is cancelled."""
+        """Sleep until the live query's share of the CPU has made up for the `cost_seconds` that it just used.
+
+        The cost counts even if the sleep is cancelled.
+        """
         self._advance_virtual_time()
         self._count += 1
         ended = asyncio.Event()
@@ -40,7 +43,7 @@ class LiveQueryBudget:
         await ended.wait()
 
     def _advance_virtual_time(self) -> None:
-        """Advance the virtual time by what each pausing query has earned since the last call."""
+        """Advance the virtual clock by the CPU time that each paused query has been allotted since the last call."""
         now = boottime()
         if self.pauses:
             self._virtual_seconds += (

@@ -1,7 +1,7 @@
 """Serves the long polls of live queries and change feeds at a primary or replica (docs/internals/architecture.md).
 
 A poll that waits holds no read connection and no admission slot. After a commit, each distinct query runs once, as an
-ordinary read, for all polls that wait for it. Slow runs have their own lane, so they cannot block fast ones.
+ordinary read, for all polls that wait for it. Slow queries have separate slots, so they cannot block fast ones.
 """
 
 from __future__ import annotations
@@ -38,24 +38,30 @@ from raylite.policies.query import (
 )
 
 Progress = Callable[[], tuple[Bookmark, LogHistory]]
-"""Returns a committed entry that every later read sees, and the log's history. Raises if the actor cannot serve."""
+"""A function that returns a committed log position which every later read sees, and the log's history.
+
+It raises if the actor cannot serve reads.
+"""
 
 _RUN_OVERHEAD_SECONDS: Final = 0.0003
-"""An estimate of the CPU time of one run outside SQLite."""
+"""The estimated CPU time that one execution of a live query takes outside SQLite."""
 _ISOLATED_OVERHEAD_SECONDS: Final = 0.002
-"""An estimate of the CPU overhead of one run in a child process, which may have to open the file."""
+"""The estimated CPU overhead of executing a live query in a child process, which may have to open the database."""
 _RESPONSE_OVERHEAD_SECONDS: Final = 0.0001
-"""An estimate of the CPU time of one response and of the poll that follows it."""
+"""The estimated CPU time of responding to one long poll and receiving the client's next poll."""
 _QUERY_NUMBER_BYTES: Final = 6
 LINGER_SECONDS: Final = 2.0
-"""Time after a query's last poll in which the next poll is expected. Then the query's run is cancelled."""
+"""How long a live query is kept after its last long poll, in case a client polls again. Then it is cancelled."""
 SLOW_RUN_SECONDS: Final = 1.0
 """Run time after which a live query counts as slow, and must free its slot among the fast queries."""
 
 
 @dataclass(slots=True, eq=False)
 class _LongPoll:
-    """One long poll that waits for a changed result. `after` is the latest position with an unchanged result."""
+    """One long poll that waits for a live query's result to change.
+
+    `after` is the latest log position at which the result is known to be unchanged.
+    """
 
     after: str
     bookmark: str
@@ -63,19 +69,22 @@ class _LongPoll:
     response: DeferredReply[Answer | Failure]
 
     def is_due(self, position: str) -> bool:
-        """Return whether `position` is after the poll's last result, and at or after the client's bookmark."""
+        """Return whether this poll needs the query's result at the log position `position`.
+
+        It does if `position` is after that of its last result, and at or after the client's bookmark.
+        """
         return position > self.after and position >= self.bookmark
 
 
 @dataclass(slots=True, eq=False)
 class _PollGroup:
-    """The polls that wait for the same query. A group spans the gaps between the polls of a client.
+    """The long polls that wait for the same live query. The group stays alive between two polls of a client.
 
     Attributes:
         waiters: The polls, each with the timer that ends it.
         linger: The timer that ends the group. It runs while there are no polls.
-        due_at: When the query began to wait for a lane, or None if it is not waiting.
-        is_slow: Whether the last run took `SLOW_RUN_SECONDS` or longer.
+        due_at: When the query began to wait for a concurrency slot, or None if it is not waiting.
+        is_slow: Whether the query's last execution took `SLOW_RUN_SECONDS` or longer.
     """
 
     key: bytes
@@ -94,8 +103,8 @@ class _LiveQueryRun:
     """One execution of a live query, whose result all waiting polls share.
 
     Attributes:
-        seen: A committed entry that the run certainly sees.
-        answer: The outcome, or None if the run was cancelled and must be repeated.
+        seen: A committed log position that this execution certainly sees.
+        answer: The result or failure, or None if the execution was cancelled and must be repeated.
     """
 
     seen: str
@@ -104,14 +113,14 @@ class _LiveQueryRun:
 
 
 class _QueryLanes:
-    """Limits the concurrent runs of fast queries and of slow queries, to `width` each."""
+    """Two semaphores that limit how many fast and how many slow live queries run at once, to `width` each."""
 
     def __init__(self, width: int) -> None:
         self.fast, self.slow = asyncio.Semaphore(width), asyncio.Semaphore(width)
 
 
 class LongPolls:
-    """The long polls at one primary or replica, which creates this object for its first poll.
+    """Serves the long polls of one primary or replica, which creates this object when the first poll arrives.
 
     Each group counts as work in `idleness`, so a database with a waiting client is neither hibernated nor evicted.
     """
@@ -130,7 +139,7 @@ class LongPolls:
         self._groups: dict[bytes, _PollGroup] = {}
         self._groups_awaiting_commit: dict[_PollGroup, None] = {}
         self._count = 0
-        # Read-only tokens have their own lanes, so that their queries cannot delay other clients.
+        # Read-only tokens have their own slots, so that their queries cannot delay other clients.
         self._lanes = {False: _QueryLanes(limits.WATCH_CONNECTIONS), True: _QueryLanes(1)}
 
     def __len__(self) -> int:
@@ -196,7 +205,10 @@ class LongPolls:
                 raise Overloaded(what, limit, "Close some of them, or spread them over more replicas.")
 
     async def _run_first_poll(self, query: Query, watch: Watch, position: str) -> Answer | Failure:
-        """Run a client's first poll at once and alone, so that its result is as fresh as any other read's."""
+        """Run the query of a client's first poll immediately, without sharing the result with other polls.
+
+        The result is then as fresh as that of any other read.
+        """
         answer = await self._read(replace(query, watch=None, seconds=min(query.seconds, watch.run_seconds)))
         if isinstance(answer, Failure):
             return answer
@@ -204,7 +216,7 @@ class LongPolls:
         return replace(answer, results=[] if is_known else answer.results, seen=max(position, query.bookmark))
 
     async def _serve(self, group: _PollGroup) -> None:
-        """Rerun a query after commits, until `_remove_group` cancels this task."""
+        """Rerun a poll group's live query after each commit, until `_remove_group` cancels this task."""
         while True:
             await _wait_for_poll(group)
             try:
@@ -230,11 +242,11 @@ class LongPolls:
             group.is_pausing = False
 
     async def _rerun_query(self, group: _PollGroup, position: str) -> _LiveQueryRun:
-        """Run the query when a lane is free. Fail it if that takes longer than its timeout."""
+        """Run a group's live query once a concurrency slot is free. Fail it if the wait exceeds its timeout."""
         lanes, seconds = self._lanes[group.query.only_reads], group.query.seconds
         due_at = group.due_at = group.due_at or boottime()
         waited = boottime() - due_at
-        # A busy machine can make a fast query look slow, so it tries the fast lane again at growing intervals.
+        # A busy machine can make a fast query look slow, so it tries for a fast slot again at growing intervals.
         if group.is_slow and await _acquire_lane(
             lanes.slow, min(max(waited, SLOW_RUN_SECONDS), seconds - waited)
         ):
@@ -256,7 +268,10 @@ class LongPolls:
     async def _run_in_lane(
         self, group: _PollGroup, lanes: _QueryLanes, lane: asyncio.Semaphore
     ) -> _LiveQueryRun:
-        """Run the query, and release the lane. A slow run moves to the slow lane, or is cancelled if that is full."""
+        """Run a live query, and release the concurrency slot that the caller acquired.
+
+        A query that turns out to be slow moves to a slot for slow queries, or is cancelled if none is free.
+        """
         number = int.from_bytes(machine.here.token(_QUERY_NUMBER_BYTES))
         reading: asyncio.Task[None] | None = None
         try:
@@ -289,7 +304,7 @@ class LongPolls:
                 cancel(number)
 
     def _deliver(self, group: _PollGroup, run: _LiveQueryRun) -> float:
-        """Respond to the polls whose result differs from the run's, and return the run's cost in seconds."""
+        """Send a live query's new result to the polls that have a different one. Return the CPU cost in seconds."""
         answer, digest, began = run.answer, None, boottime()
         if answer is None:
             return run.seconds
@@ -324,7 +339,10 @@ class LongPolls:
         return Answer([], bookmark, service.name, service.region, self._is_primary, False, seen=seen)
 
     def _expire(self, group: _PollGroup, waiter: _LongPoll) -> None:
-        """End a poll without results. A bookmark after `seen` tells the client that a run is still due."""
+        """Respond without results to a poll that has timed out.
+
+        If the response's bookmark is after its `seen`, the client knows that the query has yet to run again.
+        """
         try:
             self._respond(
                 group, waiter, self._empty_answer(str(self._get_commit_progress()[0]), waiter.after)
@@ -356,7 +374,7 @@ class LongPolls:
             self._remove_group(group)
 
     def _remove_group(self, group: _PollGroup) -> None:
-        """End a group that has no polls, and cancel its run."""
+        """Remove a group that has no waiting polls, and cancel its live query if that is running."""
         if group.linger is not None:
             group.linger.cancel()
         group.task.cancel()
@@ -380,7 +398,10 @@ async def _wait_for_poll(group: _PollGroup) -> None:
 
 
 async def _wait_for_run_while_needed(group: _PollGroup, reading: asyncio.Task[None], seen: str) -> bool:
-    """Wait for a run. Return False if only clients remain that need a newer state than the run sees."""
+    """Wait for a running live query to finish.
+
+    Return False early if all remaining polls need a newer database state than the query sees.
+    """
     misses = 0
     while not reading.done():
         misses = 0 if any(one.is_due(seen) for one in group.waiters) else misses + 1
@@ -391,7 +412,10 @@ async def _wait_for_run_while_needed(group: _PollGroup, reading: asyncio.Task[No
 
 
 def _lane_timeout_failure(waited: float, seconds: float) -> Failure:
-    """Return the failure for a live query that timed out before it ran. Clients would retry an `Overloaded`."""
+    """Return the failure for a live query that timed out before it ran.
+
+    It is not an `Overloaded`, because clients would retry that.
+    """
     advice = "Other slow queries kept it from running. See `raylite queries`, or set a longer timeout."
     what = "the live query's wait for a read connection"
     return to_failure(LimitExceeded(what, round(waited, 3), round(seconds, 3), "seconds", advice))

@@ -45,7 +45,7 @@ _TABLE_EXISTS_SQL: Final = "SELECT 1 FROM sqlite_schema WHERE type = 'table' AND
 
 
 class IndexBuild(msgspec.Struct, frozen=True):
-    """One version of the index of a column. A column has two while the newer one is being built.
+    """One version of a column's vector index. A column has two versions while the newer one is being built.
 
     The names of the table and the column come from the build's anchor, an empty SQLite index on the column. They
     therefore follow a rename, and are empty once the table has been dropped.
@@ -68,7 +68,7 @@ class IndexBuild(msgspec.Struct, frozen=True):
 
     @property
     def name(self) -> str:
-        """The name of the vec1 table, which also begins the names of the build's other objects."""
+        """The name of this index version's vec1 virtual table. It is also the prefix of its other schema objects."""
         return f"{VECTOR_OBJECT_PREFIX}{self.id}"
 
     @property
@@ -83,14 +83,17 @@ def has_table(connection: Connection, name: str) -> bool:
 
 
 def builds(connection: Connection) -> list[IndexBuild]:
-    """Return all builds, the oldest first."""
+    """Return all versions of all vector indexes, the oldest first."""
     if not has_table(connection, BUILDS_TABLE):
         return []
     return [_build_from_row(row) for row in connection.execute(_ALL_BUILDS_SQL, can_cache=False)]
 
 
 def read_column_builds(connection: Connection, table: str, column: str) -> list[IndexBuild]:
-    """Return the builds of a column, the oldest first. Raise `apsw.SQLError` if the database has no index."""
+    """Return the versions of a column's vector index, the oldest first.
+
+    Raise `apsw.SQLError` if the database has no vector index.
+    """
     return [_build_from_row(row) for row in connection.execute(_BUILDS_OF_COLUMN_SQL, (table, column))]
 
 
@@ -99,7 +102,7 @@ def _build_from_row(row: Row) -> IndexBuild:
 
 
 def request_from_build(connection: Connection, build: IndexBuild, *, with_model: bool = True) -> IndexRequest:
-    """Return the request that creates the same index again."""
+    """Return an `IndexRequest` that would create the same vector index as `build`."""
     models = (
         connection.execute(f"SELECT model FROM {MODELS_TABLE} WHERE id = ?", (build.id,))
         if with_model
@@ -115,7 +118,10 @@ def request_from_build(connection: Connection, build: IndexBuild, *, with_model:
 def requests(
     connection: Connection, *, with_models: bool = True, limit: int = -1
 ) -> list[IndexRequest | None]:
-    """Return the waiting requests, the oldest first. Any writer can add one, so a malformed request is None."""
+    """Return the queued requests to create or drop vector indexes, the oldest first.
+
+    Any client that can write can add a request, so it may be malformed. Such a request is returned as None.
+    """
     if not has_table(connection, REQUESTS_TABLE):
         return []
     model = "CAST(model AS BLOB)" if with_models else "NULL"
@@ -124,7 +130,7 @@ def requests(
 
 
 def find_column_request(connection: Connection, table: str, column: str) -> IndexRequest | None:
-    """Return the waiting request to create a column's index, without its model.
+    """Return the queued request to create a column's vector index, without its trained model.
 
     Raises:
         apsw.SQLError: The database has no table of requests.
@@ -150,7 +156,7 @@ def column_key(one: IndexBuild | IndexRequest | VectorIndex) -> tuple[bytes, byt
 
 
 def describe_indexes(connection: Connection) -> list[VectorIndex]:
-    """Describe the newest version of each index. An index whose request still waits counts as being built."""
+    """Describe the newest version of each vector index. An index that is only requested counts as being built."""
     found = {
         column_key(one): VectorIndex(
             one.table, one.column, one.metric, one.dimensions, one.trained_rows, one.recall,

@@ -63,7 +63,7 @@ class VectorExtension(Extension):
             self.is_due = True
 
     def on_compile(self, sql: str, cursor: apsw.Cursor) -> None:
-        """Schedule a step after a request for an index, and after a schema change that can concern one."""
+        """Schedule the indexer if the statement requests a vector index, or is a schema change that can affect one."""
         if VECTOR_OBJECT_PREFIX not in sql.lower():
             self.is_due = self.is_due or self._may_have_indexes
         elif not cursor.is_readonly:
@@ -81,7 +81,10 @@ class VectorExtension(Extension):
 
     @contextlib.contextmanager
     def around_statement(self, sql: str) -> Generator[None]:
-        """Adapt the indexes in the statement's transaction, so that no write meets outdated triggers."""
+        """Adapt the vector indexes to a schema statement, in the same transaction.
+
+        No write therefore runs with outdated index triggers.
+        """
         with self._bypass_authorizer():
             requested = self._indexer.requested_columns()
         yield

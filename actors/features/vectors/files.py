@@ -37,7 +37,9 @@ _CORRUPTION_ERRORS: Final = (apsw.SQLError, msgspec.ValidationError, ValueError)
 
 
 def remove_vector_indexes(connection: Connection) -> list[IndexRequest] | None:
-    """Remove the indexes and return their requests, or None if nothing was removed. vec1 must not be loaded.
+    """Remove a file's vector indexes, and return the requests that would rebuild them.
+
+    Return None if nothing was removed. The vec1 extension must not be loaded.
 
     Raises:
         ParameterError: The tables that describe the indexes are corrupt.
@@ -73,7 +75,9 @@ def replace_indexes_with_requests(connection: Connection) -> bool:
 
 
 def check_definitions(connection: Connection) -> None:
-    """Raise `ParameterError` if an object of an untrusted file could reach vec1.
+    """Raise `ParameterError` if an untrusted file's schema has a vec1 table, or refers to a vector index's objects.
+
+    Call `replace_indexes_with_requests` first.
 
     Call `replace_indexes_with_requests` first.
     """
@@ -106,7 +110,10 @@ def _module(sql: str) -> str:
 
 
 def _drop_objects(connection: Connection) -> None:
-    """Drop the objects of all indexes. Without vec1, its tables are deleted from the schema, and own no pages."""
+    """Drop the tables, indexes and triggers that make up all vector indexes.
+
+    The vec1 extension is not loaded, so its virtual tables, which own no pages, are deleted from `sqlite_schema`.
+    """
     defensive = connection.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, -1)
     connection.config(apsw.SQLITE_DBCONFIG_DEFENSIVE, 0)
     connection.execute(

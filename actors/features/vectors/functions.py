@@ -30,7 +30,10 @@ from raylite.policies.query import Value
 CHECK: Final = "raylite_vector_check"
 CHANGED_FUNCTION_NAME: Final = "raylite_vector_changed"
 _PROBE_GROWTH_EXPONENT: Final = 0.3
-"""The exponent by which the searched buckets grow with k. Ten times the neighbours need about twice the buckets."""
+"""The exponent by which the number of index buckets to search grows with k, the number of neighbours wanted.
+
+Ten times the neighbours need about twice the buckets.
+"""
 _CHANGES_PER_STEP: Final = limits.VECTOR_PENDING_ROWS // 4
 _SQLITE_TYPE_NAMES: Final = {type(None): "null", int: "integer", float: "real", str: "text", bytes: "blob"}
 
@@ -96,7 +99,7 @@ class VectorFunctions(Extension):
             return None
 
     def _current_build(self, table: Value, column: Value) -> IndexBuild | None:
-        """Return the newest complete build of a column, or else the one in progress."""
+        """Return the newest complete version of a column's vector index, or else the version that is being built."""
         if not (isinstance(table, str) and isinstance(column, str)):
             raise ParameterError("the names of the table and the column of a vector search must be text")
         try:

@@ -45,7 +45,10 @@ _RENAME_REQUEST_SQL: Final = f"""UPDATE OR REPLACE {REQUESTS_TABLE} AS r SET tab
     AND NOT (r.table_name = t.name AND r.column_name = c.name)"""
 
 RequestedColumn = Row
-"""A column's identity across renames: its table's rowid in the schema, its number, and the table's column count."""
+"""Identifies a column even after a rename.
+
+It holds the table's rowid in `sqlite_schema`, the column's number, and the table's column count.
+"""
 
 
 class VectorIndexer:
@@ -60,7 +63,7 @@ class VectorIndexer:
         self._has_current_triggers = False
 
     def has_catalog(self) -> bool:
-        """Return whether the database has an index or a request for one."""
+        """Return whether the database has a vector index, or a queued request to create or drop one."""
         return any(catalog.has_table(self._connection, one) for one in (BUILDS_TABLE, REQUESTS_TABLE))
 
     def step(self) -> bool:
@@ -91,7 +94,10 @@ class VectorIndexer:
         return True
 
     def requested_columns(self) -> dict[int, RequestedColumn]:
-        """Return the column of each waiting request by the request's rowid. See `adapt_to_schema_change`."""
+        """Return the column that each queued index request refers to, keyed by the request's rowid.
+
+        See `adapt_to_schema_change`.
+        """
         if not catalog.has_table(self._connection, REQUESTS_TABLE):
             return {}
         return {cast("int", row[0]): row[1:] for row in self._run(_REQUESTED_COLUMNS_SQL)}
@@ -109,7 +115,10 @@ class VectorIndexer:
                 self._run_all(vector_schema.trigger_statements(self._connection, build))
 
     def _find_build_with_outdated_triggers(self, builds: list[IndexBuild]) -> IndexBuild | None:
-        """Return a build whose triggers were outdated when the database opened. Later DDL keeps them current."""
+        """Return an index version whose triggers were already outdated when the database was opened, if any.
+
+        Later schema changes keep the triggers up to date.
+        """
         if not self._has_current_triggers:
             for build in builds:
                 if vector_schema.trigger_statements(self._connection, build):
@@ -174,7 +183,10 @@ class VectorIndexer:
         self._unreadable_builds.pop(build.id, None)
 
     def _is_readable(self, build: IndexBuild) -> bool:
-        """Return whether vec1 can read a build. Each is tried once, because another version may have written it."""
+        """Return whether the vec1 extension can read this index version.
+
+        Each is tested once, because another release of vec1 may have written it.
+        """
         if build.trained_rows and build.id not in self._checked_build_ids:
             try:
                 self._run(f"SELECT rowid FROM {build.name}(zeroblob({ELEMENT_BYTES * build.dimensions}), 1)")
@@ -189,7 +201,10 @@ class VectorIndexer:
         self._unreadable_builds[build.id] = f"vec1 cannot use the index: {error}"
 
     def _repair(self, build: IndexBuild) -> None:
-        """Build the index again from its model and the table. If that failed before, fall back to exact search."""
+        """Rebuild an unreadable index from its trained model and the table.
+
+        If an earlier rebuild failed, fall back to exact search.
+        """
         request, problem = (
             catalog.request_from_build(self._connection, build),
             self._unreadable_builds[build.id],
@@ -207,7 +222,7 @@ class VectorIndexer:
         return build.next_rowid is not None or bool(self._run(backlog))
 
     def _index_pending_rows(self, build: IndexBuild) -> None:
-        """Index a bounded number of changed rows, and of rows that the build has not reached."""
+        """Add a bounded batch of rows to a vector index: rows that changed, and rows that were never indexed."""
         size = min(limits.VECTOR_STEP_ROWS, limits.VECTOR_STEP_BYTES // (ELEMENT_BYTES * build.dimensions))
         taken = self._run(f"SELECT id FROM {build.pending} ORDER BY id LIMIT ?", size // 2)
         changed = [cast("int", rowid) for (rowid,) in taken]
@@ -233,7 +248,10 @@ class VectorIndexer:
             raise
 
     def _read_vectors(self, build: IndexBuild, condition: str, *params: Value) -> list[Row]:
-        """Return rowids and vectors. A value that was stored before the index existed may be no vector."""
+        """Return the rowid and vector of each row that meets `condition`.
+
+        The vector is None if the value is invalid, as one that was stored before the index existed can be.
+        """
         column = f"t.{quoted(build.column)}"
         vector = f"CASE WHEN {is_vector_sql(column, build.dimensions)} THEN {column} END"
         return self._run(
@@ -249,7 +267,7 @@ class VectorIndexer:
 
 
 def _is_obsolete(build: IndexBuild, builds: list[IndexBuild]) -> bool:
-    """Return whether a build's table has been dropped, or a newer build replaces it."""
+    """Return whether the indexed table has been dropped, or a newer version of the index replaces this one."""
     newer = [one for one in builds if one.id > build.id and column_key(one) == column_key(build)]
     is_complete = build.next_rowid is None
     return not build.table or any(one.next_rowid is None or not is_complete for one in newer)

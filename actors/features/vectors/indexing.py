@@ -23,7 +23,7 @@ class IndexStepJob(FileJob):
     """One step of the vector indexer, in its own transaction."""
 
     def run(self, file: PrimaryFile, seconds: float, refusal: Error | None) -> JobResult:
-        """Run the step."""
+        """Run one bounded step of vector index maintenance on the primary's file."""
         return file.apply(lambda engine: engine.extension(VectorExtension).run_index_step(seconds, refusal))
 
 
@@ -54,7 +54,10 @@ class VectorIndexScheduler:
             self._is_running = False
 
     async def _step(self) -> bool:
-        """Run one index step, and return whether it succeeded. Searches stay correct, as they read unindexed rows."""
+        """Run one step of the vector indexer, and return whether it succeeded.
+
+        Searches stay correct after a failure, because they also read the rows that are not indexed.
+        """
         try:
             result, _ = await self._runner.run(self._database_id, IndexStepJob(limits.TRANSFER_SECONDS))
         except Error:

@@ -1,4 +1,4 @@
-"""The SQL that creates the objects of one build of a vector index."""
+"""The SQL that creates and drops the tables and triggers of one version of a vector index."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _NEWER_USER_TRIGGER_SQL: Final = f"""SELECT 1 FROM sqlite_schema
 
 
 def create_statements(build: IndexBuild) -> Iterator[str]:
-    """Yield the statements that create everything except the triggers and the vec1 table."""
+    """Yield the SQL that creates the schema objects of an index version, except its triggers and its vec1 table."""
     # Besides tracking the names, this index makes VACUUM keep the rowids of a table without an INTEGER PRIMARY KEY.
     yield f"CREATE INDEX {build.name}_anchor ON {quoted(build.table)} ({quoted(build.column)}) WHERE 0"
     if build.trained_rows:
@@ -32,7 +32,7 @@ def create_statements(build: IndexBuild) -> Iterator[str]:
 
 
 def drop_statements(build: IndexBuild) -> Iterator[str]:
-    """Yield the statements that drop whatever remains of a build."""
+    """Yield the SQL that drops all remaining schema objects of one version of a vector index."""
     yield from _drop_triggers(build)
     yield f"DROP INDEX IF EXISTS {build.name}_anchor"
     yield f"DROP TABLE IF EXISTS {build.pending}"
@@ -40,7 +40,7 @@ def drop_statements(build: IndexBuild) -> Iterator[str]:
 
 
 def has_newer_user_trigger(connection: Connection, build: IndexBuild) -> bool:
-    """Return whether a user's trigger runs before those of the build, because SQLite runs the newest one first.
+    """Return whether a user's trigger runs before the vector index's triggers. SQLite runs the newest trigger first.
 
     Such a trigger can end the work on a row with `RAISE(IGNORE)` or a failure, although the row stays.
     """
@@ -50,7 +50,10 @@ def has_newer_user_trigger(connection: Connection, build: IndexBuild) -> bool:
 
 
 def trigger_statements(connection: Connection, build: IndexBuild) -> list[str]:
-    """Return the statements that make the build's triggers match its table and run first. There may be none."""
+    """Return the SQL that recreates a vector index's triggers, so that they match the table and run first.
+
+    The list is empty if they already do.
+    """
     wanted = list(_create_triggers(connection, build))
     stored = [
         sql for (sql,) in connection.execute(_BUILD_TRIGGERS_SQL, (f"{build.name}_*",), can_cache=False)
@@ -82,7 +85,10 @@ def _create_triggers(connection: Connection, build: IndexBuild) -> Iterator[str]
 
 
 def _mark_pending_sql(build: IndexBuild, select: str) -> str:
-    """Return SQL that adds rowids to the pending table. It avoids OR IGNORE, which an outer statement overrides."""
+    """Return SQL that adds rowids to the table of rows that must be indexed again.
+
+    It avoids OR IGNORE, which the conflict clause of an outer statement overrides.
+    """
     pending = build.pending
     return (
         f"INSERT INTO {pending} SELECT id FROM ({select}) WHERE id NOT IN {pending} "
@@ -91,7 +97,9 @@ def _mark_pending_sql(build: IndexBuild, select: str) -> str:
 
 
 def _create_conflict_triggers(connection: Connection, build: IndexBuild) -> Iterator[str]:
-    """Yield the triggers that mark each row which conflicts with a new one, because REPLACE fires no delete trigger.
+    """Yield SQL for the triggers that mark a row for reindexing when a new row conflicts with it.
+
+    They are needed because REPLACE fires no delete trigger.
 
     Only the table's own constraints count. If a separate unique index were dropped, each write would scan the table.
     """

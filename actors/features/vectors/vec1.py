@@ -31,7 +31,7 @@ _SCALAR_ARGUMENT_COUNTS: Final = {
 }  # fmt: skip
 """The functions that a CHECK constraint can call, with their numbers of arguments."""
 _MODEL_HEADER: Final = struct.Struct(">6I")
-"""The version, flags, dimensions, codebooks, buckets and metric of a model."""
+"""The binary header of a trained vec1 model: version, flags, dimensions, codebooks, buckets and metric."""
 _VERSION: Final = 4
 _MODEL_FLAGS: Final = 1
 """The flags that a model's header must have: product quantization of whole vectors, without a rotation."""
@@ -40,14 +40,14 @@ _CODEBOOK_ENTRIES: Final = 256
 
 
 def load(connection: Connection) -> None:
-    """Load the whole extension into a connection that runs no user's SQL."""
+    """Load the unrestricted vec1 extension. The connection must not run any user's SQL."""
     connection.config(apsw.SQLITE_DBCONFIG_ENABLE_LOAD_EXTENSION, 1)
     connection.load_extension(str(PATH))
     connection.config(apsw.SQLITE_DBCONFIG_ENABLE_LOAD_EXTENSION, 0)
 
 
 def load_restricted(connection: Connection) -> None:
-    """Load the extension, if APSW has it, without the parts that SQL must not reach.
+    """Load the vec1 extension, if APSW has it, without the functions and modules that users' SQL must not use.
 
     The functions are replaced rather than denied, because the authorizer does not see a call in a DEFAULT clause.
     """
@@ -62,7 +62,7 @@ def load_restricted(connection: Connection) -> None:
 
 
 def add_scalar_functions(connection: apsw.Connection) -> None:
-    """Give the scalar functions to a connection that must not have the extension, such as one to an untrusted file."""
+    """Register vec1's scalar functions without loading the extension, as a connection to an untrusted file needs."""
     if PATH is None:
         return
 
@@ -106,7 +106,7 @@ def _refuse_function(name: str, *_: object) -> NoReturn:
 
 
 def create_table(name: str) -> str:
-    """Return the SQL that creates an empty index. Its one parameter is the model."""
+    """Return the SQL that creates an empty vec1 virtual table. Its one parameter is the trained model."""
     return (
         f"CREATE VIRTUAL TABLE {name} USING vec1(vector); INSERT INTO {name} (cmd, arg) VALUES ('rebuild', ?)"
     )
