@@ -15,7 +15,7 @@ from raylite.policies.config import Config
 
 @dataclass(frozen=True, slots=True)
 class ProcessContext:
-    """The state that exists once in each process with databases: the scheduler's resources, and that of the features.
+    """The threads, child processes and budgets that all primaries and replicas of one process share.
 
     A host hands the same object to all its primaries and replicas. A dedicated actor creates its own.
 
@@ -23,7 +23,7 @@ class ProcessContext:
         host: The host, or None in a dedicated actor.
         resources: The threads, memory, admission and child processes for SQL.
         functions: The processes that run the functions of `Database.call`.
-        watch_budget: The load of the live queries.
+        watch_budget: The limit on the load that live queries cause.
     """
 
     host: Service | None
@@ -33,12 +33,12 @@ class ProcessContext:
 
     @classmethod
     def dedicated(cls, name: str, config: Config, crash: Callable[[BaseException], None]) -> ProcessContext:
-        """Return the state of a dedicated actor. See `Resources.dedicated` for the arguments."""
+        """Create the context for an actor with its own process. See `Resources.dedicated` for the arguments."""
         return cls(None, Resources.dedicated(name, config, crash), FunctionPool(config, 1))
 
     @classmethod
     def shared(cls, host: Service) -> ProcessContext:
-        """Return the state that the guests of a host share."""
+        """Create the context that the guests of a host share."""
         config = host.settings.config
         resources = Resources.shared(host.name, config, host.surroundings.crash)
         return cls(host, resources, FunctionPool(config, limits.CALL_PROCESSES))

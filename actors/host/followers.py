@@ -21,21 +21,24 @@ from raylite.policies.errors import Error
 PING_INTERVAL_SECONDS: Final = 1.0
 """Pause between two heartbeats to a follower."""
 MISSED_PINGS_UNTIL_SILENT: Final = 2
-"""Missed heartbeats in a row after which a follower is silent. One can be due to a stall of this process."""
+"""Missed heartbeats in a row after which a follower counts as silent.
+
+A single miss is not enough, because a stall of this process can cause it.
+"""
 MAX_UNANSWERED_PINGS: Final = 16
-"""Unanswered heartbeats after which the connection is replaced."""
+"""Unanswered heartbeats after which the connection to a follower is closed and opened again."""
 FOLLOWER_REFRESH_SECONDS: Final = 10.0
 """Interval at which the primaries are asked which followers they use."""
 LOG_CHECK_INTERVAL_SECONDS: Final = 60.0
-"""Interval at which a follower is asked which logs it lacks, or at which its replacement is tried again."""
+"""Interval between requests that ask a follower which logs it lacks, or between attempts to replace it."""
 RESUME_PAUSE_SECONDS: Final = 0.02
-"""Pause between two primaries that resume for one follower, so that repairs do not delay queries."""
+"""Pause between the repairs that two primaries start for one follower, so that repairs do not delay queries."""
 
 ListPrimaries = Callable[[], Iterable[Primary]]
 
 
 class FollowerMonitor:
-    """One heartbeat for each follower, however many databases the follower holds."""
+    """Monitors the followers of a host's primaries, with one heartbeat per follower for all of its databases."""
 
     def __init__(self, host: Service, primaries: ListPrimaries) -> None:
         self._host, self._primaries = host, primaries
@@ -47,7 +50,7 @@ class FollowerMonitor:
         return tuple(name for name, one in self._heartbeats.items() if one.is_silent)
 
     async def run(self) -> None:
-        """Watch until cancelled."""
+        """Keep a heartbeat running to each follower that the host's primaries use, until cancelled."""
         try:
             while True:
                 replicators = _iter_replicators(self._primaries)
@@ -67,7 +70,7 @@ class FollowerMonitor:
 
 
 class _FollowerHeartbeat:
-    """The heartbeat to one follower, and the repairs that its absence or return makes necessary."""
+    """Pings one follower. Has the primaries repair its logs when it returns, or replace it if it stays silent."""
 
     def __init__(self, host: Service, name: str, primaries: ListPrimaries) -> None:
         self._name, self._primaries = name, primaries
@@ -136,7 +139,10 @@ class _FollowerHeartbeat:
                     await self._check_logs()
 
     async def _check_logs(self) -> None:
-        """Ask the follower about all databases in one request, and resume the primaries that have work for it."""
+        """Ask the follower which logs it lacks, and resume replication on the primaries that have work for it.
+
+        One request covers all databases.
+        """
         connection, dependents = self._link.connection, self._dependent_replicators()
         if connection is None or not dependents:
             return
@@ -165,7 +171,7 @@ class _FollowerHeartbeat:
                 await asyncio.sleep(RESUME_PAUSE_SECONDS)
 
     def _dependent_replicators(self) -> list[tuple[Replicator, str]]:
-        """Return the primaries that use this follower, each with the follower's incarnation in that database."""
+        """Return the replicators that use this follower, each with the follower's incarnation in that database."""
         return [
             (replicator, member.incarnation)
             for replicator in _iter_replicators(self._primaries)

@@ -1,4 +1,4 @@
-"""One primary or replica within a host, and the cluster as that service sees it."""
+"""The lifecycle of one primary or replica in a shared host, and its interface to the cluster."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ GuestService = Primary | Replica
 
 
 class GuestState(enum.IntEnum):
-    """The states of a guest, in order. A guest that runs again is a new `Guest`."""
+    """The lifecycle states of a guest, in order. A restart creates a new `Guest` object."""
 
     WAITING = enum.auto()
     """The guest is assigned to the host, and has not started."""
@@ -36,8 +36,8 @@ class Guest:
 
     Attributes:
         version: The version of the newest assignment that named this guest.
-        failures: How many runs in a row ended by themselves before this one.
-        service: The service, while it is RUNNING or STOPPING.
+        failures: How many times in a row the guest crashed or was fenced before this start.
+        service: The `Primary` or `Replica` object, while the guest is RUNNING or STOPPING.
         wait_ended_event: Set when the guest starts, or is stopped before it has started.
         stopped: Set in the state STOPPED.
     """
@@ -52,7 +52,7 @@ class Guest:
     def start(
         self, host: Service, hosting: ProcessContext, ended: Callable[[Guest, BaseException | None], None]
     ) -> GuestService:
-        """Start the service. `ended` is called when the service crashes, or leaves because it was fenced."""
+        """Create and start the primary or replica. `ended` is called if it crashes, or exits because it was fenced."""
         surroundings = GuestSurroundings(host.surroundings, lambda error: ended(self, error))
         if isinstance(self.config, PrimaryConfig):
             self.service = Primary(self.config, host.settings, surroundings, hosting)
@@ -64,7 +64,7 @@ class Guest:
         return self.service
 
     def fence(self) -> None:
-        """Stop serving at once. From here on the service has no effect on other actors."""
+        """Stop serving at once. From here on the primary or replica has no effect on other actors."""
         self.state = GuestState.STOPPING
         self.wait_ended_event.set()
         if self.service is not None:
@@ -79,37 +79,40 @@ class Guest:
 
 
 class GuestSurroundings:
-    """The `ActorEnvironment` of a guest. What would end a dedicated actor's process ends only this run of the guest."""
+    """The `ActorEnvironment` of a guest.
+
+    A call that would end a dedicated actor's process stops only this guest, and leaves the host running.
+    """
 
     def __init__(self, host: ActorEnvironment, ended: Callable[[BaseException | None], None]) -> None:
         self._host, self._ended = host, ended
 
     @property
     def peers(self) -> Peers:
-        """The other actors, which all guests of the host share."""
+        """The interface for calls to other actors, which all guests of the host share."""
         return self._host.peers
 
     def host(self) -> str:
-        """See `Surroundings.host`."""
+        """Return the address at which other nodes reach this node."""
         return self._host.host()
 
     async def ensure_spare_worker(self, mark: Path) -> None:
-        """Do nothing, because a guest's successor needs no new process."""
+        """Do nothing. A guest restarts inside a host, so it needs no spare worker process."""
 
     def set_gauge(self, name: str, value: float, **tags: str) -> None:
-        """Do nothing, because the host reports the totals of its guests."""
+        """Ignore the metric, because the host reports the totals of its guests."""
 
     def start_log_file(self, folder: Path, actor: str) -> None:
-        """Do nothing, because the host has opened the log."""
+        """Do nothing, because the guest writes to the log file that its host has opened."""
 
     def leave(self) -> None:
-        """End this run of the guest."""
+        """Stop this guest. The host keeps running."""
         self._ended(None)
 
     def exit(self) -> None:
-        """End this run of the guest."""
+        """Stop this guest. The host's process does not exit."""
         self._ended(None)
 
     def crash(self, error: BaseException) -> None:
-        """End this run of the guest. The service is fenced when this method returns."""
+        """Stop this guest after a fault. It is fenced by the time this method returns."""
         self._ended(error)

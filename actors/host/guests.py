@@ -25,9 +25,15 @@ from raylite.policies.hosting import Assignments, GuestConfig, guest_name, regis
 MAX_ON_DEMAND_OPENS: Final = 16
 """The most guests that a restarted host opens at a time for waiting clients."""
 MAX_BACKGROUND_OPENS: Final = 2
-"""Guests that a restarted host opens at a time with no client waiting. Cold storage may lack their last writes."""
+"""The most guests that a restarted host opens at a time while no client waits for them.
+
+They are opened without a client because cold storage may lack their last writes.
+"""
 OPEN_WAIT_SECONDS: Final = 2.0
-"""Time after which a guest that cannot open, for example without a quorum, no longer delays others."""
+"""Time after which a guest that is still opening no longer counts toward the limit on concurrent opens.
+
+Otherwise a guest that cannot open, for example without a quorum, would delay the others.
+"""
 REMEMBERED_CLOSES: Final = 4096
 """The number of closed guests whose assignment versions are kept, so that a delayed message cannot open them again."""
 RESTART_BACKOFF: Final = Backoff(0.05, 10.0)
@@ -37,13 +43,13 @@ BACKOFF_RESET_SECONDS: Final = 60.0
 
 
 class GuestSupervisor:
-    """The guests of one host. All methods belong to the event loop.
+    """Starts and stops the guests of one host. Call all methods on the event loop.
 
     Invariant: at most one service of each name is open, because SQLite shares the locks of a file within a process.
 
     Attributes:
-        sync_request: See `HostReport`.
-        stuck: See `HostReport`.
+        sync_request: The number of the host's open request for a complete list of its guests, or 0.
+        stuck: The names of the guests that cannot stop, because a thread still uses their files.
         closed: The number of guests that have stopped.
     """
 
@@ -66,13 +72,13 @@ class GuestSupervisor:
         return len(self._assigned_guests)
 
     def running(self) -> Iterator[GuestService]:
-        """Yield the services that are running."""
+        """Yield the `Primary` or `Replica` object of each running guest."""
         for guest in [*self._assigned_guests.values()]:
             if guest.state is GuestState.RUNNING and guest.service is not None:
                 yield guest.service
 
     def find(self, name: str) -> GuestService | None:
-        """Return the named guest's service if it is running. If it still waits to start, give it priority."""
+        """Return the named primary or replica if it is running. If it is queued to start, give it priority."""
         guest = self._assigned_guests.get(name)
         if guest is not None and guest.state is GuestState.WAITING:
             self._background_queue.pop(guest, None)
@@ -81,7 +87,7 @@ class GuestSupervisor:
         return guest.service if guest is not None and guest.state is GuestState.RUNNING else None
 
     async def wait_for(self, name: str) -> GuestService | None:
-        """Return the named guest's service, or None. Wait up to `CALL_SECONDS` if the guest has not started yet."""
+        """Return the named primary or replica, or None. Wait up to `CALL_SECONDS` if it has not started yet."""
         guest = self._assigned_guests.get(name)
         if self.find(name) is None and guest is not None:
             with contextlib.suppress(TimeoutError):
@@ -199,7 +205,10 @@ class GuestSupervisor:
     # Stopping
 
     def _ended(self, guest: Guest, error: BaseException | None) -> None:
-        """Stop a guest whose service has crashed or left. Ignore a late call from an earlier run of the same name."""
+        """Stop a guest that has crashed or exited, and schedule a request to restart it.
+
+        Ignore a late call from an earlier guest with the same name.
+        """
         if guest.state is not GuestState.RUNNING:
             return
         if error is not None:
@@ -260,7 +269,7 @@ class GuestSupervisor:
             self._stop(self._assigned_guests.pop(name))
 
     async def stop(self) -> None:
-        """Stop every guest. A guest that is stuck keeps its directory."""
+        """Stop every guest. A guest whose statement cannot be interrupted keeps the lock on its directory."""
         self.fence()
         if self._stop_tasks:
             await asyncio.wait(self._stop_tasks, timeout=limits.CLOSE_DATABASE_SECONDS)

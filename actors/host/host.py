@@ -36,7 +36,7 @@ _HOST_FILE_DESCRIPTORS: Final = 256
 
 
 class Host(Service):
-    """Runs the guests that the registry assigns to it. A new process of a host has none.
+    """An actor that runs the primaries and replicas that the registry assigns to it. It starts with none.
 
     Args:
         name: The actor's name.
@@ -63,13 +63,14 @@ class Host(Service):
         self.spawn(self._release_memory())
 
     async def assign(self, change: Assignments) -> None:
-        """Start and stop guests. Return once the closed guests have released their directories."""
+        """Start and stop guests as the registry says. Return once the closed guests have released their directories."""
         await self.guests.assign(change)
 
     async def report(self, seconds: float, kept: Collection[str] = ()) -> HostReport:
-        """Return the host's report after `seconds`, or as soon as the host needs the registry.
+        """Return the host's load and health report after `seconds`, or as soon as the registry must act.
 
-        `kept` names guests that the registry cannot close for now. They would hide the other idle guests.
+        `kept` names guests that the registry cannot close for now. The list of idle guests leaves them out, because
+        they would take the places of others.
         """
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
@@ -87,11 +88,14 @@ class Host(Service):
         )
 
     async def bookmarks(self, source: str, version: int) -> GuestBookmarks:
-        """Return the guests' bookmarks that changed after the response with this source and version."""
+        """Return the guests' log positions that changed since the earlier response that `source` and `version` name."""
         return self._bookmarks.changes_since(source, version, self.guests.running())
 
     async def call_guest(self, actor: str, method: str, *arguments: object) -> object:
-        """Call a method of a guest, as Ray would call it on a dedicated actor. Return `GuestMissing` without one."""
+        """Call a method of the named guest, as Ray would call it on a dedicated actor.
+
+        Return `GuestMissing` if that guest does not run in this host.
+        """
         service = await self.guests.wait_for(actor)
         return GuestMissing() if service is None else await getattr(service, method)(*arguments)
 
@@ -138,7 +142,10 @@ class Host(Service):
         await self._hosting.stop()
 
     def _current_capacity(self) -> int:
-        """Return the capacity, reduced while the guests' buffers exceed their budget so that idle guests hibernate."""
+        """Return how many guests the host can hold.
+
+        The number is reduced while the guests' buffers exceed their budget, so that idle guests hibernate.
+        """
         buffer_bytes = sum(one.memory_bytes for one in self.guests.running())
         if buffer_bytes <= GUEST_BUFFER_BUDGET_BYTES:
             return self._capacity

@@ -17,7 +17,7 @@ MAX_REPORTED_IDLE_GUESTS: Final = 64
 MAX_REPORTED_BUSY_GUESTS: Final = 8
 """The most busy guests that a host lists in `HostReport.busy`."""
 _MIN_RATE_WINDOW_SECONDS: Final = 0.5
-"""The shortest period over which a rate is measured."""
+"""The shortest period over which a guest's queries per second are measured."""
 
 GuestRanking = tuple[tuple[str, float], ...]
 """Names of guests, each with its idle seconds or its queries per second, largest first."""
@@ -68,7 +68,10 @@ class BookmarkReporter:
         self._reported_positions: dict[str, Bookmark | None] = {}
 
     def changes_since(self, source: str, version: int, services: Iterable[GuestService]) -> GuestBookmarks:
-        """Return what changed after the previous response. A caller that missed that response gets every guest."""
+        """Return the guests' log positions that changed since the previous response.
+
+        A caller that missed that response gets the position of every guest.
+        """
         before = self._reported_positions if (source, version) == (self._reporter_id, self._version) else {}
         now = self._reported_positions = {one.name: one.position for one in services}
         changed = {

@@ -16,15 +16,18 @@ from raylite.policies.status import ActorStatus
 from raylite.policies.system import database_of
 
 _IDLE_GUESTS_PER_CHECK: Final = 20
-"""The number of idle, healthy guests whose status is checked in each round. They take turns."""
+"""The number of idle, healthy guests whose status each periodic check reads, in round-robin order."""
 _MAX_LISTED_PROBLEMS: Final = 5
 _EMPTY_STATUS: Final = ActorStatus("", "", "", 0, "")
 BUSIEST_GUESTS: Final = 100
-"""The most guests of each host that `raylite top` and the web page follow."""
+"""The most guests that a host lists as its busiest, for `raylite top` and the web page."""
 
 
 class GuestMonitor:
-    """Checks the guests that are active, starting or unhealthy, so that idle guests cost almost nothing."""
+    """Collects the status of a host's guests.
+
+    It checks mainly those that are active, starting or unhealthy, so that idle guests cost almost nothing.
+    """
 
     def __init__(self) -> None:
         self._last: dict[GuestService, ActorStatus] = {}
@@ -33,11 +36,14 @@ class GuestMonitor:
         self._lag_ms = 0.0
 
     def _statuses_of_established_guests(self) -> list[ActorStatus]:
-        """Return the status of the guests that were checked more than once. A busy host always has new guests."""
+        """Return the last status of each guest that was checked more than once.
+
+        Guests that have just started are left out, because a busy host always has some.
+        """
         return [status for one, status in self._last.items() if one not in self._new_guests]
 
     def summarize(self, host: ActorStatus) -> ActorStatus:
-        """Add the guests' problems, their total sizes and their worst figures to the status of their host."""
+        """Return the host's status with its guests' problems, total sizes, largest lag and weakest quorum added."""
         guests = self._last.values()
         primaries = (one for one in self._statuses_of_established_guests() if one.needed)
         weakest = min(primaries, key=lambda one: one.answering - one.needed, default=host)
@@ -56,7 +62,7 @@ class GuestMonitor:
     async def busiest(
         self, services: Iterable[GuestService], pattern: str, names: Collection[str]
     ) -> list[ActorStatus]:
-        """Return the status of the busiest guests whose databases match, and of the guests of the named databases."""
+        """Return the status of the busiest guests whose databases match `pattern`, and of the databases in `names`."""
 
         def rank(one: GuestService) -> tuple[int, float]:
             last = self._last.get(one)
@@ -71,7 +77,7 @@ class GuestMonitor:
 
     @property
     def problems(self) -> tuple[str, ...]:
-        """The problems at the last check. A problem that several guests have appears once."""
+        """The guests' problems at the last status check. A problem that several guests have appears once."""
         guests_of: dict[str, list[str]] = {}
         for status in self._statuses_of_established_guests():
             for problem in status.problems:

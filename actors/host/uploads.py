@@ -12,11 +12,14 @@ from raylite.policies import limits
 from raylite.policies.errors import Error
 
 MAX_CONCURRENT_FLUSHES: Final = 32
-"""Primaries of one host that upload at a time. They share the host's threads for cold storage."""
+"""The most primaries of one host that flush to cold storage at a time. They share the host's upload threads."""
 
 
 async def flush_all(primaries: Iterable[Primary]) -> dict[str, str]:
-    """Flush each primary within `limits.COLD_FLUSH_SECONDS` in all. Return the reasons for failures, by name."""
+    """Upload each primary's committed writes to cold storage. Return the reasons for failures, by primary name.
+
+    All uploads together may take `limits.COLD_FLUSH_SECONDS`.
+    """
     waiting = [*primaries]
     failures = {one.name: f"no response within {limits.COLD_FLUSH_SECONDS:g} s" for one in waiting}
 

@@ -31,7 +31,7 @@ from raylite.policies.errors import Corrupt, Error, StorageFull
 _LAST_RETENTION_FILE: Final = "swept"
 """The file in the primary's directory that holds the Unix time of the last retention pass."""
 _MISSED_RETENTION_PASSES: Final = 24
-"""The number of missed retention passes after which a primary runs one at its start.
+"""The number of missed retention passes after which a starting primary runs a pass without the usual delay.
 
 Fewer missed passes can wait, because history expires a day at a time.
 """
@@ -40,7 +40,7 @@ Fewer missed passes can wait, because history expires a day at a time.
 class ArchiveMaintenance:
     """Runs the background checks, snapshots and retention of one database's archive.
 
-    While nothing is uploaded, it only waits for the next retention pass.
+    While nothing is uploaded, this task only waits for the next retention pass.
 
     Attributes:
         problem: What is wrong with the archive, or "".

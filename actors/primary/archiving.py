@@ -53,7 +53,7 @@ The repeats end after 21 minutes, and start again with each retention pass.
 
 
 class ArchiveManager:
-    """A primary's interface to its database's archive.
+    """Uploads a primary's log to the database's archive in cold storage, and reads past states from there.
 
     Args:
         settings: The system's settings.
@@ -100,7 +100,7 @@ class ArchiveManager:
     # Uploads
 
     def committed(self) -> None:
-        """Schedule a count of newly committed bytes. This is called on the write path, so it must be cheap."""
+        """Schedule an update of the upload backlog after a commit. This runs on the write path, so it must be cheap."""
         if self._backlog_count_timer is None and not self._archive_access.is_fenced:
             self._backlog_count_timer = asyncio.get_running_loop().call_later(
                 limits.COLD_BACKLOG_COUNT_SECONDS, self._count_committed_bytes
@@ -108,7 +108,7 @@ class ArchiveManager:
 
     @property
     def refusal(self) -> Overloaded | None:
-        """The error for writes while the upload backlog is too large, else None."""
+        """The error that rejects writes while the upload backlog is too large, or None."""
         return self._uploader.schedule.refusal
 
     def state(self) -> UploadState:
@@ -133,7 +133,7 @@ class ArchiveManager:
             self.fence()
 
     def fence(self) -> None:
-        """Send no more requests to cold storage, from any thread. Safe to repeat."""
+        """Block all further requests to cold storage, on every thread. Safe to repeat."""
         self._archive_access.fence()
         for timer in (self._backlog_count_timer, self._compaction_timer):
             if timer is not None:
@@ -173,7 +173,7 @@ class ArchiveManager:
             )
 
     def _compact(self, held: Bookmark, waited_seconds: float) -> None:
-        """Ask the followers to compact. They can miss the request, so it is repeated at growing intervals."""
+        """Ask the followers to compact their logs, and repeat the request at growing intervals in case they miss it."""
         self._is_compaction_scheduled = False
         if self._uploader.schedule.covers(held):  # otherwise the archive has turned out to be corrupt
             self._committed_log.compact(held)
@@ -187,7 +187,7 @@ class ArchiveManager:
     async def find_foreign_entry(self) -> Bookmark | None:
         """Return the archive's newest entry if it is not in this primary's log, or else None.
 
-        That can happen after a disk was cloned.
+        The archive can hold such a conflicting entry after a disk was cloned.
         """
         await self._uploader.may_change_archive(
             await self._repair_worker.run_in_thread(self._archive_access.archive().inspect)
@@ -197,7 +197,8 @@ class ArchiveManager:
     async def restart_from_snapshot(self, take_snapshot: Callable[[], Awaitable[BookmarkedSnapshot]]) -> None:
         """Continue the archive from a snapshot of the live database. Nothing is deleted.
 
-        Readers follow the history that reaches the highest epoch, so this primary's must be above any foreign entry.
+        Readers follow the history that reaches the highest epoch, so this primary's epoch must be above that of any
+        conflicting entry in the archive.
         """
         async with _temporary_folder(self._directory) as folder:
             taken = await take_snapshot()
@@ -254,7 +255,7 @@ class ArchiveManager:
         return str(found.bookmark)
 
     async def span(self) -> TimeSpan:
-        """Return the range of history that can be read."""
+        """Return the oldest and the newest state that can be restored from the archive."""
         await self.flush(self._committed_log.newest())
         found = await self._read_worker.run_in_thread(
             partial(timeline.restorable_range, self._archive_access.archive())
@@ -263,7 +264,7 @@ class ArchiveManager:
         return TimeSpan(str(oldest.bookmark), oldest.time_us, str(newest.bookmark), newest.time_us)
 
     async def read(self, query: Query, goal: Bookmark, cursor: Cursor | None = None) -> Execution:
-        """Run a query on the database as it was at `goal`.
+        """Run a query on the database as it was at the log position `goal`.
 
         Raises `BookmarkError` if that state is no longer kept, and `NotAllowed` if the query would write.
         """
@@ -283,7 +284,7 @@ class ArchiveManager:
         return execution
 
     async def file(self, goal: Bookmark) -> Path:
-        """Return a file with the database as it was at `goal`. Later calls may evict it from the cache.
+        """Return a cached file with the database as it was at the log position `goal`. Later calls may evict the file.
 
         Raises `BookmarkError` if that state is no longer kept, `StorageFull`, and what the store raises.
         """
@@ -296,7 +297,7 @@ class ArchiveManager:
         )
 
     async def fork(self, fork_id: str, goal: Bookmark) -> int:
-        """Start the archive of a fork at `goal`, and return that entry's time in microseconds. Safe to repeat."""
+        """Create a fork's archive at the entry `goal`. Return that entry's time in microseconds. Safe to repeat."""
         await self.flush(goal)
         manifest = await self._read_worker.run_in_thread(
             partial(fork, self._archive_access.archive(), fork_id, goal, boottime)
@@ -304,7 +305,7 @@ class ArchiveManager:
         return manifest.state.time_us
 
     async def verify(self, snapshot: Snapshot, goal: Bookmark) -> Verified | Corrupt:
-        """Compare the live database at `goal` with a restore from cold storage.
+        """Compare a snapshot of the live database at the log position `goal` with a restore from cold storage.
 
         The snapshot is copied and closed first, because cold storage can be slow.
         """

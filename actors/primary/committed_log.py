@@ -15,7 +15,9 @@ class CommittedLog:
         self._replicator = replicator
 
     async def read(self, after: Bookmark, limit: int) -> list[bytes]:
-        """Return the committed chunks after a position, up to about one follower read. Return [] at the log's end.
+        """Return the next committed chunks after a position, about as many as one request to a follower returns.
+
+        Return [] at the log's end.
 
         Raises:
             Corrupt: The log no longer has the position `after`.
@@ -55,7 +57,7 @@ class CommittedLog:
         self._replicator.compact(uploaded)
 
     def epochs(self) -> tuple[tuple[int, int], ...]:
-        """Return the log's table of epochs. See `LogHistory`."""
+        """Return the table that says which epoch wrote each range of the log. See `LogHistory`."""
         history = self._replicator.core.history
         assert history is not None, "the takeover is complete"
         return history.epochs
@@ -76,7 +78,10 @@ class CommittedLog:
         )
 
     def waiting_bytes(self, after: Bookmark) -> int:
-        """Return 1 if anything after this position is committed, else 0. The real size is not known."""
+        """Estimate the upload backlog: 1 if anything after this position is committed, else 0.
+
+        The real size in bytes is not known.
+        """
         committed = self.newest()
         if after.digest == committed.digest:
             return 0

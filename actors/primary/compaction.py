@@ -1,4 +1,4 @@
-"""Asks the followers to compact the entries that cold storage holds, and asks again if a follower missed that."""
+"""Asks the followers to compact the entries that cold storage holds, and repeats a request that a follower missed."""
 
 from __future__ import annotations
 

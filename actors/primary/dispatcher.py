@@ -1,4 +1,4 @@
-"""Admits a primary's queries, sends each to the read pool or the writer, and responds through the output gate."""
+"""Admits a primary's queries, sends each to the read pool or the writer, and holds responses until the commit."""
 
 from __future__ import annotations
 
@@ -151,7 +151,7 @@ class QueryDispatcher:
         return response
 
     async def run(self, job: FileJob) -> tuple[JobResult, Bookmark]:
-        """Run a job on the writer. Return its result and its bookmark, once everything that it saw is committed."""
+        """Run an internal write job. Return its result and bookmark, once every log entry that it saw is committed."""
         self._admit(job.query.bookmark)
         future: asyncio.Future[tuple[JobResult, Bookmark]] = self._loop.create_future()
         self._jobs[job] = future
@@ -209,7 +209,7 @@ class QueryDispatcher:
     def _advance_drain(self, force: bool) -> bool:
         """Reject the scripts and jobs that have not started, and return whether the drain is complete.
 
-        Each of them commits alone, so a backlog could outlast the drain. The next primary runs them instead.
+        Each script or job commits alone, so a backlog could outlast the drain. The next primary runs them instead.
         """
         scripts = [
             one
@@ -271,7 +271,7 @@ class QueryDispatcher:
     # Responses
 
     def on_read_finished(self, request: Request, execution: Execution, position: Bookmark) -> None:
-        """Respond to a read that has run, once everything that it saw is committed."""
+        """Respond to a finished read, once every log entry that the read saw is committed."""
         self._finish(request, JobResult(execution, position, False))
 
     def on_write_finished(self, request: WriteJob, result: JobResult) -> None:
@@ -355,7 +355,7 @@ class QueryDispatcher:
         return self._file.wait_for_read_position(deadline)
 
     def counters(self) -> WriterCounters:
-        """Return the write connection's row counters, which reads report too."""
+        """Return the write connection's `last_insert_rowid()`, `changes()` and `total_changes()`, for reads."""
         return self._file.engine.counters
 
     def is_committing(self) -> bool:
@@ -385,5 +385,5 @@ class QueryDispatcher:
             self._service.crash_soon(error)
 
     def crash(self, error: BaseException) -> None:
-        """End the primary because of a bug."""
+        """Crash the primary after an unexpected exception, which indicates a bug."""
         self._service.surroundings.crash(error)

@@ -21,9 +21,9 @@ from raylite.policies.system import Settings, primary_or_replica_directory
 
 
 async def supply_commit_evidence(takeover: Takeover, service: Service, name: str) -> None:
-    """Tell the takeover of the newest entry that is known to be committed, if it needs that evidence.
+    """Give the takeover the newest entry that local files or cold storage prove to be committed.
 
-    An ordinary takeover needs none, and then no file and no cold storage is read.
+    Only a takeover that cannot trust its quorum needs this evidence. For any other, nothing is read.
     """
     takeover.awaits_required_position = True
     while takeover.adopted is None:

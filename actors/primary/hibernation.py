@@ -36,7 +36,7 @@ async def request_hibernation(
 
 
 async def upload_and_check_idle(leader: Leader, archiving: ArchiveManager | None) -> bool:
-    """Upload the committed log, and return whether nothing else is pending: no entry, repair or conflict."""
+    """Upload the committed log. Return True if no uncommitted entry, follower repair or log conflict remains."""
     if leader.is_repairing_follower or leader.conflicts or leader.commit_index.uncommitted:
         return False
     position = leader.committed
@@ -50,7 +50,7 @@ async def upload_and_check_idle(leader: Leader, archiving: ArchiveManager | None
 
 
 async def checkpoint(writer: Writer, file: PrimaryFile, committed: Bookmark) -> None:
-    """Move the WAL into the database file, so that the next primary here needs nothing from cold storage."""
+    """Checkpoint the WAL, so that the next primary on this node can open the file without reading cold storage."""
     if file.wal_bytes:
         with contextlib.suppress(Error, TimeoutError):  # the next primary then replays the entries
             async with asyncio.timeout(limits.QUIESCE_SECONDS):

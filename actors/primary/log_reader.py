@@ -20,14 +20,14 @@ from raylite.policies.quorum import Member
 
 
 class LogReader:
-    """Reads the log for one primary. `link` returns the connection to a follower, and dials it if necessary."""
+    """Reads a primary's log from its followers. `link` returns the link to a follower, and connects if necessary."""
 
     def __init__(self, core: PrimaryCore, link: Callable[[Member], ActorLink]) -> None:
         self._core, self._link = core, link
         self._unresponsive_followers: set[Member] = set()
 
     async def read(self, after: Bookmark, *, committed: bool = False) -> m.Chunks | m.PositionNotFound:
-        """Return the chunks after a position from some follower, or `PositionNotFound` if none that responds has it.
+        """Return the chunks after a position from any follower, or `PositionNotFound` if no reachable follower has it.
 
         The result is empty only if no follower has more. A follower that hangs gets only a share of the timeout, and is
         asked last from then on.

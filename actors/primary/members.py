@@ -33,9 +33,9 @@ _SPARE_ADVICE: Final = (
 
 
 class _MembershipReviewTimer:
-    """Paces a task that reviews the membership.
+    """Sets the intervals at which a background task checks for followers to rejoin or replace.
 
-    On an on-demand primary, it also waits for the event `review_requested`.
+    On a hosted primary, which runs no timers while idle, the task also waits for the event `review_requested`.
     """
 
     def __init__(self, replicator: Replicator) -> None:
@@ -73,7 +73,7 @@ class FollowerReplacer:
         self.problem = ""
 
     async def run(self) -> None:
-        """Review the membership periodically, until cancelled."""
+        """Periodically replace followers that are dead or that an operator has named, until cancelled."""
         while True:
             if self._requested_replacements or self._registered_members != self._replicator.core.members:
                 self._review_timer.review_requested.set()
@@ -164,7 +164,7 @@ class FollowerReplacer:
         return longest if silence(longest) >= limits.FOLLOWER_GONE_SECONDS else None
 
     async def _start_replacement(self, leader: Leader, outgoing: Member) -> str:
-        """Start a replacement, unless some new follower is catching up. Return why it cannot start, or ""."""
+        """Start to replace a follower, unless a new follower is catching up. Return why that cannot start, or ""."""
         wanted = self._requested_replacements.get(outgoing.follower, "")
         if leader.pending_replacement is not None:
             former, newcomer = leader.pending_replacement
@@ -239,7 +239,7 @@ class MemberDiscovery:
 
 
 class FollowerRejoiner:
-    """Rejoins, one at a time, the followers that have lost the database's log with their disk or to corruption.
+    """Adds followers back to the membership, one at a time, after disk loss or corruption has destroyed their log.
 
     A follower that has forgotten its incarnation has no vote, and never regains that incarnation. It joins under a new
     one.
@@ -251,7 +251,7 @@ class FollowerRejoiner:
         self._review_timer = _MembershipReviewTimer(replicator)
 
     async def run(self) -> None:
-        """Review the membership periodically, until cancelled."""
+        """Periodically rejoin a follower that has lost its log, until cancelled."""
         while True:
             await self._review_timer.next()
             leader = self._replicator.core.leader

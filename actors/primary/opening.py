@@ -64,7 +64,7 @@ class StartupGate:
                 await self._wait_ended.wait()
 
     async def drain(self, seconds: float, force: bool) -> bool:
-        """Reject new queries and return whether the running ones ended in time. See `QueryDispatcher.drain`.
+        """Reject new queries, and return whether the running queries ended in time. See `QueryDispatcher.drain`.
 
         A primary that is not open yet returns True at once, and starts in the drained state.
         """

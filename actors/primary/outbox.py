@@ -16,7 +16,10 @@ from raylite.actors.service.service import SpawnTask
 from raylite.policies.errors import Corrupt
 
 _chunk_read_executor = DaemonExecutor(2, "chunks")
-"""The threads that read chunks from the WAL. Heartbeats wait for them, so no file copy or export may share them."""
+"""The threads that read chunks from the WAL for replication.
+
+Heartbeats queue behind these reads, so no file copy or export may use the threads.
+"""
 Send = Callable[[SendAppend, list[bytes]], None]
 OnChunksMissing = Callable[[str, int], None]
 
@@ -33,7 +36,7 @@ class PeerOutbox:
         self._is_draining = False
 
     def send_or_queue(self, ship: SendAppend) -> None:
-        """Send the message now if its chunks are in memory and the queue is empty, and otherwise once they are read."""
+        """Send an append message now, or queue it if its chunks must be read from disk or other messages wait."""
         if not self._waiting and (ship.first >= self._window.first or ship.first == ship.end):
             made = self._window.run(ship.first, ship.end)
             chunks = [
@@ -66,7 +69,7 @@ class PeerOutbox:
         self._is_draining = False
 
     async def _load(self, ship: SendAppend) -> list[bytes] | None:
-        """Load the message's chunks. Return None if one has left the window or its WAL has restarted."""
+        """Load the message's chunks. Return None if a chunk has left the replication window or its WAL restarted."""
         chunks: list[bytes] = []
         for ordinal in range(ship.first, ship.end):
             if ordinal < self._window.first:

@@ -136,7 +136,7 @@ class Primary(Service):
     def handle(
         self, connection: Connection | None, payload: Payload
     ) -> Payload | Awaitable[Payload | None] | None:
-        """Handle a request from a client or replica. Raises `NotPrimary` if it is for another database of this name."""
+        """Handle a request from a client or replica. Raises `NotPrimary` if the request has another database id."""
         match payload:
             case Query():
                 if payload.watch is not None:
@@ -202,7 +202,7 @@ class Primary(Service):
         await self._startup_gate.wait()
 
     async def check(self) -> FileCheck:
-        """Check the whole database file on the writer's thread. Raises `NotPrimary` before the database is open."""
+        """Check the database file's integrity on the writer's thread. Raises `NotPrimary` until the file is open."""
         if self._file is None or self._dispatcher is None:
             raise NotPrimary(self.config.database, 0)
         return await self._dispatcher.writer.run_maintenance(
@@ -331,7 +331,7 @@ class Primary(Service):
         return [*done, *await resolution.reset_conflicting_followers(others)]
 
     async def resolve_cold_storage(self, take: bool) -> list[str]:
-        """Report a conflicting history in cold storage or, with `take`, supersede it with this primary's.
+        """Report a conflicting history in cold storage or, with `take`, supersede it with this primary's history.
 
         Return messages for the operator. See `ConflictResolver`.
         """
@@ -355,7 +355,7 @@ class Primary(Service):
         return await self.past.of(database_id).span()
 
     async def prepare(self, database_id: str, bookmark: str) -> None:
-        """Load the state at a bookmark into this node's cache, ahead of a read or restore."""
+        """Load the database's past state at a bookmark into this node's cache, for a time-travel read or restore."""
         await self.past.of(database_id).prepare(bookmark)
 
     async def restore(self, database_id: str, bookmark: str) -> Restored:
@@ -403,7 +403,7 @@ class Primary(Service):
         self.spawn(MemberDiscovery(core.takeover, self.registrar(), self.ask_once).run())
 
     def begin(self, adopted: AdoptedLog) -> None:
-        """Append the epoch's first entry to the adopted log, after a quorum has accepted this primary."""
+        """Append the epoch's first entry to the log chosen in the takeover, once a quorum has accepted this primary."""
         self._entry_writer = EntryWriter(adopted.epoch, adopted.tail, adopted.tail_us, self._time_us)
         self._replicate([self._entry_writer.empty()])
 
@@ -474,7 +474,7 @@ class Primary(Service):
         await self.on_open()
 
     def _start_background_tasks(self, replicator: Replicator, directory: DatabaseDirectory) -> None:
-        """Start follower repair, the spare process, uploads and restore checks."""
+        """Start the tasks that repair followers, keep a spare worker process, upload the log and check restores."""
         registered = self.config.members if self.is_guest else None
         self._follower_replacer = FollowerReplacer(replicator, self.registrar(), self.ask_once, registered)
         self.spawn(FollowerRejoiner(replicator).run())
@@ -520,7 +520,7 @@ class Primary(Service):
             self.spawn(request_hibernation(self.idleness, registrar, self.config.database_id, seconds))
 
     async def quiesce(self, database_id: str, idle_seconds: float, compacts: bool) -> Members | None:
-        """Stop serving before a hibernation or deletion, with every committed entry in cold storage, if that is on.
+        """Stop serving before a hibernation or deletion. If cold storage is on, upload every committed entry to it.
 
         The registry must then end the primary. If it does not, the primary restarts after a while.
 
@@ -577,7 +577,7 @@ class Primary(Service):
         return leader.members
 
     def propose(self, members: Members) -> None:
-        """Have the writer create an entry that changes the membership, so that it is ordered with all others."""
+        """Have the writer create a log entry that changes the membership, so that it is ordered with the writes."""
         assert self._file is not None, "the core proposes nothing before the file is open"
         assert self._dispatcher is not None, "the dispatcher is created with the file"
         self.spawn(self._propose(self._dispatcher.writer, self._file, members))
@@ -615,7 +615,7 @@ class Primary(Service):
         return keys + (leader.window.size if leader else 0) + (history.memory_bytes if history else 0)
 
     async def drain(self, seconds: float, force: bool = False) -> bool:
-        """Reject new queries and wait for running ones, before a move. See `QueryDispatcher.drain`."""
+        """Reject new queries and wait for running queries, before the primary moves. See `QueryDispatcher.drain`."""
         return await self._startup_gate.drain(seconds, force)
 
     def fence(self) -> None:

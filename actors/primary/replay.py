@@ -28,9 +28,10 @@ class ArchiveReplay:
         self._settings, self._database_id, self._until = settings, database_id, until
 
     async def __call__(self, generation: DatabaseGeneration, goal: Bookmark | None) -> DatabaseGeneration:
-        """Bring the file to `goal`, or to the newest entry in cold storage. Do nothing without cold storage.
+        """Replay the archived log into the file, up to `goal` or else to its end. Do nothing without cold storage.
 
-        The thread writes to the primary's directory, so a cancellation waits for it. It ends at its next request.
+        A thread does the replay and writes to the primary's directory, so a cancellation waits for that thread. The
+        thread then ends at its next request to cold storage.
         """
         if not self._settings.cold:
             return generation
@@ -55,7 +56,7 @@ class ArchiveReplay:
 async def recover_file(
     read: Read, catch_up: ArchiveReplay, directory: DatabaseDirectory, database_id: str, position: Bookmark
 ) -> DatabaseGeneration:
-    """Return a generation whose file holds exactly the log up to the committed entry `position`.
+    """Bring the database file to exactly the committed entry `position`, and return the file's generation.
 
     The existing file is used if the log contains its recorded digest and its state is certain. Otherwise the file is
     rebuilt from the start of the log or from cold storage. Raises what `read` and `catch_up` raise.
@@ -114,7 +115,7 @@ async def _advance_from_cold_storage(
 async def _replay_follower_log(
     read: Read, generation: DatabaseGeneration, position: Bookmark, first: m.Chunks | None
 ) -> DatabaseGeneration:
-    """Apply the followers' log up to `position`. `first` is its first batch, if that was already read."""
+    """Apply the followers' log to the file, up to `position`. `first` is the first batch, if it was already read."""
     with DatabaseFileReplay(generation, position) as replay:
         while replay.reached.digest != position.digest:
             response, first = first or await read(replay.reached), None

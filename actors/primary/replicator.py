@@ -35,11 +35,11 @@ from raylite.policies.quorum import Member, Members
 _RECONNECT_POLL_SECONDS = 0.005
 
 _OnRelease = Callable[[Bookmark, Error | None], None]
-"""The callback that sends a held response. It receives the response's bookmark, and an error or None."""
+"""The callback that sends a response once its log entry is committed. It gets a bookmark, and an error or None."""
 
 
 class ReplicatorOwner(Protocol):
-    """What the replicator needs from the rest of the primary."""
+    """The callbacks through which a `Replicator` drives its primary."""
 
     def begin(self, adopted: AdoptedLog) -> None:
         """Create the epoch's first entry, and pass it to `Replicator.replicate`."""
@@ -51,7 +51,7 @@ class ReplicatorOwner(Protocol):
         """Create an entry that changes the membership, and pass it to `Replicator.replicate`."""
 
     def committed(self) -> None:
-        """React to an advance of the commit index."""
+        """Handle an advance of the commit index."""
 
     def fenced(self, epoch: int) -> None:
         """End the primary, because the followers have promised a higher epoch."""
@@ -61,7 +61,7 @@ class Replicator:
     """Sends a primary's log to its followers and replicas for one epoch. Call all methods on the event loop.
 
     Attributes:
-        is_idle: The primary is on demand and has no work, so no timer is running.
+        is_idle: Whether this is a hosted primary without work, in which case no timer is running.
         membership_review_events: Events that are set when the members may need attention. See
             `request_membership_review`.
     """
@@ -96,7 +96,7 @@ class Replicator:
         self._carry_out(self.core.finished(waiting, boottime()))
 
     def stop(self) -> None:
-        """End the epoch, and fail the responses that wait in the output gate."""
+        """End the epoch, and fail the responses that still wait for their log entries to commit."""
         self._carry_out(self.core.stop())
         self._tick_task.cancel()
 
@@ -127,11 +127,11 @@ class Replicator:
     # Leases on demand
 
     def renew(self) -> None:
-        """Renew the lease of an on-demand primary. See `PrimaryCore.renew`."""
+        """Renew the lease of a hosted primary, which lets its lease expire while idle. See `PrimaryCore.renew`."""
         self._carry_out(self.core.renew(boottime()))
 
     def on_query_rejected(self) -> None:
-        """Contact the followers after an on-demand primary has rejected a query.
+        """Contact the followers after a hosted primary, which sends no heartbeats while idle, has rejected a query.
 
         A retry of the query is then judged by the followers' current state.
         """
@@ -139,7 +139,7 @@ class Replicator:
             self.resume()
 
     async def has_lease(self) -> bool:
-        """Return whether the lease is valid now. An on-demand primary first tries to renew it."""
+        """Return whether the primary's lease is valid now. A hosted primary first tries to renew an expired lease."""
         leader, now = self.core.leader, boottime()
         if leader is not None and self.core.on_demand and not leader.holds_lease(now):
             decided = asyncio.Event()
@@ -150,7 +150,7 @@ class Replicator:
         return leader is not None and leader.holds_lease(boottime())
 
     def resume(self) -> None:
-        """Contact all followers, including silent ones, and send each what it lacks."""
+        """Contact all followers, even unresponsive ones, and send each the entries or compaction request it lacks."""
         if self.core.phase is not core.PrimaryPhase.OVER:
             for peer in self._links:
                 self._compaction_requester.repeat(peer)
@@ -253,7 +253,7 @@ class Replicator:
     # Effects
 
     def _carry_out(self, effects: Sequence[core.Effect]) -> None:
-        """Execute the core's effects in order. A message to one peer is flushed before the next is built."""
+        """Execute the effects from `PrimaryCore` in order. Each append is flushed before the next is built."""
         for effect in effects:
             match effect:
                 case Respond():
@@ -363,7 +363,7 @@ class Replicator:
             self._link(member).post(message, lambda reply: self._received(effect.peer, reply))
 
     def _diverge(self, peer: str) -> None:
-        """Tell a replica that its log has diverged, and disconnect it, because the core has forgotten it.
+        """Tell a replica that its log has diverged, and disconnect it, because `PrimaryCore` no longer tracks it.
 
         A replica that does not rebuild its file must then request the stream again.
         """

@@ -24,7 +24,10 @@ from raylite.policies.errors import Error, NotPrimary, Unreachable
 
 
 class ConflictResolver:
-    """The steps of `raylite resolve`. Each is safe to repeat, and returns messages that say what it did."""
+    """Implements `raylite resolve`, which keeps this primary's history when a follower or cold storage has another.
+
+    Each step is safe to repeat, and returns messages that say what it did.
+    """
 
     def __init__(self, service: Service, replicator: Replicator) -> None:
         self._service, self._replicator, self._core = service, replicator, replicator.core
@@ -39,7 +42,7 @@ class ConflictResolver:
         return [messages]
 
     async def reset_conflicting_followers(self, others: Sequence[str]) -> list[str]:
-        """Save each conflicting log as a SQLite file, then empty it, so that its follower can rejoin.
+        """Save each follower's conflicting log as a SQLite file, then empty that log, so that the follower can rejoin.
 
         Args:
             others: Followers to check besides the members. A former member may have such a log too.
@@ -73,7 +76,7 @@ class ConflictResolver:
     async def take_cold_storage(
         self, archiving: ArchiveManager, take_snapshot: Callable[[], Awaitable[BookmarkedSnapshot]]
     ) -> list[str]:
-        """Supersede a conflicting history in cold storage with this primary's. Return messages for the operator.
+        """Supersede a conflicting history in cold storage with this primary's history. Return messages that say so.
 
         Raises:
             NotPrimary: The other history has reached this primary's epoch. The primary restarts in a higher epoch,

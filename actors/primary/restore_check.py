@@ -47,7 +47,7 @@ class RestoreCheck:
 
     @property
     def age_seconds(self) -> float | None:
-        """The time since the last restore check, or None if this directory records none."""
+        """The time since the last restore check, or None if the primary's directory has no record of a check."""
         return max(0.0, self._clock() - self._last.at) if self._last and self._last.found else None
 
     @property

@@ -25,7 +25,7 @@ class RestoreJob(FileJob):
     """
 
     def __init__(self, path: Path, bookmark: str) -> None:
-        """Open the file. Raises `Unreachable` if it has already been removed."""
+        """Open the SQLite file to restore from. Raises `Unreachable` if the file has already been removed."""
         self._source_connection = open_immutable(path)
         super().__init__(limits.TRANSFER_SECONDS, bookmark)
         self._source_lock = threading.Lock()  # never waited for
@@ -33,13 +33,16 @@ class RestoreJob(FileJob):
         self.undo = ""
 
     def close(self) -> None:
-        """Close the file. If a stopping primary has left `run` behind, `run` closes the file when it ends."""
+        """Close the source file. If `run` is still using the file, as after a stop, `run` closes it when it ends."""
         self._is_closed = True
         if self._source_lock.acquire(blocking=False):
             self._source_connection.close()
 
     def run(self, file: PrimaryFile, seconds: float, refusal: Error | None) -> JobResult:
-        """Replace the content. Raises the refusal or SQLite's error, and then nothing has changed."""
+        """Replace the database's content with the source file's.
+
+        Raises `refusal`, if there is one, or SQLite's error. Nothing has changed in either case.
+        """
         if refusal is not None:
             raise refusal.with_traceback(None)
         if not self._source_lock.acquire(blocking=False):

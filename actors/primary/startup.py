@@ -50,7 +50,7 @@ async def open_file(
     workers: DatabaseWorkers,
     failed: Callable[[StorageFull | Unreachable], None],
 ) -> tuple[DatabaseGeneration, PrimaryFile]:
-    """Bring the file up to date and open it, retrying until that succeeds.
+    """Bring the primary's database file up to date with the log and open it, retrying until that succeeds.
 
     Args:
         actor: The primary's name, for errors.

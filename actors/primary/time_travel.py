@@ -28,7 +28,7 @@ from raylite.policies.status import Restored, TimeSpan, Verified
 
 
 class TimeTravel:
-    """Serves the earlier states of one primary's database.
+    """Serves reads, restores and forks of the past states of one primary's database.
 
     Args:
         database: The database's name.
@@ -62,13 +62,16 @@ class TimeTravel:
         return self
 
     async def read(self, query: Query, cursor: Cursor | None = None) -> tuple[Execution, Bookmark]:
-        """Run a query on the state at `query.at`. Return its result and that bookmark. See `Archiving.read`."""
+        """Run a query on the past state at the bookmark `query.at`. Return the result and the parsed bookmark.
+
+        See `ArchiveManager.read`.
+        """
         with self._startup_gate.count_as_query(query.database, query.at):
             goal = Bookmark.parse(query.at)
             return await self._require_archive().read(query, goal, cursor), goal
 
     async def moment(self, time_us: int) -> str:
-        """Return the bookmark of the database's state at a Unix time in microseconds. See `Archiving.moment`."""
+        """Return the bookmark of the database's state at a Unix time in microseconds. See `ArchiveManager.moment`."""
         await self._startup_gate.wait()
         return await self._require_archive().moment(time_us)
 
@@ -78,7 +81,7 @@ class TimeTravel:
         return await self._require_archive().span()
 
     async def prepare(self, bookmark: str) -> Path:
-        """Return a file in this node's cache with the state at a bookmark. Raises as `Archiving.file` does."""
+        """Return a cached file with the database's state at a bookmark. Raises as `ArchiveManager.file` does."""
         await self._startup_gate.wait()
         with self._startup_gate.count_as_query(self._database_id, bookmark):
             return await self._require_archive().file(Bookmark.parse(bookmark))
@@ -122,7 +125,7 @@ class TimeTravel:
             await threads.run(DatabaseGeneration.seed, primary_directory, fork_id, base, snapshot.clone)
 
     async def take(self) -> BookmarkedSnapshot:
-        """Return a snapshot of the current state, once it is committed. The caller closes the snapshot."""
+        """Return a snapshot of the database's current state, once that state is committed. The caller closes it."""
         await self._startup_gate.wait()
         return await take_snapshot(self._startup_gate, self._database_id, "")
 

@@ -36,15 +36,15 @@ class CursorStatistics(Protocol):
     """Counts the work that a cursor's statement does after its first response."""
 
     def count_later_batches(self, sql: str, returned: int, rows_read: int, duration_ms: float) -> None:
-        """Add the work that a statement did beyond its first response."""
+        """Record the rows and the time that a cursor's statement took after its first response."""
 
 
 class Cursors:
-    """The cursors of one primary or replica. All methods belong to the event loop, unless they say otherwise.
+    """Tracks the server-side cursors of one primary or replica. Call methods on the event loop, unless noted.
 
     Args:
         database: The database's name.
-        folder: Where the batches are stored. The actor's next run empties it.
+        folder: Where the batches are stored. The actor empties it when it restarts.
         config: The system's settings.
         statistics: Counts the later batches.
         on_corrupt: Called if a statement finds the database file corrupt after its first response.
@@ -65,13 +65,16 @@ class Cursors:
         self._is_stopped = False
 
     def prepare(self, query: Query) -> Cursor | None:
-        """Return a cursor if the query asks for batches. The cursor opens only if a second batch follows."""
+        """Return a cursor if the query asks for its rows in batches, or else None.
+
+        The cursor opens only if the result needs a second batch.
+        """
         if query.mode is Mode.RUN and query.statements and query.statements[0].batch_bytes > 0:
             return Cursor(self, query)
         return None
 
     def any_open(self) -> bool:
-        """Return whether a client may still fetch rows."""
+        """Return whether any cursor is open, so that a client may still fetch rows."""
         return any(not one.is_closed for one in [*self._by_id.values()])
 
     @property
@@ -80,7 +83,7 @@ class Cursors:
         return [(one.query, one.opened_at) for one in [*self._by_id.values()] if one.runs_after_response]
 
     def handle(self, request: CursorRequest) -> Coroutine[object, object, CursorBatch | None] | None:
-        """Respond to a client's request. Raises `CursorLost` for a cursor that is not open."""
+        """Handle a client's request to fetch from, renew or close a cursor. Raises `CursorLost` if it is not open."""
         cursor = self._by_id.get(request.cursor)
         if isinstance(request, CloseCursor):
             if cursor is not None:
@@ -98,12 +101,15 @@ class Cursors:
             cursor.close()
 
     async def close(self) -> None:
-        """Stop, and wait until the statements have ended and their files are deleted. Safe to repeat."""
+        """Close all cursors, and wait until their statements have ended and their files are deleted. Safe to repeat."""
         self.stop()
         await wait_until(lambda: not self._by_id)
 
     def add(self, cursor: Cursor) -> None:
-        """Register a cursor as open, or raise. The statement's thread calls this, and `remove` must follow."""
+        """Register a cursor as open. Raises if too many are open, or after `stop`.
+
+        The statement's thread calls this, and `remove` must follow.
+        """
         # This comes before the checks, so that neither `stop` nor another thread misses the cursor.
         self._by_id[cursor.id] = cursor
         if self._is_stopped:
@@ -120,7 +126,7 @@ class Cursors:
         del self._by_id[cursor.id]
 
     def check_space(self, size_bytes: int) -> None:
-        """Raise unless another batch may be stored. The statement's thread calls this.
+        """Raise if storing another batch would exceed the disk space for cursors. The statement's thread calls this.
 
         A database takes at most half of the free space, which leaves space for its neighbours and for the followers.
         """
@@ -137,7 +143,7 @@ class Cursors:
 
 
 class Cursor:
-    """One result that is spooled to files.
+    """A server-side cursor: the result of one query, spooled to files in batches for the client to fetch.
 
     The statement's thread calls `fill` and the methods of `BatchSink`. The event loop calls the others.
 
@@ -171,7 +177,7 @@ class Cursor:
 
     @property
     def unread_bytes(self) -> int:
-        """The size of the batches that the client has not released."""
+        """The size of the spooled batches that are still kept for the client."""
         return self._stored_bytes - self._released_bytes
 
     @property
@@ -181,13 +187,13 @@ class Cursor:
 
     @property
     def runs_after_response(self) -> bool:
-        """Whether the statement is running although its query has its response."""
+        """Whether the statement is still running after its first batch was sent to the client."""
         return self.has_responded and not self._has_ended
 
     # The statement's thread
 
     def fill(self, execute: Callable[[BatchSink], Execution]) -> Execution:
-        """Run the statement, and return its first batch with the cursor's id if there is more."""
+        """Run the statement and spool later batches. Return the first batch, with the cursor's id if more follow."""
         execution = None
         try:
             execution = execute(self)
@@ -199,7 +205,7 @@ class Cursor:
         return msgspec.structs.replace(execution, cursor=self.id)
 
     def check_space(self, size_bytes: int) -> None:
-        """Raise unless a batch of this size can be stored."""
+        """Raise if there is not enough disk space for a batch of this size."""
         try:
             self._cursors.check_space(size_bytes)
         except OSError as error:

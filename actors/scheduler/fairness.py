@@ -1,4 +1,4 @@
-"""Limits that the databases of a process share, and that no one of them can use up. All belong to the event loop."""
+"""Limits that the databases of a process share, and that no single database can use up. For the event loop only."""
 
 from __future__ import annotations
 
@@ -10,12 +10,15 @@ from raylite.actors.scheduler.request import SEE_QUERIES_ADVICE
 from raylite.policies.errors import Overloaded
 
 HOST_QUERIES: Final = 16_384
-"""The most queries in flight in one host. Half of them are reserved for databases that have few."""
+"""The most queries in flight in one host. Half of the limit is reserved for databases with few queries in flight."""
 RESERVED_QUERIES_PER_GUEST: Final = 8
-"""Queries that a hosted database may have in flight while its host is over half full. 1,000 fit in the reserve."""
+"""Queries that a hosted database may have in flight even when its host has used half of `HOST_QUERIES`.
+
+The reserved half is enough for 1,000 databases.
+"""
 
 SlotHolderCallback = Callable[[], None]
-"""A callback that identifies a database, and tells it to try `FairSemaphore.take` again."""
+"""A callback that tells a waiting database to try `FairSemaphore.take` again. It also identifies the database."""
 
 
 class AdmissionControl:
@@ -56,7 +59,7 @@ class FairSemaphore:
         self._holders_with_offer: set[SlotHolderCallback] = set()
 
     def take(self, holder: SlotHolderCallback) -> bool:
-        """Take a slot if possible. Otherwise the holder is called when a slot is reserved for it."""
+        """Take a slot and return True, or return False and call `holder` later, when a slot is reserved for it."""
         if holder in self._holders_with_offer:
             self._holders_with_offer.remove(holder)
         elif self._has_free_slot(holder):
@@ -67,7 +70,7 @@ class FairSemaphore:
         return True
 
     def release(self, holder: SlotHolderCallback) -> None:
-        """Give a slot back."""
+        """Release one of the holder's slots, and offer free slots to waiting databases."""
         self._used_slots -= 1
         if remaining := self._held.pop(holder) - 1:
             self._held[holder] = remaining

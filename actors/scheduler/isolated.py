@@ -28,9 +28,12 @@ from raylite.policies.query import Query
 from raylite.policies.sql.validation import check
 
 IDLE_SECONDS: Final = 60.0
-"""Time without a query after which the child exits, to free its memory."""
+"""Time without a query after which the child process exits, to free its memory."""
 _GRACE_SECONDS: Final = 0.2
-"""Time after a query's deadline for the child to report the timeout itself. Clients wait 0.5 s past the deadline."""
+"""Time after a query's deadline in which the child process may report the timeout, before it is killed.
+
+Clients wait 0.5 s past the deadline.
+"""
 _CHILD_DESCRIPTION: Final = "the process that runs read-only queries"
 _CHILD_MODULE: Final = "raylite.actors.scheduler.isolated_child"
 
@@ -60,7 +63,7 @@ class IsolatedReader:
     def execute(
         self, query: Query, seconds: float, counters: tuple[int, int, int], file: DatabaseFile
     ) -> Execution:
-        """Run a query, and block until it ends. `seconds` includes the time to start the child.
+        """Run a query in the child process, and block until it ends. `seconds` includes the time to start the child.
 
         Errors are returned in the result, as by `Engine.execute`. The error is `Unreachable` if the child cannot start
         or dies, and `Interrupted` after `close`. For `counters`, see `Engine.set_counters`.
@@ -84,7 +87,7 @@ class IsolatedReader:
         self._is_interrupted = True
 
     def close_file(self, file: DatabaseFile) -> None:
-        """End the child if it may have this file open. The reader must not be running a query."""
+        """Kill the child process if it may have this file open. The reader must not be running a query."""
         if self._open_file == file:
             with self._lock:
                 self._kill()

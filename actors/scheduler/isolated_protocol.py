@@ -23,7 +23,7 @@ class ChildSetup(msgspec.Struct, frozen=True):
 
 
 class DatabaseFile(msgspec.Struct, frozen=True, array_like=True):
-    """A database file, whether it is a primary's or a replica's, and the `extension_names` to open it with."""
+    """Tells a child process which file to open, whether the file is a primary's, and which extensions to load."""
 
     path: bytes
     on_primary: bool

@@ -11,7 +11,7 @@ from raylite.actors.platform import machine
 T = TypeVar("T")
 
 JOB_CHECK_INTERVAL_SECONDS: Final = 0.01
-"""Interval at which the event loop checks the running jobs."""
+"""Interval at which the event loop checks the jobs on worker threads, for example for timeouts."""
 STUCK_JOB_CHECK_INTERVAL_SECONDS: Final = 0.25
 """Interval at which the event loop checks a job that cannot be stopped."""
 _FIRST_POLL_SECONDS: Final = 0.001

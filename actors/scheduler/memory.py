@@ -38,13 +38,16 @@ T = TypeVar("T")
 OUT_OF_MEMORY_ATTEMPTS: Final = 3
 """The most attempts at a query that runs out of memory, if other queries may be the cause."""
 RESULT_RESERVE_BYTES: Final = 64 << 20
-"""Memory for results in addition to one result of the largest permitted size."""
+"""Memory that a host allows for query results, in addition to one result of the largest permitted size."""
 _ROW_OVERHEAD_BYTES: Final = 64
 """The memory that Python needs for a row beyond its encoded size."""
 _MIN_CHARGE_HEAP_DIVISOR: Final = 32
-"""The divisor of the heap limit that gives the least memory use for which a query can be stopped."""
+"""A query is stopped to free memory only if it uses at least the heap limit divided by this number."""
 _MIN_CHECKS_BEFORE_STOP: Final = 3
-"""Checks under memory pressure before one of several queries is stopped. The first check cannot tell them apart."""
+"""The number of memory checks that must measure a query before it is stopped in favour of other queries.
+
+The first check cannot tell which query holds the memory.
+"""
 _MEMORY_RELEASE_WAIT_SECONDS: Final = 1.0
 """Longest wait for another query to free its memory."""
 _PAUSE_SECONDS: Final = 0.002
@@ -57,7 +60,7 @@ class QueryMemoryMeter:
     Attributes:
         charge_bytes: The growth of the heap that is attributed to the query.
         checks: How many checks under pressure have seen the query.
-        is_paused: Whether the query's thread is waiting for its turn.
+        is_paused: Whether the query's thread is paused, because queries run one at a time under memory pressure.
         is_exempt_from_charge: Whether the query stays paused until the next check.
         ran_concurrently: Whether another query ran at the same time.
         heap_bytes_when_stopped: The heap's size when the query was stopped for its charge, or 0.
@@ -87,15 +90,15 @@ class MemoryBudget:
         budget_seconds: float = math.inf,
         sink: BatchSink | None = None,
     ) -> Execution:
-        """Run a query within the budget. See `Engine.execute` for the arguments."""
+        """Run a query within the memory budget. See `Engine.execute` for the arguments."""
         return engine.execute(query, seconds, refusal, budget_seconds, sink)
 
     def track_usage(self, engine: Engine) -> contextlib.AbstractContextManager[object]:
-        """Return a context in which the engine's work counts toward the budget."""
+        """Return a context manager in which the engine's memory use counts toward the budget."""
         return contextlib.nullcontext()
 
     def open(self, connect: Callable[[], T]) -> T:
-        """Open a connection within the budget."""
+        """Open a SQLite connection with `connect`, within the memory budget."""
         return connect()
 
     def check(self) -> None:
@@ -106,7 +109,10 @@ class MemoryBudget:
 
 
 class SharedMemoryBudget(MemoryBudget):
-    """The memory budgets of one host. `check` and `close` belong to the event loop, the rest to worker threads."""
+    """Limits the SQLite heap and the result memory that the databases of one host share.
+
+    Call `check` and `close` on the event loop, and the other methods on worker threads.
+    """
 
     def __init__(self, config: Config) -> None:
         heap = config.sqlite_heap_bytes
@@ -160,7 +166,7 @@ class SharedMemoryBudget(MemoryBudget):
 
     @contextlib.contextmanager
     def track_usage(self, engine: Engine) -> Generator[QueryMemoryMeter]:
-        """Account for the work on one connection until the block exits."""
+        """Meter the memory that one connection uses until the block exits."""
         deadline = engine.deadline
         while self._stopped_meter is not None and boottime() < self._release_deadline:
             machine.here.sleep(_PAUSE_SECONDS)
@@ -196,7 +202,7 @@ class SharedMemoryBudget(MemoryBudget):
         )
 
     def open(self, connect: Callable[[], T]) -> T:
-        """Open a connection, and try again if a query has taken the memory for that."""
+        """Open a SQLite connection, and retry if running queries have used up the heap."""
         for _ in range(OUT_OF_MEMORY_ATTEMPTS - 1):
             try:
                 return connect()
@@ -256,7 +262,10 @@ class SharedMemoryBudget(MemoryBudget):
             max(running, key=lambda one: one.result_bytes).deadline.interrupt(error)
 
     def _wait_for_turn(self, meter: QueryMemoryMeter) -> None:
-        """Block the query's thread while another query has the turn. SQLite's progress handler calls this."""
+        """Block the query's thread while it is another query's turn to run under memory pressure.
+
+        SQLite's progress handler calls this.
+        """
         deadline = meter.deadline
         while meter.checks and (turn := self._meter_with_turn) is not meter and turn in self._meters:
             if deadline.error is not None or boottime() > deadline.ends_at:

@@ -20,7 +20,7 @@ def read_past_state(
     extensions: ExtensionFactories,
     cursor: Cursor | None,
 ) -> Execution:
-    """Open the file, run the query on this thread, and close the file."""
+    """Open a file that holds a past state of the database, run the query on this thread, and close the file."""
     with closing(Engine.past_state_reader(path, config, extensions)) as engine:
         if cursor is None:
             return engine.execute(query, seconds)

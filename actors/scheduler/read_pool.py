@@ -30,15 +30,18 @@ from raylite.policies.query import Query
 from raylite.policies.sql.hints import SpeedHints
 
 ReadResult = tuple[Execution, Bookmark]
-"""The result of a read, and a log position that covers everything that the read saw."""
+"""The result of a read, and a log position at or after the newest commit that the read saw."""
 WriterCounters = tuple[int, int, int]
 
 
 class ReadSource(Protocol):
-    """The database file that a pool reads."""
+    """The state of a primary's or replica's database file that a `ReadPool` needs to run reads on it."""
 
     def position(self, deadline: float) -> Bookmark:
-        """Return a log position that covers every read that has ended. A worker thread may block here."""
+        """Return a log position at or after the newest commit that any finished read saw.
+
+        A worker thread may block here.
+        """
         ...
 
     def counters(self) -> WriterCounters:
@@ -46,7 +49,7 @@ class ReadSource(Protocol):
         ...
 
     def is_committing(self) -> bool:
-        """Return whether `position` may block."""
+        """Return whether a commit is in progress, in which case `position` may block."""
         ...
 
     def needs_wal_restart(self) -> bool:
@@ -55,16 +58,16 @@ class ReadSource(Protocol):
 
 
 class ReadOutcomeHandler(Protocol):
-    """Receives the outcome of each request."""
+    """Receives the result or error of each read that a `ReadPool` runs."""
 
     def on_read_finished(self, request: Request, execution: Execution, position: Bookmark) -> None:
-        """Respond to a read that has run."""
+        """Send the result of a finished read to its client."""
 
     def fail(self, request: Request, error: Error) -> None:
-        """Respond with an error."""
+        """Respond to the request with an error."""
 
     def stuck(self, error: Error) -> None:
-        """End the actor, because a statement cannot be stopped."""
+        """Crash the primary or replica, because a statement cannot be interrupted."""
 
 
 class _Connection:
@@ -104,15 +107,15 @@ _Reader = _Connection | IsolatedReader
 
 
 class ReadPool:
-    """The read connections of one database file, in three lanes. All methods belong to the event loop.
+    """Runs the reads of one database file on three kinds of connection. Call all methods on the event loop.
 
-    - The general lane runs a read until its timeout.
-    - The express lane takes new reads while the general lane is busy or paused, so slow reads cannot block fast ones.
-      A read that exceeds `SLOW_SECONDS` there returns to a queue, and restarts once, in the general lane. So does a
-      read that needs a cursor.
-    - The isolated lane runs the queries of read-only tokens in child processes, which can be killed.
+    - A long-read connection runs a read until its timeout.
+    - The short-read connection takes new reads while the long-read connections are busy or paused, so slow reads cannot
+      block fast ones. A read that exceeds `SLOW_SECONDS` there returns to a queue, and restarts once, on a long-read
+      connection. So does a read that needs a cursor.
+    - Isolated readers run the queries of read-only tokens in child processes, which can be killed.
 
-    A read in the general or isolated lane also needs a slot of the process's `Resources`.
+    A long or isolated read also needs a slot of the process's `Resources`.
 
     Attributes:
         admission: The process's limit on queries in flight, which the caller applies.
@@ -189,7 +192,7 @@ class ReadPool:
         return None if execution.slow_sql else (execution, source.position(began + seconds))
 
     def submit(self, request: Request) -> None:
-        """Queue a read. The sink gets its outcome, possibly before this method returns."""
+        """Queue a read. The `ReadOutcomeHandler` gets its result or error, possibly before this method returns."""
         # Read-only tokens have their own limit, so that they cannot fill the queue of other clients.
         is_untrusted = request.query.only_reads
         waiting = len(self._untrusted_reads) if is_untrusted else len(self._new_reads) + len(self._slow)
@@ -214,7 +217,7 @@ class ReadPool:
             self._outcome_handler.fail(request, self._closed_error())
 
     async def close(self) -> None:
-        """Stop, wait for the running reads and close the connections. Safe to repeat."""
+        """Stop the pool, wait for the running reads and close the connections. Safe to repeat."""
         self.stop()
         await wait_until(lambda: not self._running)  # `_watch` interrupts them, or reports one as stuck
         self._close_connections()

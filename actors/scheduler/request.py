@@ -18,7 +18,7 @@ SEE_QUERIES_ADVICE: Final = "Run `raylite queries` to see what is blocking the d
 
 
 class RequestState(enum.IntEnum):
-    """The state of a request. A REJECTED request applied nothing. A FAILED write may have taken effect."""
+    """The state of a request. A REJECTED request changed nothing in the database. A FAILED write may have."""
 
     QUEUED = enum.auto()
     RUNNING = enum.auto()
@@ -29,7 +29,7 @@ class RequestState(enum.IntEnum):
 
 
 class Transition(enum.IntEnum):
-    """An event that changes a request's state. REQUEUE is allowed only if the run applied nothing."""
+    """An event that changes a request's state. REQUEUE is allowed only if the request has not changed the database."""
 
     START = enum.auto()
     REQUEUE = enum.auto()
@@ -51,7 +51,7 @@ _FINAL_STATES: Final = frozenset(RequestState) - {state for state, _ in TRANSITI
 
 
 class Request:
-    """One attempt at a query. Only the event loop changes its state.
+    """One attempt at a query, as a primary or replica queues and runs it. Only the event loop changes its state.
 
     Attributes:
         arrived: When the query reached this actor, on the clock of `boottime`.
@@ -67,12 +67,12 @@ class Request:
         self.cursor: Cursor | None = None
 
     def apply(self, transition: Transition) -> None:
-        """Change the state. Raises `KeyError` for a transition that the current state does not allow."""
+        """Move the request to its next state. Raises `KeyError` for an event that the current state does not allow."""
         self.state = TRANSITIONS[self.state, transition]
 
     @property
     def is_final(self) -> bool:
-        """Whether the request has its response or its error."""
+        """Whether the request has finished, with a response or an error."""
         return self.state in _FINAL_STATES
 
     @property
@@ -85,7 +85,10 @@ R = TypeVar("R", bound=Request)
 
 
 class RequestQueue(Generic[R]):
-    """A FIFO queue whose one timer removes each request at its `start_deadline` and passes it to `expired`."""
+    """A FIFO queue of requests. A request that is still queued at its `start_deadline` goes to the callback `expired`.
+
+    One timer serves the whole queue.
+    """
 
     def __init__(self, expired: Callable[[R], None]) -> None:
         self._on_expired = expired

@@ -19,23 +19,29 @@ from raylite.policies import limits
 from raylite.policies.config import Config
 
 LONG_READS: Final = 64
-"""Reads that may run until their timeouts in one host. Further reads get `SLOW_SECONDS`, then wait for a slot."""
+"""The most reads in one host that may run until their timeouts.
+
+Any further read may run for `SLOW_SECONDS`, and must then wait for a slot.
+"""
 FURTHER_LONG_READS: Final = 16
-"""The number of long reads in a host from which a database that already runs one may not start another."""
+"""Once a host runs this many long reads, only a database without a running long read may start one."""
 HOST_ISOLATED_READERS: Final = 4
-"""The number of a host's child processes for the queries of read-only tokens. Each takes about 25 MB."""
+"""The number of child processes in which a host runs the queries of read-only tokens. Each takes about 25 MB."""
 MAX_HOST_LOOP_BLOCK_SECONDS: Final = 0.01
 """Total time for which all hosted databases may block the host's event loop before it handles other events."""
 HOST_CACHED_STATEMENTS: Final = 48
 """The size of a writer's statement cache in a host. A statement takes a few kilobytes, even in an idle database."""
 IDLE_SECONDS: Final = 2.0
-"""Idle time after which a hosted database releases its caches and read connections. It can take twice as long."""
+"""Idle time after which a hosted database releases its caches and read connections.
+
+The release can come up to twice this time after the last activity.
+"""
 _IDLE_CALLBACKS_PER_TURN: Final = 32
-"""The number of idle databases that one turn of the event loop handles. Each takes about 0.2 ms."""
+"""The most idle callbacks that one iteration of the event loop calls. Each takes about 0.2 ms."""
 
 
 class IdleDetector:
-    """Tells databases that they have been idle, with one timer for all of them.
+    """Calls each database's callback once the database has been idle for a while. One timer serves all databases.
 
     Args:
         seconds: A database is idle after between one and two such periods without activity. With None, it never is.
@@ -48,7 +54,10 @@ class IdleDetector:
         self._timer: asyncio.TimerHandle | None = None
 
     def record_activity(self, on_idle: Callable[[], None]) -> None:
-        """Call `on_idle` once this method has not been called with it for a while. `on_idle` must not raise."""
+        """Restart a database's idle period, at whose end `on_idle` is called.
+
+        The callback also identifies the database. It must not raise.
+        """
         if self._seconds is None:
             return
         self._active_callbacks[on_idle] = None
@@ -115,7 +124,7 @@ class Resources:
 
     @classmethod
     def dedicated(cls, name: str, config: Config, crash: Callable[[BaseException], None]) -> Resources:
-        """Return the resources of one database. Only the database's own limits restrict it.
+        """Create the resources for a process with one database. Only the database's own limits apply.
 
         Args:
             name: The name of the threads.
@@ -175,7 +184,10 @@ class Resources:
         )
 
     async def stop(self) -> None:
-        """Release everything, once the databases have stopped or are stuck. Safe to repeat."""
+        """Stop the threads and child processes, and lift the memory limits. Safe to repeat.
+
+        Call this once the databases have stopped or are stuck.
+        """
         self.idle_detector.stop()
         for reader in self.isolated_readers:
             reader.close()

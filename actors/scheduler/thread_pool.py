@@ -23,14 +23,14 @@ from raylite.policies import limits
 MAX_FAST_JOBS: Final = 16
 """The most jobs that run at a time, not counting those that have already run for `SLOW_SECONDS`."""
 THREAD_IDLE_SECONDS: Final = 5.0
-"""Idle time after which a worker thread exits. It can take up to twice as long."""
+"""Idle time after which a worker thread exits. The exit can come up to twice this time after its last job."""
 
 _ThreadInbox = queue.SimpleQueue[Job[Any] | None]
 """The queue on which one thread waits for its next job. None ends the thread."""
 
 
 class ThreadPoolTenant:
-    """One database's use of a `ThreadPool`.
+    """The state that a shared `ThreadPool` keeps for one database.
 
     Attributes:
         crash: Called with an exception that one of the database's callbacks raised.
@@ -95,7 +95,7 @@ class ThreadPool:
         self.may_block_loop = True
 
     def add_blocked_time(self, seconds: float) -> None:
-        """Count time for which SQL blocked the loop."""
+        """Add to the time for which SQL has blocked the event loop. At the limit, `may_block_loop` becomes False."""
         self._blocked_seconds += seconds
         if self.may_block_loop and self._blocked_seconds >= self._max_blocked_seconds:
             self.may_block_loop = False
@@ -174,7 +174,7 @@ class ThreadPool:
                 self._queued_jobs[tenant] = jobs
 
     def _finish(self, job: Job[Any]) -> None:
-        """Free the job's thread and call `done`. A second call for the same job does nothing."""
+        """Free the job's thread and call the job's `done` callback. A second call for the same job does nothing."""
         running = self._running.pop(job, None)
         if running is None:
             return

@@ -38,11 +38,11 @@ class DatabaseWorkers:
 
     @property
     def may_block_loop(self) -> bool:
-        """Whether the loop may spend more time on SQL before it handles other events, such as heartbeats."""
+        """Whether SQL may block the event loop any longer before the loop handles other events, such as heartbeats."""
         return self._threads.may_block_loop
 
     def add_blocked_time(self, seconds: float) -> None:
-        """Count time for which SQL blocked the loop."""
+        """Add to the time for which SQL has blocked the event loop. At the limit, `may_block_loop` becomes False."""
         self._threads.add_blocked_time(seconds)
 
     def start(
@@ -90,11 +90,11 @@ class DatabaseWorkers:
             self.resources.idle_detector.record_activity(self._on_idle)
 
     def mark_stuck(self) -> None:
-        """Watch the running jobs less often, because one of them cannot be stopped."""
+        """Record that a job cannot be interrupted, so that the thread pool checks the running jobs less often."""
         self._tenant.is_stuck = True
 
     async def stop(self) -> None:
-        """Reject new jobs and wait for the others. Safe to repeat.
+        """Reject new jobs, and wait for the queued and running jobs to end. Safe to repeat.
 
         Raises:
             Unreachable: A job is still running after `Resources.stop_seconds`.

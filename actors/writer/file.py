@@ -50,11 +50,11 @@ _MAX_COMMIT_POLL_SECONDS: Final = 0.02
 
 
 class JobResult(msgspec.Struct, frozen=True):
-    """The result of a write job or a read.
+    """The result of a write job or a read, with the log position that must be committed before the response.
 
     Attributes:
-        position: The newest log entry that it may have seen.
-        wrote_entry: Whether it, or an earlier attempt with the same idempotency key, created a log entry.
+        position: The newest log entry that the job may have seen.
+        wrote_entry: Whether the job, or an earlier attempt with the same idempotency key, created a log entry.
     """
 
     execution: Execution
@@ -63,7 +63,7 @@ class JobResult(msgspec.Struct, frozen=True):
 
 
 class PrimaryFile:
-    """The open database file of a primary. Its state is always that of the newest entry of `writer`.
+    """The open database file of a primary. Its content always matches the newest log entry.
 
     The main file holds only committed pages, so no checkpoint runs while an entry in the WAL waits for its quorum.
 
@@ -81,7 +81,7 @@ class PrimaryFile:
         extensions: ExtensionFactories,
         cached_statements: int = STATEMENT_CACHE_SIZE,
     ) -> None:
-        """Open the file. `deliver` gets every new chunk in log order, even if its client no longer waits."""
+        """Open the file. `deliver` gets every new log chunk in order, even if the write's client no longer waits."""
         self.database = generation.database
         self._generation, self._entry_writer, self._deliver = generation, writer, deliver
         self._keys = generation.keys
@@ -105,7 +105,9 @@ class PrimaryFile:
     def run(
         self, query: Query, seconds: float, refusal: Error | None = None, cursor: Cursor | None = None
     ) -> JobResult:
-        """Run a query, and deliver the chunks of its commits. With a `refusal`, the query may only read.
+        """Run a query, and pass the log chunks of its commits to the `deliver` callback.
+
+        If `refusal` is set, the query may only read, and a write fails with that error.
 
         A query whose idempotency key is known gets its stored outcome. If the key may have been forgotten, the query
         does not run, and fails with `KeyForgotten`.
@@ -127,7 +129,7 @@ class PrimaryFile:
         return self.build_result(execution, before)
 
     def resolve_key(self, query: Query) -> JobResult:
-        """Return the outcome of the write with the query's idempotency key, without using SQLite.
+        """Return the stored result or error of the write with the query's idempotency key, without using SQLite.
 
         If the write has not run, it is recorded as abandoned, so that it never runs.
         """
@@ -141,7 +143,7 @@ class PrimaryFile:
         return self.build_result(abandoned, before)
 
     def skip(self, error: Error | None = None) -> JobResult:
-        """Return the result for a query that does not run, with the error that says why."""
+        """Return the `JobResult` of a query that is not run. `error` says why."""
         return self.build_result(Execution([], False, error), self._entry_writer.tail)
 
     def commit_group(self, queries: Sequence[Query], seconds: float) -> list[JobResult]:
@@ -168,7 +170,7 @@ class PrimaryFile:
 
     @contextlib.contextmanager
     def storing_outcomes(self, queries: Sequence[Query], outcomes: Sequence[Execution]) -> Generator[None]:
-        """Make a commit within the block store these outcomes under the queries' idempotency keys."""
+        """Make a commit within the block store each query's result or error under the query's idempotency key."""
         self._running_queries, self._outcomes_to_store = queries, outcomes
         try:
             yield
@@ -176,7 +178,7 @@ class PrimaryFile:
             self._running_queries = self._outcomes_to_store = ()
 
     def store_outcome(self, query: Query, outcome: Execution) -> None:
-        """Create a log entry that holds only the query's outcome, so that no other attempt at the query can run."""
+        """Create a log entry with only the query's result or error, so that no other attempt at the query can run."""
         with self.storing_outcomes((query,), (outcome,)):
             self._deliver([self._entry_writer.empty(self._encode_outcomes([outcome]))])
 
@@ -197,7 +199,7 @@ class PrimaryFile:
             return self.build_result(write(self.engine), before)
 
     def replace(self, source: apsw.Connection) -> tuple[Bookmark, JobResult]:
-        """Replace the content with that of `source`, as one log entry. Return the previous bookmark and the result."""
+        """Copy `source` over the database, as one log entry. Return the previous bookmark and the job's result."""
         before = self._entry_writer.tail
         self.engine.replace(source)
         position = self._entry_writer.tail
@@ -260,7 +262,7 @@ class PrimaryFile:
         return self._wal_reader.size
 
     def check(self, actor: str, region: str) -> FileCheck:
-        """Check the whole database file in one read transaction."""
+        """Check the integrity of the whole database file in one read transaction."""
         return check_file(self.engine, actor, region, self._entry_writer.tail)
 
     def release_memory(self) -> None:
@@ -297,7 +299,10 @@ class PrimaryFile:
         return None
 
     def _encode_outcomes(self, executions: Sequence[Execution]) -> bytes:
-        """Remember and encode the outcomes that the next log entry stores. A script's entries store none."""
+        """Remember the running queries' results under their idempotency keys, and encode them for the next log entry.
+
+        The entries of a script store no results.
+        """
         notes = [
             query.key + encode_outcome(execution)
             for query, execution in zip(self._running_queries, executions, strict=bool(executions))

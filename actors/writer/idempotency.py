@@ -1,4 +1,4 @@
-"""The outcome of a write, as its log entry stores it. The primary responds to a retry from this record."""
+"""Encodes a write's outcome (its result or error) for its log entry, from which the primary responds to a retry."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _EMPTY_RESULT_BYTES: Final = 64
 
 
 def is_final_outcome(execution: Execution) -> bool:
-    """Return whether a query's outcome must be stored, so that a retry on any primary gets the same outcome.
+    """Return whether a query's result or error must be stored, so that a retry on any primary gets the same one.
 
     The outcome of a successful read need not be stored.
     """
@@ -46,7 +46,7 @@ class _StoredWriteOutcome(msgspec.Struct, frozen=True, array_like=True):
 
 
 def encode_outcome(execution: Execution) -> bytes:
-    """Encode an outcome for the log. Results above `OUTCOME_BYTES` are replaced by the error `OutcomeNotKept`."""
+    """Encode a write's result or error for the log. A result above `OUTCOME_BYTES` becomes `OutcomeNotKept`."""
     results, error = execution.results, execution.error
     size = sum([_EMPTY_RESULT_BYTES + sum(map(len, one.columns)) for one in results])
     for row in chain.from_iterable([one.rows for one in results]):
@@ -61,7 +61,7 @@ def encode_outcome(execution: Execution) -> bytes:
 
 
 def decode_outcome(encoded: bytes) -> Execution:
-    """Decode a stored outcome. Raises `Corrupt`."""
+    """Decode a write's result or error as the log stores it. Raises `Corrupt` if the bytes are invalid."""
     try:
         outcome = msgspec.msgpack.decode(encoded, type=_StoredWriteOutcome)
         for one in outcome.results:

@@ -27,9 +27,9 @@ class TransactionState(enum.IntEnum):
     """The state of an interactive transaction."""
 
     BUSY = enum.auto()
-    """One of its queries is queued or running."""
+    """One of the transaction's queries is queued or running."""
     IDLE = enum.auto()
-    """It holds the writer and waits for the client's next query."""
+    """The transaction holds the write connection and waits for the client's next query."""
     ENDED = enum.auto()
 
 
@@ -78,7 +78,10 @@ class WriteJob(Request):
         self.transaction: InteractiveTransaction | None = None
 
     def run(self, file: PrimaryFile, seconds: float, refusal: Error | None) -> JobResult:
-        """Run the job alone, within `seconds`. If there is a `refusal`, the job must fail with it rather than write."""
+        """Run the job outside a group, within `seconds`.
+
+        `refusal` is the error that currently rejects writes, or None. The job must fail with it rather than write.
+        """
         raise NotImplementedError
 
     def may_run_inline(self, file: PrimaryFile) -> bool:
@@ -90,7 +93,8 @@ class WriteJob(Request):
     ) -> JobGroup | None:
         """Return the group that runs `jobs`, of which this job is the first.
 
-        Return None if the group lacks a resource. The jobs then step aside until `wake` is called.
+        Return None if the group lacks a resource, such as a process for its functions. The jobs then wait outside the
+        writer's queue until `wake` is called.
         """
         raise NotImplementedError
 
@@ -124,7 +128,7 @@ class JobGroup(abc.ABC):
 
     @abc.abstractmethod
     def run(self) -> None:
-        """Run and commit the jobs. If this raises an `Error`, their outcomes are unknown."""
+        """Run and commit the jobs. If this raises an `Error`, it is unknown whether the jobs took effect."""
 
     def take_unstarted_jobs(self) -> Sequence[WriteJob]:
         """Remove and return the unstarted jobs that should go back to the writer's queue, in reverse order.
@@ -163,7 +167,7 @@ class JobRunner(Protocol):
         """Wait for up to `seconds` while the primary is opening."""
 
     async def run(self, database_id: str, job: FileJob) -> tuple[JobResult, Bookmark]:
-        """Queue a job. Return its result and its bookmark, once everything that it saw is committed."""
+        """Queue a write job. Return its result and bookmark, once every log entry that the job saw is committed."""
         ...
 
     def count_as_query_once_open(self, database_id: str) -> AbstractAsyncContextManager[None]:

@@ -17,7 +17,7 @@ _GROUP_COMMIT_MODES: Final = (Mode.RUN, Mode.BATCH)
 
 
 class QueryJob(WriteJob):
-    """A query that may write, a step of an interactive transaction, or a check of an idempotency key."""
+    """The write job for a query that may write, a step of an interactive transaction, or an idempotency key lookup."""
 
     __slots__ = ("_should_record_plan",)
 
@@ -32,7 +32,7 @@ class QueryJob(WriteJob):
         self._should_record_plan = False
 
     def run(self, file: PrimaryFile, seconds: float, refusal: Error | None) -> JobResult:
-        """Run the query, or check its idempotency key."""
+        """Run the query or, if the client only asks whether a write took effect, look up its idempotency key."""
         query = self.query
         if query.mode is Mode.SETTLE:
             return file.resolve_key(query)
@@ -42,9 +42,11 @@ class QueryJob(WriteJob):
         return result
 
     def may_run_inline(self, file: PrimaryFile) -> bool:
-        """Return whether the query is a point statement, or the commit of a few point statements.
+        """Return whether the query is short enough to run on the event loop.
 
-        If it is not known to be one, `run` records its plan.
+        That holds for a point statement, and for the commit of a few point statements.
+
+        If the query is not known to be a point statement, `run` records its plan.
         """
         query, transaction = self.query, self.transaction
         if transaction is not None and query.mode is Mode.COMMIT:
@@ -58,7 +60,7 @@ class QueryJob(WriteJob):
     def create_group(
         self, jobs: Sequence[WriteJob], file: PrimaryFile, refusal: Error | None, wake: RequeueCallback
     ) -> JobGroup:
-        """Return the group commit of the queries."""
+        """Return a `QueryGroup` that commits the queries of `jobs` in one transaction."""
         return QueryGroup(jobs, file)
 
 

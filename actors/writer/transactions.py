@@ -34,7 +34,7 @@ class TransactionManager:
         self._watched_connections: set[Connection] = set()
 
     def attach_step(self, job: WriteJob, caller: Connection | None) -> None:
-        """Make the job its transaction's next step. Raises `TransactionLost` if the step cannot run.
+        """Register the job as the next step of its transaction. Raises `TransactionLost` if the step cannot run.
 
         A retried COMMIT stays unattached. It runs outside any transaction, where its idempotency key gives its outcome.
         """
@@ -67,7 +67,7 @@ class TransactionManager:
         job.transaction = transaction
 
     def on_step_ended(self, transaction: InteractiveTransaction, error: Error | None) -> None:
-        """Wait for the client's next query, or close the transaction if its last step ended it."""
+        """Start the idle timeout for the client's next query, or close the transaction if the step ended it."""
         if transaction.state is TransactionState.ENDED:
             return
         if transaction.reason or self._writer.open_transaction is not transaction:
@@ -111,7 +111,7 @@ class TransactionManager:
             self._abort(transaction, "the transaction was cancelled")
 
     def stop(self) -> None:
-        """End all transactions."""
+        """Abort all open transactions, because the primary is stopping."""
         for transaction in [*self._open.values()]:
             self._abort(transaction, "the primary stopped")
 

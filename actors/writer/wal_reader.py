@@ -131,13 +131,16 @@ class WalReader:
         return page
 
     def first_page(self) -> bytes | None:
-        """Return the last committed page 1, or None if it is in the database file. For the connection's thread."""
+        """Return the last committed page 1, or None if it is only in the database file.
+
+        Call this on the write connection's thread.
+        """
         if self._first_page_frame and os.pread(self._fd, HEADER_BYTES, 0) == self._header_bytes:
             return self.read(self._first_page_frame)
         return None
 
     def on_checkpoint(self) -> None:
-        """Reset `size` after a complete checkpoint. The next commit sets it to its own end in the file."""
+        """Reset `size` to 0 after a complete checkpoint. The next commit sets it to that commit's end offset."""
         self.size = 0
 
     def release_memory(self) -> None:
@@ -145,7 +148,7 @@ class WalReader:
         self._recent_frames = _RecentFrames(1, b"")
 
     def close(self) -> None:
-        """Close the reader's own descriptor."""
+        """Close the reader's file descriptor for the `-wal` file. SQLite's own descriptor is not affected."""
         fd, self._fd = self._fd, -1
         self._recent_frames = _RecentFrames(1, b"")
         if fd >= 0:

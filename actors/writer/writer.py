@@ -66,13 +66,13 @@ WRITER_TRANSITIONS: Final = {
 
 
 class WriterOwner(Protocol):
-    """What the writer needs from the rest of the primary."""
+    """The callbacks through which a `Writer` reports results to its primary, and asks whether writes are allowed."""
 
     def on_write_finished(self, job: WriteJob, result: JobResult) -> None:
         """Respond to a job that has run, once its log entry has a quorum."""
 
     def fail(self, request: Request, error: Error) -> None:
-        """Respond with an error."""
+        """Respond to the request with an error."""
 
     def is_awaiting_quorum(self) -> bool:
         """Return whether log entries are waiting for a quorum."""
@@ -91,7 +91,10 @@ class WriterOwner(Protocol):
         """End the primary, because a statement cannot be stopped."""
 
     def crash(self, error: BaseException) -> None:
-        """End the primary because of a bug. In a host, this and `report_corruption` return after `Writer.stop`."""
+        """Crash the primary after an unexpected exception, which indicates a bug.
+
+        In a host, this method and `report_corruption` return to their caller, after `Writer.stop` has been called.
+        """
 
 
 class Writer:
@@ -144,7 +147,7 @@ class Writer:
         return self._running is not None
 
     def submit(self, job: WriteJob) -> None:
-        """Queue a job. The owner gets its outcome, possibly before this method returns."""
+        """Queue a job. The `WriterOwner` gets its result or error, possibly before this method returns."""
         query, limit = job.query, limits.WAITING_QUERIES
         if self.state is WriterState.CLOSED:
             self._owner.fail(job, self._closed_error())
@@ -189,7 +192,10 @@ class Writer:
         return future
 
     def abort(self, transaction: InteractiveTransaction) -> None:
-        """Stop the current query of a transaction whose `reason` is set. The writer then rolls the transaction back."""
+        """Interrupt or reject the current query of a transaction, which the writer then rolls back.
+
+        The transaction's `reason` must be set first.
+        """
         job = transaction.job
         self.reject_if_queued(job, TransactionLost(self._name, transaction.reason))
         if job.state is RequestState.RUNNING and job.query.mode is not Mode.COMMIT:
@@ -223,7 +229,7 @@ class Writer:
                 future.set_exception(self._closed_error())
 
     async def join(self) -> None:
-        """Interrupt a running job and wait for it to end. A stuck statement is reported to the owner."""
+        """Interrupt a running job and wait for it to end. The `WriterOwner` is told if the job cannot be stopped."""
 
         def has_ended() -> bool:
             if self._running:  # maintenance is never interrupted
