@@ -17,11 +17,14 @@ from raylite.policies.system import Settings
 
 T = TypeVar("T")
 _MAX_WAITING_JOBS: Final = 4096
-"""Limit on a database's waiting jobs of one kind. Only time travel has more than a few."""
+"""Limit on the cold storage jobs that wait in one `ArchiveWorker`. Only time travel queues more than a few."""
 
 
 class StoreFencedError(Exception):
-    """The owner of the store has stopped. This is not an `Error`, so that no code retries the request."""
+    """Raised by a `FencedStore` for a request after the service that uses the store has stopped.
+
+    This is not a raylite `Error`, so that no code retries the request.
+    """
 
 
 class FencedStore:
@@ -45,7 +48,7 @@ class FencedStore:
         self._get_connected_store().put(name, data)
 
     def sync(self, name: str) -> None:
-        """Make a listed object durable. See `Store.sync`."""
+        """Make sure that an object found by `list` is durable. See `Store.sync`."""
         self._get_connected_store().sync(name)
 
     def read(self, name: str, first: int = 0, size: int | None = None) -> bytes | None:
@@ -73,14 +76,17 @@ class FencedStore:
 
 
 class ArchiveAccess:
-    """Opens a database's archive until `fence` is called."""
+    """A service's access to one database's archive in cold storage, which `fence` revokes when the service stops."""
 
     def __init__(self, settings: Settings, database_id: str) -> None:
         self.database_id, self._settings = database_id, settings
         self.is_fenced = False
 
     def archive(self, marker_age_seconds: float = MARKER_CACHE_SECONDS) -> Archive:
-        """Return an archive for use by one thread at a time. Its first request checks the store's marker."""
+        """Open the database's archive for use by one thread at a time.
+
+        The archive's first request checks that the store belongs to this system.
+        """
         address = self._settings.cold
         connected = partial(connect, address, self._settings.system_id, marker_age_seconds)
         return Archive(FencedStore(address, connected, lambda: self.is_fenced), self.database_id)
@@ -141,7 +147,7 @@ class ArchiveWorker:
 
 
 def describe_problem(error: Error) -> str:
-    """Describe an error for `raylite status`. The advice is kept only where an operator can act on it."""
+    """Return an error's summary for `raylite status`, with advice appended only if an operator can act on it."""
     if isinstance(error, StorageFull):
         return f"{error.summary}. Free space on that disk"
     if isinstance(error, Invalid) and error.advice:

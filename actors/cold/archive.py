@@ -70,7 +70,7 @@ class ArchiveState(msgspec.Struct, frozen=True):
     def needs_snapshot(
         self, least_bytes: int = COLD_LOG_MIN_BYTES, most_segments: int = COLD_LOG_SEGMENTS
     ) -> bool:
-        """Return whether a snapshot is due: the log since the last one outgrew it, or has too many segments."""
+        """Return whether the log after the last snapshot is larger than that snapshot, or has too many segments."""
         segments = len(self.chain.ranges) + sum(len(one.segments) for one in self.manifest.tails)
         return segments > most_segments or self.log_bytes > max(
             self.manifest.snapshot_chunk_bytes, least_bytes
@@ -86,7 +86,7 @@ class RestorePlan(msgspec.Struct, frozen=True):
 
 
 class Archive:
-    """The archive of one database.
+    """One database's snapshots and log segments in cold storage.
 
     Use an instance from one thread at a time. Processes can share an archive.
     """
@@ -107,7 +107,7 @@ class Archive:
         return write_snapshot(self.store, EmptyDatabasePages(self.database_id), None, snapshot_upload)
 
     def upload(self, after: Bookmark, chunks: Sequence[bytes]) -> SegmentName:
-        """Upload a segment as `append` does, and return its name."""
+        """Upload committed log chunks as one log segment, and return the segment's object name. See `append`."""
         return self.append(after, chunks).name
 
     def append(self, after: Bookmark, chunks: Sequence[bytes]) -> SegmentIndex:
@@ -219,7 +219,7 @@ class Archive:
         return archive_state
 
     def _find_furthest_state(self, corrupt: dict[str, str]) -> ArchiveState | None:
-        """Return the archive's state from the snapshot whose log extends furthest, normally the newest snapshot."""
+        """Inspect the archive from the snapshot after which the unbroken log extends furthest, normally the newest."""
         best: ArchiveState | None = None
         problems = dict(corrupt)
         end_key = (0, 0, False)
@@ -249,7 +249,7 @@ class Archive:
         )
 
     def _format_problems(self, problems: dict[str, str]) -> str:
-        """List corrupt objects for another `Corrupt` error, with names relative to the database's folder."""
+        """Join descriptions of corrupt objects into one message, with names relative to the database's folder."""
         folder = f"{names.folder(self.database_id)}/"
         return "; ".join(
             strip_corruption_prefix(problem).removeprefix(folder) for problem in problems.values()
@@ -282,7 +282,10 @@ class Archive:
     def find_segment_chain(
         self, start: Bookmark, goal: Bookmark, excluded: Collection[str] = ()
     ) -> SegmentChain | None:
-        """Return a chain from the complete entry `start` to `goal` that avoids `excluded` segments, or None."""
+        """Return consecutive log segments from the entry `start` to `goal`, or None if the archive has none.
+
+        `start` is a complete entry. Segments named in `excluded` are not used.
+        """
         listed = [name for name, _ in self.list_segments(start) if str(name) not in excluded]
         chain = ChainFinder(listed, self.reader.read_index).find_chain_to(start, goal)
         if chain is None or not chain.ranges:
@@ -292,7 +295,7 @@ class Archive:
 
 
 def strip_corruption_prefix(summary: str) -> str:
-    """Shorten the summary of a `Corrupt` error in cold storage to "object: reason", to quote it in another."""
+    """Shorten the summary of a cold storage `Corrupt` error to "object: reason", for quoting in another error."""
     return re.sub(r"^corrupt data in cold storage \((.*?)\): ", r"\1: ", summary)
 
 

@@ -20,7 +20,7 @@ _PROFILE_VARIABLES: Final = ("AWS_PROFILE", "AWS_DEFAULT_PROFILE")
 _REGION_VARIABLES: Final = ("AWS_REGION", "AWS_DEFAULT_REGION")
 ENDPOINT_VARIABLES: Final = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
 _CREDENTIALS_LIFETIME: Final = timedelta(minutes=10)
-"""botocore renews temporary credentials at least this long before they expire."""
+"""How long obstore may reuse fetched credentials. botocore renews them at least this long before they expire."""
 
 
 def store_options() -> dict[str, Any]:

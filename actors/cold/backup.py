@@ -56,7 +56,10 @@ def _copy_object(source: Store, target: Store, one: ObjectInfo) -> int:
 
 
 class VerifiedBackup(msgspec.Struct, frozen=True):
-    """The result of restoring a database from a store. `bookmark` and `time_us` describe its newest entry."""
+    """The result of a test restore of one database from a backup.
+
+    `bookmark` and `time_us` describe the database's newest log entry in the backup.
+    """
 
     database_id: str
     bookmark: str = ""

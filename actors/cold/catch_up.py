@@ -31,7 +31,7 @@ def open_archive(address: str, system_id: str, database_id: str) -> Archive:
 
 
 def catch_up_to(archive: Archive, generation: DatabaseGeneration, goal: Bookmark) -> DatabaseGeneration:
-    """Bring a database file to exactly `goal` from cold storage, and return its generation.
+    """Bring a database file to exactly the entry `goal` from cold storage, and return its `DatabaseGeneration`.
 
     Raise `Unreachable` if the archive does not have that entry.
     """
@@ -44,7 +44,9 @@ def catch_up_to(archive: Archive, generation: DatabaseGeneration, goal: Bookmark
 def catch_up(
     archive: Archive, generation: DatabaseGeneration, until: Bookmark | None = None
 ) -> DatabaseGeneration:
-    """Return a generation at or near the newest archived entry, or `generation` if it is up to date. Blocks.
+    """Bring a database file to or near the newest archived entry, and return its `DatabaseGeneration`. Blocks.
+
+    If the file is already up to date, `generation` is returned unchanged.
 
     The log is applied to the existing file if it continues from there. Otherwise the whole file is restored.
     Entries that are uploaded meanwhile are applied too, until a round takes little time. Raises `Unreachable`

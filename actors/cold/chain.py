@@ -23,7 +23,7 @@ from raylite.policies.errors import Corrupt
 
 IndexReader = Callable[[SegmentName], SegmentIndex]
 _MAX_CACHED_POSITIONS: Final = 64
-"""A segment's positions are cached if it has at most this many log chunks.
+"""The maximum number of log chunks in a segment for which `ChainFinder` caches the chunks' log positions.
 
 The segments of one large entry all start and end at the same sequence number, so each is checked many times.
 """
@@ -51,7 +51,9 @@ class SegmentChain(msgspec.Struct, frozen=True):
 
 
 class ChainFinder:
-    """Searches one database's log segments for chains. It calls `read_index` only where names are not enough.
+    """Searches one database's log segments for chains: sequences of segments that form an unbroken log.
+
+    It calls `read_index` only where the segments' object names do not show whether two segments join.
 
     A segment whose index is corrupt is not used, and `corrupt` maps its name to the reason.
     """
@@ -100,7 +102,7 @@ class ChainFinder:
     def _ranges_from(
         self, position: Bookmark, goal: Bookmark | None
     ) -> list[tuple[SegmentRange, PositionKey]]:
-        """Return the ranges that start at `position` and do not pass `goal`, ordered by their ends."""
+        """Return the segment ranges that start at `position` and do not pass `goal`, ordered by end position."""
         limit = (goal.epoch, goal.sequence, True) if goal else None
         ranges: list[tuple[SegmentRange, PositionKey]] = []
         for name in self._segments_covering(position):
@@ -115,7 +117,10 @@ class ChainFinder:
         return sorted(ranges, key=lambda one: one[1])
 
     def _segments_covering(self, position: Bookmark) -> Iterable[SegmentName]:
-        """Yield the segments that start at or before `position` and end at or after it: two, unless some overlap."""
+        """Yield the segments that start at or before `position` and end at or after it.
+
+        There are normally at most two, unless segments overlap.
+        """
         here = (position.epoch, position.sequence)
         at = bisect_right(self._start_positions, here) - 1
         while at >= 0 and self._running_max_ends[at] >= here:

@@ -26,12 +26,12 @@ _ZSTD_LEVEL: Final = 3
 
 
 def checksum(data: bytes | memoryview) -> bytes:
-    """Return the checksum that objects in cold storage use."""
+    """Return the 16-byte BLAKE2b checksum of `data`, as stored in cold storage objects."""
     return blake2b(data, digest_size=CHECKSUM_BYTES).digest()
 
 
 def encode_envelope(magic: bytes, body: msgspec.Struct, version: int = VERSION) -> bytes:
-    """Encode `body` inside a checksummed envelope."""
+    """Encode `body` as an envelope: a header with magic number, version, length and checksum, then MessagePack."""
     encoded = msgspec.msgpack.encode(body)
     header = _HEADER.pack(magic, version, len(encoded))
     return b"".join((header, checksum(header + encoded), encoded))
@@ -77,7 +77,7 @@ def decode_envelope(
 
 
 def decode_object(magic: bytes, data: bytes, kind: type[T], where: str, max_version: int = VERSION) -> T:
-    """Return the body of an object that consists of exactly one envelope."""
+    """Decode a stored object that consists of exactly one checksummed envelope, and return the envelope's body."""
     body, size = decode_envelope(magic, data, kind, where, max_version)
     if size != len(data):
         raise Corrupt("cold storage", where, f"the object has {len(data)} bytes, expected {size}")

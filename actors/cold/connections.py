@@ -1,4 +1,4 @@
-"""The process's connections to cold storage, each with a recent check of the store's marker."""
+"""Caches the process's open cold storage stores, and when each was last checked to belong to this system."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from raylite.actors.platform.machine import boottime
 from raylite.policies.errors import Error
 
 MARKER_CACHE_SECONDS: Final = 5.0
-"""How long a check of the store's owner marker is cached, so that databases that start together share one."""
+"""How long a check of which system owns a store is cached, so that databases that start together check only once."""
 _MAX_CACHED_STORES: Final = 16
 """The maximum number of stores in the cache. A process normally uses only one."""
 

@@ -37,11 +37,11 @@ T = TypeVar("T")
 
 TEMPORARY: Final = "tmp"
 _MAX_DURABLE_FOLDERS: Final = 4096
-"""Limit on the folders that are remembered as fsynced. Forgetting one costs another fsync."""
+"""The maximum number of folders that a store remembers as fsynced. A forgotten folder is just fsynced again."""
 _MAX_MARKER_BYTES: Final = 4096
-"""An upper bound on the size of a marker object."""
+"""An upper bound on the size of the marker object, which records the system that owns a store."""
 _OBJECTS_PER_LIST_PAGE: Final = 1000
-"""The number of objects that a listing must return within one deadline."""
+"""The page size of a listing, in objects. Each page has its own timeout."""
 
 
 class FsyncCalls:
@@ -88,7 +88,7 @@ class FolderStore(DeadlineStore):
         self._run(lambda: self._put(name, data))
 
     def sync(self, name: str) -> None:
-        """Make a listed object durable by fsyncing its folder.
+        """Make an object found by `list` durable by fsyncing its folder.
 
         Its bytes and the parent folders were fsynced before the object got its name.
         """
@@ -219,7 +219,10 @@ def _create_hard_link(file: Path, name: Path) -> None:
 
 
 def _read_marker(path: str) -> bytes:
-    """Read the marker in three system calls. This happens before and after every request."""
+    """Return the bytes of the marker file that names the store's owner.
+
+    This runs before and after every request, so it uses only three system calls.
+    """
     descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         return os.read(descriptor, _MAX_MARKER_BYTES)

@@ -26,7 +26,10 @@ _PIN_MAGIC: Final = b"RLCP"
 
 
 class ForkPin(msgspec.Struct, frozen=True, array_like=True):
-    """The content of a pin object, for operators only: the fork's id and the parent's bookmark."""
+    """The content of a pin: an object that stops retention from deleting the ancestor's objects that a fork needs.
+
+    It holds the fork's id and the parent's bookmark, which only operators read.
+    """
 
     fork_id: str
     parent: str
@@ -43,7 +46,7 @@ def fork_start_position(fork_id: str, parent: Bookmark) -> Bookmark:
 
 
 def fork(archive: Archive, fork_id: str, goal: Bookmark, clock: Callable[[], float]) -> Manifest:
-    """Archive and return the first manifest of `fork_id`, which is the archive's database as of `goal`.
+    """Create the database `fork_id` in cold storage as a fork of `archive` at `goal`, and return its manifest.
 
     Nothing is copied, so the cost does not depend on the size of the database. The call is idempotent. Raises
     `BookmarkError` if the archive does not lead to `goal`, or no longer does once the pins are written.
@@ -88,7 +91,7 @@ def _fork_manifest(archive: Archive, plan: RestorePlan, fork_id: str) -> Manifes
 
 
 def _database_pages(archive: Archive, plan: RestorePlan) -> int:
-    """Return the database's size in pages at the plan's goal, which the newest entry with pages records."""
+    """Return the size in pages of the database that `plan` restores, from the newest log entry that wrote pages."""
     for segment_range in reversed(plan.chain.ranges):
         index = archive.reader.read_index(segment_range.segment)
         first, end = index.count_up_to(segment_range.after), index.count_up_to(segment_range.last)
@@ -99,7 +102,7 @@ def _database_pages(archive: Archive, plan: RestorePlan) -> int:
 
 
 def _check_source_snapshot(archive: Archive, plan: RestorePlan) -> None:
-    """Raise `BookmarkError` if retention deleted the source snapshot before the pins were written."""
+    """Raise `BookmarkError` if retention deleted the fork's source snapshot before the fork had pinned its objects."""
     try:
         read_manifest(archive.store, plan.manifest.state.name)
     except Corrupt as error:

@@ -1,8 +1,8 @@
 """A snapshot's manifest, which lists the objects that make up a database at one log position.
 
-The pages come from snapshot chunks, which belong to this database or, for a fork, to its ancestors. *Tails*,
-which are ranges of the ancestors' logs, are applied on top, so a fork copies neither snapshot chunks nor log
-segments. A manifest is written last, after every object that it lists has been read back.
+The pages come from snapshot chunks, which belong to this database or, for a fork, to its ancestors. Ranges of
+the ancestors' logs are applied on top, so a fork copies neither snapshot chunks nor log segments. A manifest
+is written last, after every object that it lists has been read back.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class SnapshotState(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def name(self) -> SnapshotName:
-        """The object name of this state's manifest."""
+        """The object name of the manifest of the snapshot that has this state."""
         return SnapshotName(self.database_id, self.bookmark, self.time_us)
 
 
@@ -87,8 +87,10 @@ class LogTail(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Manifest(msgspec.Struct, frozen=True, array_like=True):
-    """Describes a snapshot: concatenating the snapshot chunks and then applying the tails gives the pages of
-    `state`.
+    """Lists the objects in cold storage that make up one snapshot of a database.
+
+    The database's pages at `state` result from concatenating the snapshot chunks and then applying `tails`,
+    the ranges of log that a fork inherits from its ancestors.
     """
 
     state: SnapshotState
@@ -109,7 +111,7 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def tail_bytes(self) -> int:
-        """The stored size of all log segments in the tails."""
+        """The stored size of the log segments that a fork's snapshot inherits from its ancestors."""
         return sum(one.size for one in self.tails)
 
     @property
@@ -126,7 +128,7 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True):
         return owners - {self.state.database_id}
 
     def encode(self) -> bytes:
-        """Return the bytes of the manifest's object."""
+        """Encode the manifest as the bytes that are stored in cold storage."""
         return encode_envelope(MAGIC, self)
 
     def validate(self, where: str) -> None:
@@ -172,9 +174,12 @@ def read_manifest(store: Store, name: SnapshotName) -> Manifest:
 
 
 def write_manifest(store: Store, manifest: Manifest) -> Manifest:
-    """Write a manifest and return the stored one, which is an earlier manifest if that position already had one.
+    """Write a manifest to the store, read it back, and return the stored manifest.
 
-    Every object that it lists must have been read back. Raises `Corrupt` if the stored manifest is corrupt.
+    If the log position already has a manifest, that earlier manifest is kept and returned.
+
+    Every object that the new manifest lists must have been read back. Raises `Corrupt` if the stored manifest
+    is corrupt.
     """
     store.put(str(manifest.state.name), manifest.encode())
     return read_manifest(store, manifest.state.name)

@@ -28,7 +28,7 @@ _MAGIC: Final = b"RLCY"
 
 
 class OwnerMarker(msgspec.Struct, frozen=True, array_like=True):
-    """Identifies a store's owner.
+    """The object in cold storage that records which raylite system owns the store.
 
     `registry_id` is the id of the catalogue's database, or "" if it is unknown.
     """
@@ -38,7 +38,7 @@ class OwnerMarker(msgspec.Struct, frozen=True, array_like=True):
 
 
 class _CurrentMarker(msgspec.Struct, frozen=True):
-    """The current marker, the store's format version, and the object name for the next marker."""
+    """A store's newest owner marker, the store's format version, and the object name that the next marker gets."""
 
     marker: OwnerMarker
     version: int
@@ -77,7 +77,10 @@ def check(store: Store, system_id: str) -> None:
 
 
 def upgrade(store: Store, system_id: str) -> None:
-    """Check the store as `check` does, and mark it with the current format if it has an earlier one."""
+    """Check that the system owns the store, and upgrade the store's recorded format version if it is older.
+
+    Raises as `check`.
+    """
     current = _require_owner(store, system_id)
     if current.version < DATA_FORMAT:
         with suppress(NotAllowed, StorageFull):  # a store that takes no writes can still be read
@@ -86,7 +89,7 @@ def upgrade(store: Store, system_id: str) -> None:
 
 
 def owner(store: Store) -> OwnerMarker | None:
-    """Return the store's current marker, or None if the store has no owner.
+    """Return the marker that names the store's current owner, or None if the store has no owner.
 
     Raises `Corrupt` if the marker is corrupt, and `UnsupportedVersion` if the store has an unknown format.
     """
@@ -95,7 +98,7 @@ def owner(store: Store) -> OwnerMarker | None:
 
 
 def read(store: Store) -> OwnerMarker:
-    """Return the store's current marker as `owner` does, but raise `Unreachable` if there is none."""
+    """Return the marker that names the store's current owner. Raise `Unreachable` if it has none. See `owner`."""
     return _require_current(store).marker
 
 

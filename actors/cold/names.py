@@ -14,7 +14,7 @@ from raylite.policies.bookmark import Bookmark
 from raylite.policies.errors import BookmarkError, Corrupt, ParameterError
 
 PositionKey = tuple[int, int, bool]
-"""Orders log positions: the epoch, the sequence number, and whether the entry is complete at the position."""
+"""A sort key for log positions: the epoch, the sequence number, and whether the entry is complete at the position."""
 
 SNAPSHOT_CHUNK_DIGEST_BYTES: Final = 32
 DATABASES: Final = "databases"
@@ -56,22 +56,22 @@ def snapshot_folder(database_id: str) -> str:
 
 
 def is_manifest(name: str) -> bool:
-    """Return whether an object name is that of a snapshot's manifest."""
+    """Return whether `name` is the object name of a snapshot's manifest."""
     return name.split("/")[2:3] == ["snapshots"]
 
 
 def snapshot_chunk_folder(database_id: str) -> str:
-    """Return the folder of the snapshot chunks that a database has uploaded itself."""
+    """Return the folder of a database's own snapshot chunks, as opposed to those that a fork inherits."""
     return f"{folder(database_id)}/chunks"
 
 
 def pin_folder(database_id: str) -> str:
-    """Return the folder of the pins with which forks protect a database's objects."""
+    """Return the folder of a database's pins: objects that forks write to stop retention from deleting shared data."""
     return f"{folder(database_id)}/forks"
 
 
 def pin_name(database_id: str, fork_id: str) -> str:
-    """Return the name of the pin with which a fork protects the objects of the database `database_id`."""
+    """Return the name of the pin object that stops retention from deleting what a fork needs of `database_id`."""
     folder(fork_id)
     return f"{pin_folder(database_id)}/{fork_id}"
 
@@ -82,7 +82,7 @@ def fork_id_of_pin(pin: str) -> str:
 
 
 def time_record_name(seconds: float) -> str:
-    """Return the name of the empty object that records a time, in seconds since 1970."""
+    """Return the name of an empty object that records a reading of the store's clock, in seconds since 1970."""
     return f"{TIME_RECORDS_FOLDER}/{int(seconds):016x}"
 
 

@@ -59,7 +59,7 @@ _CONFLICT_BACKOFF: Final = Backoff(COLD_CONFLICT_SECONDS, COLD_CALL_SECONDS)
 _DISK_FULL_ERRNOS: Final = frozenset((errno.ENOSPC, errno.EDQUOT, errno.EFBIG))
 _DENIED_ERRNOS: Final = frozenset((errno.EACCES, errno.EPERM, errno.EROFS))
 _REQUEST_EXECUTOR: Final = DaemonExecutor(1024, "cold-storage")
-"""The threads that send requests. The callers' own pools keep their number far below this limit."""
+"""The thread pool that sends requests to cold storage. The callers' own pools keep it far below its maximum size."""
 
 
 class DeadlineStore(Store):
@@ -132,7 +132,7 @@ class ObjectStore(DeadlineStore):
         self._run(create_with_retries)
 
     def sync(self, name: str) -> None:
-        """Do nothing, because a provider lists only durable objects. See `Store.sync`."""
+        """Do nothing, because every object that a cloud provider lists is already durable. See `Store.sync`."""
 
     def _create(self, name: str, data: bytes) -> bool:
         """Send one conditional put. Return whether the object exists afterwards."""
@@ -274,7 +274,7 @@ class DeadlineRunner:
         self._hanging_call_count = 0
 
     def run(self, call: Callable[[], T], seconds: float) -> T:
-        """Return the result of `call`, or raise its error.
+        """Run `call` on a pooled thread, and return its result or raise its error.
 
         Raise `Unreachable` if it takes longer than `seconds`.
         """
@@ -316,7 +316,11 @@ def _start_thread(work: Callable[[], None]) -> None:
 
 
 class BackgroundCall(Generic[T]):
-    """A call in another thread. `ended` sets `done` once the call has ended, and `start` supplies the thread."""
+    """Runs a function in another thread, and holds its result or exception.
+
+    The `start` argument supplies the thread. The `ended` callback runs after the function and must set
+    `done`.
+    """
 
     def __init__(
         self,

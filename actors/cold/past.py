@@ -1,4 +1,4 @@
-"""Past states of databases, restored from cold storage: a node's cache for time travel, and the restore check."""
+"""Past states of databases, restored from cold storage: a node's cache for time travel, and test restores."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from raylite.policies.status import Verified
 _CACHED_FILE_SUFFIX: Final = ".database"
 _PARTIAL_SUFFIX: Final = ".making"
 _EVICTION_GRACE_SECONDS: Final = 60.0
-"""How long a requested file is safe from eviction for a full disk. A caller opens the file within this time."""
+"""How long after its last request a cached file is kept even if the disk is full, so that the caller can open it."""
 
 
 class PastStateCache:
@@ -121,7 +121,10 @@ def check_integrity(path: Path, extensions: ExtensionFactories) -> list[str]:
 
 _READ_BYTES: Final = 256 * PAGE_SIZE
 _VOLATILE_HEADER_RANGES: Final = ((18, 20), (24, 28), (40, 44), (92, 100))
-"""Bytes of page 1 that SQLite changes when it copies a database: journal mode, counters, its own version."""
+"""The byte ranges of page 1 that SQLite changes when it copies a database, and that a comparison ignores.
+
+They hold the journal mode, counters, and SQLite's version.
+"""
 
 
 def copy_live_database(snapshot: Snapshot, folder: Path) -> Path:

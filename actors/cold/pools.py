@@ -1,8 +1,8 @@
 """The threads for cold storage, which all databases of a process share.
 
-Each kind of work has its own pool, so that it cannot delay the others. Each database uses a pool through a
-`ExecutorLane`, so that it cannot take all of the threads. The simulator ignores executors, so no state passes between
-its processes.
+Each kind of work has its own pool, so that it cannot delay the others. Each database uses a pool through an
+`ExecutorLane`, so that it cannot take all of the threads. The simulator ignores executors, so no state passes
+between its processes.
 """
 
 from __future__ import annotations
@@ -22,39 +22,39 @@ _QUERY_EXECUTOR: Final = DaemonExecutor(16, "cold-query")
 _MAINTENANCE_EXECUTOR: Final = DaemonExecutor(4, "cold-maintenance")
 _RESTORE_CHECK_EXECUTOR: Final = DaemonExecutor(2, "cold-drill")
 _RESTORE_CHECK_SLOT_SECONDS: Final = 3600.0
-"""The longest time for which one restore check delays those of other databases. A slower check continues."""
+"""How long a test restore may hold its slot and delay other test restores. After that it continues without a slot."""
 
 
 def uploads() -> ExecutorLane:
-    """Return a limited share of a thread pool for one database's uploads."""
+    """Return an executor with a limited share of threads, for one database's uploads."""
     return ExecutorLane(_UPLOAD_EXECUTOR)
 
 
 def create_restore_lane() -> ExecutorLane:
-    """Return a limited share of a thread pool for the downloads of one starting primary or replica."""
+    """Return an executor with a limited share of the process's threads, for the downloads of a starting actor."""
     return ExecutorLane(_RESTORE_EXECUTOR)
 
 
 def reads() -> ExecutorLane:
-    """Return a limited share of a thread pool for one database's time travel and forks."""
+    """Return an executor with a limited share of threads, for one database's time travel and forks."""
     return ExecutorLane(_READ_EXECUTOR, 2)
 
 
 def queries() -> ExecutorLane:
-    """Return a limited share of a thread pool for one database's slow historical queries and checks."""
+    """Return an executor with a limited share of threads, for one database's slow historical queries and checks."""
     return ExecutorLane(_QUERY_EXECUTOR, 8)
 
 
 def create_maintenance_lane() -> ExecutorLane:
-    """Return a limited share of a thread pool for one database's snapshots and retention."""
+    """Return an executor with a limited share of threads, for one database's snapshots and retention."""
     return ExecutorLane(_MAINTENANCE_EXECUTOR)
 
 
 @contextlib.asynccontextmanager
 async def acquire_restore_check_slot() -> AsyncGenerator[None]:
-    """Wait until this process may run another restore check.
+    """Hold one of the process's slots for test restores during an `async with` block, waiting until one is free.
 
-    A parked thread holds the turn, for any event loop.
+    Each slot is a blocked thread of a small pool, so the limit applies across all event loops.
     """
     loop, granted, finished = asyncio.get_running_loop(), asyncio.Event(), machine.here.event()
 

@@ -1,4 +1,4 @@
-"""Recovers a database of which only the archive is left.
+"""Recovers a database from its archive in cold storage, after the followers' log has been lost.
 
 Every write that was acknowledged after the newest complete archived entry is lost. The log continues after
 that entry with an empty *recovery entry*, whose epoch is far above any earlier one. It therefore wins over
@@ -50,7 +50,7 @@ class RescueStore:
         self._store.put(self._staged_name(name), data)
 
     def sync(self, name: str) -> None:
-        """Make a listed object durable. See `Store.sync`."""
+        """Make sure that an object found by `list` is durable. See `Store.sync`."""
         self._store.sync(name)
 
     def read(self, name: str, first: int = 0, size: int | None = None) -> bytes | None:
@@ -119,7 +119,9 @@ class RescueStore:
 
 
 def plan_recovery(archive: Archive) -> Rebuilt:
-    """Return a record of how far the archive can recover its database, which is the origin if the archive is empty.
+    """Return a `Rebuilt` record with the newest entry that the archive can recover, and the next epoch.
+
+    For an empty archive, that entry is the start of the log.
 
     Raises `Corrupt` if the archive has a gap or no usable snapshot for its objects, and the store's errors.
     """
@@ -143,7 +145,7 @@ def plan_recovery(archive: Archive) -> Rebuilt:
 
 
 def archive_recovery_entry(archive: Archive, rebuilt: Rebuilt, snapshot_upload: SnapshotUpload) -> None:
-    """Archive the empty entry with which a recovered log continues.
+    """Upload the empty log entry that starts a recovered database's new epoch.
 
     Idempotent. Raises as `Archive.upload`.
     """
@@ -156,13 +158,13 @@ def archive_recovery_entry(archive: Archive, rebuilt: Rebuilt, snapshot_upload: 
 
 
 def recovered_log_base(rebuilt: Rebuilt, members: Members) -> LogBase:
-    """Return the base of the followers' new logs, which start after the recovery entry."""
+    """Return the `LogBase` from which the followers' logs start after a recovery: just after the recovery entry."""
     position = _recovery_entry(rebuilt).position
     return LogBase(position, members, (*rebuilt.epochs, (position.epoch, position.sequence)), rebuilt.time_us)
 
 
 def read_archived_history(archive: Archive) -> LogHistory | None:
-    """Return the history that the archive holds, or None if the archive is empty or corrupt."""
+    """Return the archived log's newest position and epoch table, or None if the archive is empty or corrupt."""
     try:
         archive_state = archive.inspect()
         return (
@@ -180,7 +182,7 @@ def _recovery_entry(rebuilt: Rebuilt) -> NewChunk:
 
 
 def _epoch_table(archive: Archive, archive_state: ArchiveState) -> tuple[tuple[int, int], ...]:
-    """Return the epoch table up to the newest archived entry."""
+    """Return each epoch with the sequence number of its first entry, up to the newest archived entry."""
     found = list(archive_state.manifest.state.epochs)
     end = archive_state.newest.bookmark.sequence
     for segment_range in archive_state.chain.ranges:

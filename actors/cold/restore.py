@@ -68,7 +68,7 @@ def restore(archive: Archive, goal: Bookmark, files: FileSystem, path: Path) -> 
 
 
 def restore_by_plan(archive: Archive, plan: RestorePlan, files: FileSystem, path: Path) -> SnapshotState:
-    """Restore a file by one plan, as `restore` describes.
+    """Write the database file at `path` from the objects in `plan`, fsync it, and return its state. See `restore`.
 
     Raise `Corrupt` with the name of the first bad object.
     """
@@ -90,9 +90,10 @@ def restore_by_plan(archive: Archive, plan: RestorePlan, files: FileSystem, path
 
 
 class _FileRestorer:
-    """Writes one restore plan into a file.
+    """Builds a database file from the snapshot and log segments of one `RestorePlan`.
 
-    `_position` is that of the last log chunk applied, in that chunk's own log.
+    `_position` is the position of the last applied log chunk. While a fork's inherited log is applied, it is
+    a position in the ancestor's log.
     """
 
     def __init__(self, archive: Archive, plan: RestorePlan, files: FileSystem, descriptor: int) -> None:
@@ -172,9 +173,9 @@ class _FileRestorer:
         return chunk
 
     def _record_metadata(self, chunk: Chunk, outcomes: bytes) -> None:
-        """Record a log chunk's outcomes, timestamp, epoch and members.
+        """Add a log chunk's idempotency keys and their results, timestamp, epoch and membership to the restored state.
 
-        Tails from other databases' logs skip this.
+        This is not called for the log chunks that a fork inherits from its ancestors.
         """
         self._keys.add(chunk.position.sequence, outcomes)
         self._time_us = chunk.time_us

@@ -101,7 +101,7 @@ class RetentionPass:
         return self._delete_expired_objects(base, now)
 
     def _base_snapshot(self, archive_state: ArchiveState | None, horizon: float) -> Manifest | None:
-        """Return the newest snapshot that was written by `horizon` and from which the log leads to its end."""
+        """Return the newest snapshot written no later than `horizon` after which the archived log has no gap."""
         for name, one in reversed(self._archive.snapshots()):
             if archive_state is None or one.modified > horizon:
                 continue
@@ -112,7 +112,10 @@ class RetentionPass:
         return None
 
     def _has_older_objects(self, base: Manifest) -> bool:
-        """Return whether any object precedes `base`, which must then be verified before that object is deleted."""
+        """Return whether any snapshot or log segment precedes the snapshot `base`.
+
+        If so, `base` must be verified before they are deleted.
+        """
         return any(_precedes(name, base.end_key) for name, _ in self._archive.snapshots()) or any(
             _precedes(name, base.end_key) for name, _ in self._archive.list_segments()
         )
@@ -145,7 +148,10 @@ class RetentionPass:
         return len(unneeded)
 
     def _expired_segments(self, base: Manifest | None, horizon: float) -> list[ObjectInfo]:
-        """Return the expired segments that precede all snapshots, including a recent snapshot of an old entry."""
+        """Return the log segments written no later than `horizon` that precede every remaining snapshot.
+
+        A recently written snapshot of an old entry counts too, so the log after it is kept.
+        """
         if base is None:
             return []
         floor = min(base.end_key, *(name.end_key for name, _ in self._archive.snapshots()))
@@ -158,10 +164,12 @@ class RetentionPass:
 
 
 def update_trusted_time(store: Store, now: float) -> float | None:
-    """Record the store's time once a day, and return the newest record that is at least a day old, or None.
+    """Return the time from which retention measures ages: a reading of the store's clock at least a day old.
 
-    Retention measures ages from that time. If it used the clock directly, a clock that jumped forward would
-    delete all history permanently, even if the clock was corrected later.
+    This also records a new reading once a day. Returns None if no reading is old enough.
+
+    If retention used the clock directly, a clock that jumped forward would delete all history permanently,
+    even if the clock was corrected later.
     """
     found: list[tuple[float, str]] = []
     has_recent_record = False
@@ -231,12 +239,12 @@ def objects_in_manifests(store: Store, database_id: str) -> set[str]:
 
 
 def list_fork_pins(store: Store, database_id: str) -> list[ObjectInfo]:
-    """List the pins that forks have written into a database's archive."""
+    """List a database's pins: the objects that forks have written to stop retention from deleting shared data."""
     return store.list(names.pin_folder(database_id))
 
 
 def delete_archive(store: Store, database_id: str, now: float) -> bool:
-    """Delete a deleted database's archive, and return whether nothing is left. `now` is the store's time.
+    """Remove the archive of a deleted database, and return whether it is all gone. `now` is the store's time.
 
     Objects remain while forks need them or are being created, and a later call continues. The caller must be
     certain that the database is deleted and that nothing uploads to it any more. Raises the store's errors,
@@ -262,7 +270,9 @@ def delete_archive(store: Store, database_id: str, now: float) -> bool:
 
 
 def find_orphaned_forks(store: Store, known: Collection[str], now: float) -> set[str]:
-    """Return the ids of forks of the `known` databases that are not in `known` and are too old to be still starting.
+    """Return the ids of forks that have objects in cold storage but are not among the `known` databases.
+
+    Only forks of `known` databases are found, and only those that are too old to be still starting.
 
     An old pin is deleted if its fork has no objects.
     """
@@ -281,7 +291,7 @@ def find_orphaned_forks(store: Store, known: Collection[str], now: float) -> set
 def _read_ancestor_ids(store: Store, name: SnapshotName) -> set[str]:
     """Return the other databases whose objects a manifest lists.
 
-    An unreadable one lists none, and is still deleted.
+    An unreadable manifest gives an empty set, so that it can still be deleted.
     """
     try:
         return read_manifest(store, name).ancestor_ids

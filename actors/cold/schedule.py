@@ -1,4 +1,4 @@
-"""When overdue background work starts after a database opens."""
+"""Computes how long after a database opens its overdue periodic background work starts."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from typing import Final
 from raylite.actors.platform import machine
 
 _START_SPREAD_SECONDS: Final = 30.0
-"""Databases that open together spread their overdue work over this time."""
+"""The range of the random delay before overdue background work, so that databases that open together spread it out."""
 _MIN_DELAY_SECONDS: Final = 0.25
-"""The minimum delay, which lets the query that woke the database run first."""
+"""The minimum delay before overdue background work, which lets the query that woke the database run first."""
 
 
 def overdue_start_delay(overdue_seconds: float, period_seconds: float) -> float:

@@ -81,7 +81,10 @@ class SegmentIndex(msgspec.Struct, frozen=True, array_like=True):
         return SegmentName(self.database_id, self.after, last.position, last.time_us, last.last)
 
     def count_up_to(self, position: Bookmark) -> int | None:
-        """Return the number of log chunks up to `position`: 0 for `after`, or None if the segment lacks it."""
+        """Return how many of the segment's log chunks lie at or before `position`, or None if it lacks that position.
+
+        The result is 0 for `after`, the position just before the segment.
+        """
         if position.digest == self.after.digest:
             return 0
         return next(
@@ -89,7 +92,7 @@ class SegmentIndex(msgspec.Struct, frozen=True, array_like=True):
         )
 
     def validate(self, where: str) -> None:
-        """Raise `Corrupt` unless the index is consistent, as every index from `encode_segment` is."""
+        """Raise `Corrupt` unless the index lists consecutive log chunks with valid offsets and sizes."""
         if (
             not self.log_chunks
             or not self.blocks
@@ -214,7 +217,7 @@ def _check_chunk(previous: Bookmark, encoded: bytes, indexed: IndexedChunk, wher
 
 
 def _is_contiguous(index: SegmentIndex) -> bool:
-    """Return whether the index's positions and timestamps can be those of consecutive chunks of one log."""
+    """Return whether the positions and timestamps in the index are valid for consecutive chunks of one log."""
     positions = [index.after, *(one.position for one in index.log_chunks)]
     history = origin(index.database_id).history
     is_well_formed = all(

@@ -39,7 +39,7 @@ class PageSource(Protocol):
 
     @property
     def state(self) -> SnapshotState:
-        """The database's id, log position and other state."""
+        """The metadata of the database that these pages belong to, such as its id, log position and size."""
         ...
 
     def read(self, first: int, count: int) -> bytes:
@@ -54,7 +54,7 @@ class EmptyDatabasePages(msgspec.Struct, frozen=True):
 
     @property
     def state(self) -> SnapshotState:
-        """The database's id, log position and other state."""
+        """The metadata of the database that these pages belong to, such as its id, log position and size."""
         return SnapshotState(self.database_id, origin(self.database_id), 0, 1)
 
     def read(self, first: int, count: int) -> bytes:
@@ -180,7 +180,7 @@ class FilePages:
 
     @property
     def state(self) -> SnapshotState:
-        """The database's id, log position and other state."""
+        """The metadata of the database that these pages belong to, such as its id, log position and size."""
         return self._state
 
     def read(self, first: int, count: int) -> bytes:

@@ -45,7 +45,7 @@ class Store(Protocol):
         ...
 
     def sync(self, name: str) -> None:
-        """Make a listed object durable. Its writer may have ended before `put` returned."""
+        """Make sure that an object found by `list` is durable, because its writer may have died during `put`."""
         ...
 
     def read(self, name: str, first: int = 0, size: int | None = None) -> bytes | None:

@@ -25,7 +25,7 @@ class RestorableRange(msgspec.Struct, frozen=True):
 
 
 def entry_at_time(archive: Archive, time_us: int, now_us: int) -> RestorePoint:
-    """Return the newest archived entry at or before `time_us`. For the present, return the newest of all.
+    """Return the newest archived entry at or before `time_us`. If that is now, return the newest entry.
 
     Times are microseconds since 1970. Entries that are not yet uploaded are ignored. Raises `ParameterError`
     if all retained entries are later, or if a wrong clock gave future timestamps to entries that may have
@@ -99,7 +99,7 @@ def _search_chain(
 
     Returns None for a time before the database's first entry, when the database did not exist. Timestamps
     decrease where a clock was set back, but never within a segment, and a segment's last timestamp reveals
-    the decrease. See `until_clock_set_back`.
+    the decrease. See `chunks_before_clock_regression`.
     """
     ended = [n for n, segment_range in enumerate(chain.ranges, 1) if segment_range.segment.last_us <= time_us]
     found = archive.last_complete_chunk(chain.ranges[: ended[-1] + 1 if ended else 1], time_us)

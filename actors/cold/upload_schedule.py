@@ -84,7 +84,8 @@ class UploadSchedule:
         self._waiting_since = now if self._waiting_since is None else self._waiting_since
 
     def expedite(self, position: Bookmark) -> None:
-        """Make the upload of the log up to the committed entry `position` due at once, as a fork or a stop needs."""
+        """Schedule an immediate upload of the log up to the committed entry `position`, as before a fork or shutdown.
+        """
         if not self.covers(position):
             self._urgent_position = position
 
@@ -93,7 +94,7 @@ class UploadSchedule:
         self._deferred_until = until
 
     def next_attempt_at(self) -> float | None:
-        """Return the time at which the next attempt is due, or None if none is scheduled."""
+        """Return the time at which the next upload or inspection is due, or None if nothing is scheduled."""
         if self._is_attempting:
             return None
         if self._urgent_position or self.waiting_bytes >= COLD_SEGMENT_BYTES:
@@ -105,7 +106,7 @@ class UploadSchedule:
         return max(self._retry_at, self._waiting_since + COLD_SEGMENT_SECONDS)
 
     def begin(self, now: float) -> InspectArchive | UploadSegment | None:
-        """Start the attempt that is due and return its action, or return None if none is due.
+        """Start the upload or inspection that is due and return it as an action, or return None if nothing is due.
 
         Report its result with `on_inspected`, `uploaded` or `failed`.
         """
@@ -153,7 +154,7 @@ class UploadSchedule:
             self._urgent_position = None
 
     def failed(self, reason: str, now: float, jitter: float) -> None:
-        """Record a failed attempt, and delay the next one. `jitter` is a random number from 0 to 1."""
+        """Record a failed upload or inspection, and back off. `jitter` is a random number from 0 to 1."""
         self._is_attempting = False
         self._retry_at = now + _UPLOAD_BACKOFF.delay(self._failure_count, jitter)
         self._failure_count += 1
@@ -162,7 +163,7 @@ class UploadSchedule:
         self._archived_log_end = None
 
     def restart(self) -> None:
-        """Inspect the archive again, without waiting for the next retry."""
+        """Make the next attempt an inspection of the archive, and cancel the retry backoff."""
         self._archived_log_end, self._retry_at = None, 0.0
 
     @property

@@ -46,7 +46,7 @@ class CommittedLogSource(Protocol):
         ...
 
     async def has(self, position: Bookmark) -> bool:
-        """Return whether `position` is in this log's history, as far as that can still be determined."""
+        """Return whether the entry at `position` belongs to this log's history, as far as that can still be checked."""
         ...
 
 
@@ -71,7 +71,7 @@ class UploadEnvironment(Protocol):
 
 
 class ArchiveWatcher(Protocol):
-    """Learns from an uploader when the archive may need maintenance."""
+    """Receives an uploader's notifications about the archive, to decide when snapshots or retention are due."""
 
     def inspected(self, archive_state: ArchiveState | None) -> None:
         """Receive the result of a full inspection of the archive."""
@@ -228,7 +228,8 @@ class Uploader:
         return ""
 
     def _has_other_uploader(self, end: Bookmark) -> bool:
-        """Return whether another uploader has added a segment that reaches as far as this one's last."""
+        """Return whether another uploader has added a segment that ends at or after `end`, where our last upload ended.
+        """
         end_key = (end.epoch, end.sequence, True)
         return any(
             name.end_key >= end_key and name.last != end for name, _ in self._archive.list_segments(end)
@@ -294,7 +295,8 @@ class Uploader:
     async def _read_log_chunks(self, action: UploadSegment) -> tuple[list[bytes], bool]:
         """Return the log chunks for one segment, and whether they include all that was committed at the start.
 
-        Reading stops there, because writes may never pause, and the chunks already read would wait meanwhile.
+        Reading stops at the entry that was newest at the start, because writes may never pause, and the
+        chunks already read would wait meanwhile.
         """
         chunks: list[bytes] = []
         position, size, end = action.after, 0, self._committed_log.newest()

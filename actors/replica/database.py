@@ -35,7 +35,10 @@ from raylite.policies.status import FileCheck
 from raylite.policies.system import Settings
 
 MAX_INLINE_APPLY_BYTES: Final = 64 << 10
-"""The most page data that a replica in a host applies on the event loop. That costs less than a switch to a thread."""
+"""The maximum bytes of log chunks that a hosted replica applies directly on the event loop.
+
+Up to this size, applying them costs less than handing them to a thread.
+"""
 
 CheckHistory = Callable[[Bookmark], Awaitable[Bookmark | None]]
 """A callback that checks whether the primary's log has an entry from cold storage.
@@ -88,7 +91,10 @@ class ReplicaDatabase:
         return self._read_pool is not None and self._file is not None and self._file.can_serve
 
     def set_catch_up_target(self, committed: Bookmark) -> None:
-        """Record the primary's commit index at the start of its stream. See `ReplicaFile.set_catch_up_target`."""
+        """Set the primary's commit position that a new replica must reach before it serves reads.
+
+        It is the position at the start of the replication stream. See `ReplicaFile.set_catch_up_target`.
+        """
         if self._file is not None:
             self._file.set_catch_up_target(committed)
 
@@ -101,7 +107,8 @@ class ReplicaDatabase:
     def is_wal_over_limit(self) -> bool:
         """Whether the WAL has outgrown its limit while readers block checkpoints.
 
-        Only the growth since then counts, because a single entry can be as large as the limit.
+        Only the growth since checkpoints became blocked counts, because a single entry can be as large as the
+        limit.
         """
         return self._file is not None and self._file.blocked_wal_bytes > limits.REPLICA_WAL_BYTES
 
@@ -109,8 +116,6 @@ class ReplicaDatabase:
         """Lock the directory, open the database, and return the newest log entry that the file certainly holds.
 
         If the disk is full, wait for free space.
-
-        Return the entry that it certainly holds.
         """
         directory = self._directory = await DatabaseDirectory.acquire(
             root, self._settings.config.lease_seconds
@@ -224,7 +229,10 @@ class ReplicaDatabase:
         return self._file.max_visible_position
 
     def counters(self) -> WriterCounters:
-        """Return zeros, because a replica forwards the queries that use row counters. See `read_pool.ReadSource`."""
+        """Return zeros for SQLite's change counters and last rowid, because a replica forwards queries that use them.
+
+        See `read_pool.ReadSource`.
+        """
         return 0, 0, 0
 
     def is_committing(self) -> bool:
@@ -232,15 +240,18 @@ class ReplicaDatabase:
         return False
 
     def needs_wal_restart(self) -> bool:
-        """Return False, because a replica's checkpoint waits for readers by itself. See `read_pool.ReadSource`."""
+        """Return False: reads never pause for a WAL restart, because a replica's checkpoint waits for its readers.
+
+        See `read_pool.ReadSource`.
+        """
         return False
 
     def apply(self, changes: Sequence[Change]) -> asyncio.Future[None] | None:
-        """Apply changes after all earlier ones. Return None if that is done, or a future if they were queued.
+        """Apply log changes to the file, in order. Return None if they were applied now, or a future if queued.
 
         Changes are queued while the writer thread has work, and in a host unless they are small. They are
-        never rejected, because the core's log already counts them, and the primary limits the bytes in
-        flight. Raises as `ChangeApplier.apply`.
+        never rejected, because the replica's in-memory log already includes them, and the primary limits the
+        bytes in flight. Raises as `ChangeApplier.apply`.
         """
         workers = self._workers
         may_run_inline = workers.resources.allows_inline or (
@@ -264,7 +275,7 @@ class ReplicaDatabase:
 
     @property
     def is_checkpoint_due(self) -> bool:
-        """Whether the WAL is large enough for a checkpoint, and none is running or has just ended."""
+        """Whether the WAL is large enough for a checkpoint, and no checkpoint is running or has just ended."""
         return self.wal_bytes >= limits.WAL_CHECKPOINT_BYTES and boottime() >= self._next_checkpoint_at
 
     async def checkpoint(self) -> None:
@@ -288,7 +299,7 @@ class ReplicaDatabase:
             self._file.invalidate()
 
     async def check(self, actor: str, region: str) -> FileCheck:
-        """Read the whole database file and check it. Raise `Unreachable` if it is not open."""
+        """Check the whole database file for corruption. Raise `Unreachable` if it is not open."""
         file = self._file
         if file is None or self.closing:
             raise Unreachable(actor, "the replica has not opened its database file yet")
@@ -335,7 +346,9 @@ def _is_small_enough_for_inline(changes: Sequence[Change]) -> bool:
 
 
 class ChangeApplier:
-    """Applies the core's changes to a replica's file. Only the file's writer thread may apply or discard changes.
+    """Applies the replication state machine's changes (write, truncate, publish) to a replica's database file.
+
+    Only the file's writer thread may apply or discard changes.
 
     After the disk has rejected a change, all later changes are rejected too, until `resume`.
     """

@@ -79,7 +79,7 @@ class ReplicaFile:
     def __init__(
         self, generation: DatabaseGeneration, medium: WalIo | None = None, *, catches_up: bool = False
     ) -> None:
-        """Open the generation's file. Raise `Corrupt` if SQLite cannot open it, or `StorageFull`.
+        """Open the database file of `generation`. Raise `Corrupt` if SQLite cannot open it, or `StorageFull`.
 
         With `catches_up`, the file serves no reads until it has reached the position given to
         `set_catch_up_target`.
@@ -112,12 +112,15 @@ class ReplicaFile:
 
     @classmethod
     def open(cls, directory: DatabaseDirectory, database_id: str) -> ReplicaFile:
-        """Open the directory's file in a new generation, at `record.applied`. It is empty without a valid record."""
+        """Open the database file in `directory` as a new `DatabaseGeneration`, at its last recorded log position.
+
+        The database starts empty if the directory has no valid `DatabaseFileRecord`.
+        """
         return cls(DatabaseGeneration.begin(directory, database_id))
 
     @property
     def record(self) -> DatabaseFileRecord:
-        """The record of the entries that the database file holds without its WAL."""
+        """The stored record of which log entries the main database file contains, not counting its WAL."""
         return self._generation.record
 
     @property
@@ -131,7 +134,10 @@ class ReplicaFile:
         return self.goal is None and not self._is_catching_up
 
     def set_catch_up_target(self, position: Bookmark) -> None:
-        """Record the primary's commit index at the start of its stream, which a new file must reach. Thread-safe."""
+        """Set the primary's commit position that a new file must reach before it serves reads. Thread-safe.
+
+        It is the position at the start of the replication stream.
+        """
         self._catch_up_target = position
 
     @property
@@ -248,7 +254,7 @@ class ReplicaFile:
         self._position_file.heartbeat()
 
     def invalidate(self) -> None:
-        """Make the next generation in this directory start with an empty database."""
+        """Mark the file as unusable, so that the next replica to open this directory starts with an empty database."""
         self._generation.invalidate()
 
     def close(self) -> None:
@@ -387,7 +393,10 @@ class WriteLockGuard:
     """
 
     def __init__(self, database: Path) -> None:
-        """Take the lock. This reads only page 1, so the file may be inconsistent. Raises `Corrupt` or `StorageFull`."""
+        """Open a connection and take SQLite's write lock. Raises `Corrupt` or `StorageFull`.
+
+        This reads only page 1, so it also works on a file that is not yet consistent.
+        """
         self._database = database
         with translate_sqlite_errors(database):
             self._connection = connect(str(database), apsw.SQLITE_OPEN_READWRITE)
@@ -398,7 +407,10 @@ class WriteLockGuard:
 
     @contextlib.contextmanager
     def unlocked(self) -> Generator[None]:
-        """Release the write lock and its snapshot for a block. Raise `Corrupt` if another connection takes the lock."""
+        """Release the write lock and read snapshot during a `with` block, and take the lock again afterwards.
+
+        Raises `Corrupt` if another connection takes the lock.
+        """
         with translate_sqlite_errors(self._database, self._connection):
             self._connection.execute("COMMIT")
             try:

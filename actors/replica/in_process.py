@@ -1,7 +1,8 @@
 """In-process reads: a client reads the file of a replica on its node directly. See docs/internals/architecture.md.
 
-The `marks` file beside the database publishes the visible log positions. A reader holds a shared lock on it.
-The replica's next process takes the exclusive lock and zeroes the file before it moves the database.
+The position file beside the database, named `marks`, publishes the visible log positions. A reader holds a
+shared lock on it. The replica's next process takes the exclusive lock and zeroes the file before it moves the
+database.
 """
 
 from __future__ import annotations
@@ -38,13 +39,13 @@ _BOOT_ID_OFFSET: Final = _HEARTBEAT_OFFSET + _HEARTBEAT_STRUCT.size
 _POSITION_FILE_BYTES: Final = _BOOT_ID_OFFSET + 36
 _POSITION_READ_ATTEMPTS: Final = 100
 _ReaderHandles = tuple[int, Engine | None]
-"""A descriptor of the `marks` file, which owns the shared lock, and a SQLite connection that is opened on demand."""
+"""One reader's descriptor of the position file, for its shared lock, and its lazily opened SQLite connection."""
 _OPEN_REPLICAS_LOCK: Final = threading.Lock()
 _OPEN_REPLICAS: Final[dict[Path, InProcessReplica]] = {}
 
 
 def current_boot_id() -> bytes:
-    """Return the kernel's boot id, padded to the size of its field in the `marks` file."""
+    """Return the kernel's boot id, padded to the size of its field in the replica's position file."""
     return (
         machine.here.boot_id()
         .encode()[: _POSITION_FILE_BYTES - _BOOT_ID_OFFSET]
@@ -53,14 +54,16 @@ def current_boot_id() -> bytes:
 
 
 class PositionFileWriter:
-    """The replica's side of the `marks` file. Each position is stored twice, so that a reader can detect a torn write.
+    """Writes a replica's position file, `marks`, which tells clients on the node which log entries are visible.
+
+    Each position is stored twice, so that a reader can detect a torn write.
 
     The file is valid only until a reboot, because database files are not fsynced and the heartbeat's clock
     restarts.
     """
 
     def __init__(self, folder: Path, medium: WalIo) -> None:
-        """Create and map the file. Raises `StorageFull`."""
+        """Create the position file and map it into memory. Raises `StorageFull`."""
         path = folder / READER_POSITION_FILE
         try:
             path.write_bytes(bytes(_BOOT_ID_OFFSET) + current_boot_id())
@@ -71,11 +74,11 @@ class PositionFileWriter:
         self._memory, self._medium = memoryview(self._map), medium
 
     def set_max_visible(self, position: Bookmark) -> None:
-        """Publish the newest entry that a reader may see from now on."""
+        """Write the upper bound of the log position that readers can see from now on."""
         self._write_position(_MAX_VISIBLE_OFFSET, position)
 
     def set_visible(self, position: Bookmark) -> None:
-        """Publish the entry that every new reader is certain to see."""
+        """Write the log position up to which every new reader is certain to see all entries."""
         self._write_position(_VISIBLE_OFFSET, position)
 
     def heartbeat(self) -> None:
@@ -104,7 +107,10 @@ class InProcessReplica:
     """
 
     def __init__(self, folder: Path, config: Config = DEFAULT_CONFIG) -> None:
-        """Map a generation's `marks` file; use `find`. Raise OSError or ValueError if it is missing or unusable."""
+        """Map the replica's position file in `folder` into memory. Callers normally use `find` instead.
+
+        Raises OSError or ValueError if the file is missing or unusable.
+        """
         self._folder, self._pid, self._config = folder, os.getpid(), config
         with (folder / READER_POSITION_FILE).open("rb") as file:
             self._map = mmap.mmap(file.fileno(), _POSITION_FILE_BYTES, access=mmap.ACCESS_READ)
@@ -250,7 +256,7 @@ class InProcessReplica:
             return None
 
     def _read_position(self, at: int) -> Bookmark | None:
-        """Read a position from the `marks` file. Return None if it is unset, or was torn in every attempt."""
+        """Read a position from the position file. Return None if it is unset, or every read of it was torn."""
         for _ in range(_POSITION_READ_ATTEMPTS):
             first = self._map[at : at + PACKED_BYTES]
             # The writer stores the first copy last. This load must precede those of the second copy and the WAL-index.

@@ -20,14 +20,14 @@ _FASTEST_BUCKET_MS: Final = 1000 * 2.0**FIRST_BUCKET_EXPONENT
 
 
 class ReadCounter:
-    """Adds up reads in bounded memory until they are taken. Any thread may use it."""
+    """Accumulates statistics of read queries in bounded memory until `take` collects them. It is thread-safe."""
 
     def __init__(self) -> None:
         self._counts = ReadCounts()
         self._lock = threading.RLock()  # a signal handler may read too
 
     def add(self, statements: Sequence[Statement], results: Sequence[Rows]) -> None:
-        """Count one successful query. This runs in every in-process read, so it reads no clock."""
+        """Add one successful query to the statistics. This runs for every in-process read, so it avoids clock calls."""
         with self._lock:
             counts, query_ms, index = self._counts, 0.0, 0
             for result in results:

@@ -35,14 +35,14 @@ class PendingReads:
             pool.admission.queries_in_flight -= 1
 
     def on_read_finished(self, request: Request, execution: Execution, position: Bookmark) -> None:
-        """Deliver the result at once, because only committed entries are visible at a replica."""
+        """Pass a finished read's result to its waiting caller at once, because a replica shows only committed data."""
         request.apply(Transition.FINISH)
         request.apply(Transition.RESPOND)
         if not (result := self._results.pop(request)).done():
             result.set_result((execution, position))
 
     def fail(self, request: Request, error: Error) -> None:
-        """Deliver an error, unless the request has its result already."""
+        """Fail a read with `error`, unless the read already has its result."""
         if request.is_final:
             return
         request.apply(Transition.FAIL)
@@ -50,7 +50,10 @@ class PendingReads:
             result.set_exception(error)
 
     def stuck(self, error: Error) -> None:
-        """End the replica, because a read cannot be interrupted. Later calls do nothing."""
+        """Crash the replica so that it restarts, because a read is stuck and cannot be interrupted.
+
+        Later calls do nothing.
+        """
         restart, self._restart = self._restart, None
         if restart is not None:
             restart(error)

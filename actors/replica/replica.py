@@ -121,7 +121,7 @@ class Replica(Service):
         self._open_finished_event.set()
 
     async def _check_history(self, position: Bookmark) -> Bookmark | None:
-        """Ask the primary whether its log has `position`. Return None if so, or else the base of that log.
+        """Ask the primary whether its log has `position`. Return None if so, or else where that log starts.
 
         Without a response, trust cold storage and return None, so that a partitioned region can still read.
         """
@@ -205,7 +205,10 @@ class Replica(Service):
         return self._respond(Request(query, arrived, seconds), found)
 
     async def _respond(self, request: Request, found: ReadResult | None) -> Payload | None:
-        """Run a read in the pool unless it has run inline. Forward a query that the replica cannot serve."""
+        """Return the response to a read, running it in the read pool unless `found` already holds its result.
+
+        A query that the replica cannot serve is forwarded to the primary.
+        """
         query, request.cursor = request.query, self._prepare_cursor(request.query)
         try:
             with self.idleness.ended(query):
@@ -238,7 +241,10 @@ class Replica(Service):
                 return self.responder.fail(failed)
 
     async def _forward_and_rebuild(self, query: Query, deadline: float, error: Corrupt) -> Payload | None:
-        """Forward a query that found corruption. Unless the primary finds it too, restart with an empty database."""
+        """Forward a query that found the file corrupt to the primary, and return the primary's response.
+
+        Unless the primary reports corruption too, the replica restarts with an empty database.
+        """
         answer = await self._forward(query, deadline)
         if not self.is_fenced and not (isinstance(answer, Failure) and answer.error == Corrupt.__name__):
             self._local.invalidate_file()
@@ -249,7 +255,10 @@ class Replica(Service):
         return self._cursors.prepare(query) if self._cursors else None
 
     def _on_corrupt_cursor(self, error: Corrupt) -> None:
-        """Restart with an empty database. The cursor that found corruption has sent rows, so it cannot be forwarded."""
+        """Restart the replica with an empty database, because a cursor found the file corrupt.
+
+        The cursor has already sent rows, so its query cannot be forwarded to the primary.
+        """
         if not self.is_fenced:
             self._local.invalidate_file()
             self.crash_soon(error)
@@ -303,7 +312,10 @@ class Replica(Service):
 
     @property
     def memory_bytes(self) -> int:
-        """The estimated memory use of the log's history. A replica keeps no replication window or idempotency keys."""
+        """The estimated memory use of the replica's `LogHistory`, in bytes.
+
+        Unlike a primary, a replica keeps no recent log entries or idempotency keys in memory.
+        """
         return self._subscription.log.history.memory_bytes if self._subscription else 0
 
     def fence(self) -> None:
@@ -334,11 +346,14 @@ class Replica(Service):
         await self.hosting.release()
 
     async def check(self) -> FileCheck:
-        """Read the whole database file and check it. Raise `Unreachable` if it is not open yet."""
+        """Check the whole database file for corruption. Raise `Unreachable` if it is not open yet."""
         return await self._local.check(self.name, self.region)
 
     async def count_reads(self, database_id: str, counts: ReadCounts) -> None:
-        """Add a client's in-process reads to the statistics, unless they are of an earlier database with this name."""
+        """Add the reads that a client ran directly on the replica's file to the query statistics.
+
+        Counts for an earlier database with the same name are ignored.
+        """
         if database_id == self.config.database_id:
             self.responder.count_reads(counts)
 

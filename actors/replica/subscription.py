@@ -1,4 +1,7 @@
-"""Receives the primary's log at a replica: the core decides the changes, and this module applies and publishes them."""
+"""Receives the primary's log at a replica, and applies it to the replica's database file.
+
+The replication state machine, `core.ReplicaLog`, decides the changes. This module applies and publishes them.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +55,7 @@ class LogSubscription:
             service.spawn(self._send_heartbeats())
 
     def close(self) -> None:
-        """End the stream and stop dialling."""
+        """Close the connection to the primary, and stop reconnecting."""
         self._link.close()
 
     @property
@@ -96,7 +99,10 @@ class LogSubscription:
         return self._apply_effects(effects)
 
     def _apply_effects(self, effects: Sequence[core.Effect]) -> HandlerResult:
-        """Apply the core's effects in order. Return the reply, or a future of it if the changes were queued."""
+        """Apply the replication state machine's effects in order, and return the reply for the primary.
+
+        Returns a future of the reply if the changes to the file were queued.
+        """
         changes, reply = list[Change](), None
         for effect in effects:
             if isinstance(effect, core.ReplyToLeader):
@@ -176,7 +182,7 @@ class LogSubscription:
             self.connection.close("the replica asks for the log again after its disk was full")
 
     def _crash(self, error: BaseException) -> None:
-        """Crash the replica, because its log counts entries that the file lacks. Only a restart reconciles them."""
+        """Crash the replica, because its in-memory log has entries that the file lacks. Only a restart repairs that."""
         self._service.surroundings.crash(error)
 
     def _rebuild(self, reason: str) -> None:

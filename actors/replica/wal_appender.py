@@ -36,7 +36,11 @@ class WalPosition(msgspec.Struct, frozen=True):
 
 
 class AppendedFrames(msgspec.Struct, frozen=True):
-    """Frames that were appended together. `withheld_header` is the first one's header if it was zeroed, or empty."""
+    """The range of WAL frames that one call of `WalAppender.append` wrote.
+
+    `withheld_header` is the first frame's real header if zeros were written in its place to hide an
+    uncommitted entry from WAL recovery. Otherwise it is empty.
+    """
 
     start: WalPosition
     end: WalPosition
@@ -44,10 +48,10 @@ class AppendedFrames(msgspec.Struct, frozen=True):
 
 
 class WalAppender:
-    """Appends to one WAL. Only one thread uses it, under SQLite's write lock.
+    """Appends frames to a replica's `-wal` file and WAL-index. Only one thread uses it, under SQLite's write lock.
 
-    `end` is the position after all appended frames, and `published` that after the visible frames. The frames
-    between them are in the file and in the index. A failed `append` changes neither position.
+    `end` is the position after all appended frames, and `published` is the position after the visible frames.
+    The frames between them are in the file and in the index. A failed `append` changes neither position.
     """
 
     def __init__(self, wal: Path, index: WalIndex, medium: WalIo) -> None:
@@ -86,7 +90,11 @@ class WalAppender:
         self.published = self.end = WalPosition(0, start)
 
     def append(self, frames: bytearray, *, starts_entry: bool) -> AppendedFrames:
-        """Append frames whose page number and commit fields are set. `starts_entry` withholds the first header."""
+        """Append frames to the WAL, invisibly to readers. Their page number and commit fields must be set.
+
+        With `starts_entry`, the first frame's header is written as zeros until `write_withheld_header` is
+        called.
+        """
         start, count = self.end, len(frames) // FRAME_BYTES
         pages = [int.from_bytes(frames[at : at + 4]) for at in range(0, len(frames), FRAME_BYTES)]
         total = fill_frame_checksums(frames, self._salts, start.checksum, self._byte_order)
@@ -100,12 +108,16 @@ class WalAppender:
         return AppendedFrames(start, self.end, withheld_header)
 
     def write_withheld_header(self, written: AppendedFrames) -> None:
-        """Write an entry's withheld frame header, after which WAL recovery may accept the entry."""
+        """Write the real header of an entry's first frame, after which WAL recovery may accept the entry."""
         if written.withheld_header:
             self._medium.write(self._fd, written.withheld_header, frame_offset(written.start.frames + 1))
 
     def publish(self, end: WalPosition, database_pages: int) -> None:
-        """Make the frames up to `end` visible. It must end an entry, and all withheld headers must be written."""
+        """Make the frames up to `end` visible to readers.
+
+        `end` must be the end of a log entry, and all frame headers that `append` zeroed must have been
+        written.
+        """
         header = IndexHeader(
             self._published_header.change + 1, end.frames, database_pages, end.checksum, self._salts
         )

@@ -31,9 +31,9 @@ BLOCK_BYTES: Final = 32 << 10
 HEADER_BYTES: Final = 136
 HASH_SLOTS_PER_BLOCK: Final = 8192
 FIRST_BLOCK_FRAMES: Final = 4062
-"""The number of frames that the first block indexes."""
+"""The number of WAL frames that the first block of the WAL-index covers."""
 BLOCK_FRAMES: Final = 4096
-"""The number of frames that each later block indexes."""
+"""The number of WAL frames that each block of the WAL-index after the first covers."""
 
 _HEADER_COPY_BYTES: Final = 48
 _SLOTS_OFFSET: Final = BLOCK_BYTES - 2 * HASH_SLOTS_PER_BLOCK
@@ -62,7 +62,7 @@ class IndexHeader(msgspec.Struct, frozen=True):
     salts: bytes
 
     def encode(self) -> bytes:
-        """Return the 48 bytes of one copy of the header."""
+        """Encode the header as 48 bytes. The WAL-index stores two copies of them."""
         head = _HEADER_STRUCT.pack(
             _VERSION, 0, self.change & 0xFFFFFFFF, True, sys.byteorder == "big", PAGE_SIZE,
             self.frames, self.database_pages, *self.checksum, self.salts,
@@ -158,7 +158,7 @@ class WalIndex:
             self._grow()
 
     def add(self, frame: int, page: int) -> None:
-        """Index the next frame as holding `page`. Readers do not see it before `publish`."""
+        """Record in the index that the next WAL frame holds page number `page`. Readers see it only after `publish`."""
         block = self._blocks[_block_number_of_frame(frame)]
         index_in_block = frame - block.frames_before
         if index_in_block == 1:

@@ -1,4 +1,7 @@
-"""One byte stream within a trunk, with its own flow control. It is the transport of an ordinary `Connection`."""
+"""A channel: one of the byte streams that share a multiplexed socket, with its own flow control.
+
+A channel is the asyncio transport of an ordinary `Connection`.
+"""
 
 from __future__ import annotations
 
@@ -19,17 +22,20 @@ from raylite.actors.stream.trunk_codec import (
 from raylite.policies import limits
 
 WINDOW_BYTES: Final = limits.PEER_INFLIGHT_BYTES
-"""The bytes that a channel may send ahead of its reader. Fewer would slow replication between regions."""
+"""A channel's flow control window: the bytes that it may send before the peer has read them.
+
+A smaller window would slow replication between regions.
+"""
 _CREDIT_STEP_BYTES: Final = WINDOW_BYTES // 8
 """The minimum flow control credit in one CREDIT frame, so that small messages do not each need such a frame."""
 
 
 class Multiplexer(Protocol):
-    """The interface of a trunk (a socket shared by many channels), as one of its channels uses it."""
+    """The interface through which a channel uses the multiplexed socket that it shares with other channels."""
 
     @property
     def is_full(self) -> bool:
-        """Whether the socket takes no more data for now."""
+        """Whether the socket's send buffer is full, so that channels must buffer their data."""
         ...
 
     def send(self, kind: int, number: int, payload: bytes | bytearray | memoryview = b"") -> None:
@@ -45,15 +51,15 @@ class Multiplexer(Protocol):
         ...
 
     def remove(self, channel: TrunkChannel, reason: str) -> None:
-        """Forget a channel that has ended, and tell its connection."""
+        """Remove a closed channel, and schedule `connection_lost` on the channel's connection."""
         ...
 
 
 class TrunkChannel(asyncio.Transport):
-    """The asyncio transport of one connection that shares a trunk's socket with others.
+    """The asyncio transport of one connection that shares a multiplexed socket with other connections.
 
     Attributes:
-        connection: The protocol. The trunk sets it before any data arrives.
+        connection: The protocol. The multiplexed socket sets it before any data arrives.
         buffered_bytes: The size of the writes that are not completely sent, plus what arrived while reading was paused.
     """
 
@@ -106,7 +112,7 @@ class TrunkChannel(asyncio.Transport):
             self.connection.pause_writing()
 
     def get_write_buffer_size(self) -> int:
-        """Return the number of bytes that the trunk has not taken yet."""
+        """Return the number of bytes that have been written but not yet passed to the shared socket."""
         return self.buffered_bytes - self._unread_bytes - self._offset
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
@@ -125,23 +131,23 @@ class TrunkChannel(asyncio.Transport):
             self._return_credit()
 
     def is_closing(self) -> bool:
-        """Return whether writes are discarded."""
+        """Return whether the channel is closing or closed, in which case writes are discarded."""
         return self._is_closing
 
     def close(self) -> None:
-        """Close the channel once its backlog is sent."""
+        """Close the channel once its buffered data has been sent."""
         self._is_closing = True
         if self._backlog is None:
             self.reset("")
 
     def abort(self) -> None:
-        """Close the channel, and discard its backlog."""
+        """Close the channel, and discard its unsent data."""
         self.reset("the channel was reset")
 
-    # Called by the trunk
+    # Called by the multiplexed socket
 
     def receive(self, data: memoryview) -> None:
-        """Pass bytes to the connection. Raise `ProtocolViolation` if the peer had no credit for them."""
+        """Pass received bytes to the connection. Raise `ProtocolViolation` if they exceed the flow control window."""
         self._owed_credit += len(data)
         if self._owed_credit > WINDOW_BYTES:
             raise ProtocolViolation("the peer sent more than the channel's window")
@@ -155,7 +161,10 @@ class TrunkChannel(asyncio.Transport):
         self.connection.data_received(bytes(data))
 
     def add_credit(self, size: int) -> None:
-        """Allow more bytes to be sent. Raise `ProtocolViolation` if that exceeds the window."""
+        """Add flow control credit from the peer, so that `size` more bytes may be sent.
+
+        Raises `ProtocolViolation` if the credit then exceeds the window.
+        """
         self._credit += size
         if self._credit > WINDOW_BYTES:
             raise ProtocolViolation("the peer returned more credit than the channel has used")
@@ -163,7 +172,7 @@ class TrunkChannel(asyncio.Transport):
             self._trunk.schedule(self)
 
     def send_data_frame(self) -> int:
-        """Send the next part of the backlog and return its size. The channel reschedules itself if data is left."""
+        """Send one DATA frame of buffered data and return its size. The channel reschedules itself if data is left."""
         if self._backlog is None or not self._credit:
             return 0
         first = self._backlog[0]
@@ -187,13 +196,13 @@ class TrunkChannel(asyncio.Transport):
         return len(data)
 
     def reset(self, reason: str) -> None:
-        """End the channel on both sides. An orderly close has no reason."""
+        """Close the channel at once and send CLOSE to the peer. `reason` is empty for an orderly close."""
         if not self._is_ended:
             self._trunk.send(CLOSE, self.number, encode_reason(reason))
             self.end(reason)
 
     def end(self, reason: str) -> None:
-        """End this side of the channel. The connection learns of it in the next turn of the loop."""
+        """Close the channel without telling the peer. `connection_lost` follows in the next event loop iteration."""
         if not self._is_ended:
             self._is_ended = self._is_closing = True
             self._add_buffered_bytes(-self.buffered_bytes)

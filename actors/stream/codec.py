@@ -43,7 +43,7 @@ _MIN_FRAME_LENGTH: Final = HEADER.size - _LENGTH_BYTES
 
 
 class ProtocolViolation(Exception):
-    """The peer sent bytes that the protocol does not allow, so the connection must end. It is never sent to a peer."""
+    """The peer sent bytes that the protocol does not allow, so the connection must end. This error is never sent."""
 
 
 class Frame(NamedTuple):

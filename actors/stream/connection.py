@@ -61,20 +61,21 @@ _TIMER_RESOLUTION_SECONDS = 0.001
 
 
 class Flushable(Protocol):
-    """A buffer that a `WriteBatcher` flushes."""
+    """An object with buffered output, which a `WriteBatcher` flushes."""
 
     def flush(self) -> None:
         """Write the queued bytes."""
 
 
 class WriteBatcher:
-    """Batches writes, like TCP_CORK: each connection that shares the cork sends its queued frames in one write.
+    """Batches writes, like TCP_CORK: each connection that uses the batcher sends its queued frames in one write.
 
-    The writes happen at the next `flush`, at the latest in the next turn of the event loop. Trunks are
-    flushed last, because the connections on their channels write into them.
+    The writes happen at the next `flush`, at the latest in the next turn of the event loop. Multiplexed
+    sockets are flushed last, because the connections on their channels write into them.
 
     Attributes:
-        defers_trunk_flushes: Set while a trunk handles a batch of frames. `flush` then leaves all trunks for later.
+        defers_trunk_flushes: Set while a multiplexed socket handles a batch of frames. `flush` then leaves
+            all such sockets for later.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -90,7 +91,7 @@ class WriteBatcher:
         self._buffers_to_flush.append(outgoing)
 
     def add_trunk(self, trunk: Flushable) -> None:
-        """Flush this trunk after the connections."""
+        """Schedule a flush of a multiplexed socket, which follows the flushes of all send buffers."""
         if not self._trunks_to_flush:
             self._loop.call_soon(self.flush)
         self._trunks_to_flush.append(trunk)
@@ -148,7 +149,7 @@ class SendBuffer:
     def queue(
         self, kind: int, number: int, payload: Payload | None = None, *, is_request: bool = False
     ) -> None:
-        """Queue a frame for the cork's next flush.
+        """Queue a frame for the next flush of the `WriteBatcher`.
 
         `is_request` makes its number count towards `last_sent_request_number`.
 
@@ -170,7 +171,7 @@ class SendBuffer:
             self.flush()
 
     def queue_encoded_frame(self, kind: int, number: int, payload: Buffer) -> None:
-        """Queue a trunk's frame, whose payload is already encoded. The trunk must call `flush`."""
+        """Queue a frame whose payload is already encoded. The caller, a multiplexed socket, must then call `flush`."""
         append_frame(self._buffer, kind, number, payload)
         if len(self._buffer) > limits.WRITE_BUFFER_BYTES:
             self.flush()
@@ -244,7 +245,9 @@ _ReplyReceiver = OnReply | asyncio.Future[Payload | None]
 
 
 class Connection(asyncio.Protocol):
-    """A connection to `peer`, created by `connect` or by a `Server`. A closed connection never reopens.
+    """An authenticated request/reply connection to `peer`, created by `connect` or by a `Server`.
+
+    A closed connection never reopens.
 
     If the connection itself fails a request with `Unreachable`, `Overloaded`, `LimitExceeded` or
     `ParameterError`, the peer did not run the request. After `NoReply` it may have. All other errors are the
@@ -396,7 +399,7 @@ class Connection(asyncio.Protocol):
         self._transport.abort()
 
     async def stop(self) -> None:
-        """Close the connection, cancel the coroutines of its handlers, and wait until both have ended."""
+        """Close the connection, cancel its running request handlers, and wait for the transport and the handlers."""
         self.shut_down()
         await self.wait_stopped()
 
@@ -422,13 +425,13 @@ class Connection(asyncio.Protocol):
     # Called by the transport
 
     def data_received(self, data: bytes) -> None:
-        """Handle the frames that these bytes complete."""
+        """Add received bytes to the frame parser, and handle every complete frame."""
         if self._close_reason is None:
             self._frame_parser.feed(data)
             self.read()
 
     def pause_writing(self) -> None:
-        """Hold back replies, because the transport's buffer is full."""
+        """Stop sending replies and queue them instead, because the transport's buffer is full."""
         self._send_buffer.paused = True
 
     def resume_writing(self) -> None:
@@ -448,7 +451,7 @@ class Connection(asyncio.Protocol):
     # Internals
 
     def read(self) -> None:
-        """Handle the frames that have arrived, within the limit on unanswered requests, and flush the replies."""
+        """Handle the received frames and flush the replies. Reading pauses if too many requests are unanswered."""
         try:
             while (
                 self._is_reading
@@ -489,7 +492,10 @@ class Connection(asyncio.Protocol):
         return [task for task in self._tasks if task is not asyncio.current_task()]
 
     def _error_preventing_send(self) -> Error | None:
-        """Return the error that prevents sending a request now, or None. The byte limit applies only to a backlog."""
+        """Return the error that prevents sending a request now, or None if a request can be sent.
+
+        The limit on unsent bytes applies only while the transport is paused or writes are delayed.
+        """
         if self._close_reason is not None:
             return Unreachable(self.peer.actor, self._close_reason)
         if len(self._reply_receivers) + len(self._pong_futures) >= limits.CONNECTION_REQUESTS:
@@ -572,7 +578,7 @@ class Connection(asyncio.Protocol):
         self._reply(number, reply)
 
     def _reply(self, number: int, reply: Payload | None, kind: int = REPLY) -> None:
-        """Send a reply, or hold it back while the peer does not read."""
+        """Send a reply, or queue it while the transport's write buffer is full."""
         if self._close_reason is not None:
             return
         if self._send_buffer.paused:

@@ -10,7 +10,10 @@ from raylite.actors.stream.handshake import ACTOR_STOPPED_REASON, Identity
 
 
 class ConnectionGroup:
-    """Holds each connection until it has closed and its handlers have returned."""
+    """The connections of one actor, which are fenced and stopped together.
+
+    A connection stays in the group until it has closed and its handlers have returned.
+    """
 
     def __init__(self) -> None:
         self.is_fenced = False
@@ -44,7 +47,10 @@ class ConnectionGroup:
 
 @dataclass(frozen=True, slots=True)
 class LocalActor:
-    """One actor's side of its connections. A host has one for itself and one per hosted primary or replica."""
+    """The identity, request handler and connections of an actor in this process.
+
+    A host has one `LocalActor` for itself and one for each hosted primary or replica.
+    """
 
     identity: Identity
     handler: Handler

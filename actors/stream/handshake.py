@@ -1,6 +1,6 @@
 """The handshake in which two processes identify themselves and prove that they hold the system's key, without I/O.
 
-    dialler  HELLO    its identity, the actor it expects, whether this is a trunk, a 32-byte nonce
+    dialler  HELLO    its identity, the actor it expects, whether to multiplex, a 32-byte nonce
     listener WELCOME  MAC, its identity, a 32-byte nonce (or REFUSAL, with a reason)
     dialler  PROOF    MAC
 
@@ -54,7 +54,10 @@ def new_process_id() -> str:
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """What an actor presents in a handshake. `key` comes from `derive_key`, and `process` identifies an incarnation."""
+    """The name, region and key with which an actor authenticates itself in a handshake.
+
+    `key` comes from `derive_key`. `process` is a random id that changes whenever the process restarts.
+    """
 
     actor: str
     region: str
@@ -85,7 +88,7 @@ class Endpoint(msgspec.Struct, frozen=True):
     host_actor: str = ""
 
     def process_endpoint(self) -> Endpoint:
-        """Return the endpoint of the actor that owns the listener."""
+        """Return the endpoint of the process that listens here: the host's for a hosted actor, otherwise this one."""
         return Endpoint(self.host, self.port, self.host_actor, self.region) if self.host_actor else self
 
     def __str__(self) -> str:
@@ -93,7 +96,10 @@ class Endpoint(msgspec.Struct, frozen=True):
 
 
 class _Greeting(msgspec.Struct, frozen=True, array_like=True):
-    """One side's part of a handshake. `expects` is the actor that the dialler wants, and "" from a listener."""
+    """The identity and nonce that each side sends in a handshake.
+
+    `expects` names the actor that the connecting side wants to reach. The listening side sends "".
+    """
 
     actor: str
     region: str
@@ -145,12 +151,12 @@ def _parse_protocol_version(frame: Frame) -> int:
 
 
 def _describe_version_mismatch(listener: int, dialler: int) -> str:
-    """Describe the mismatch for the dialler, which is the side that reports it."""
+    """Describe a mismatch of protocol versions from the view of the connecting side, which reports the error."""
     return f"the peer uses protocol version {listener}, but this process uses version {dialler}"
 
 
 class DiallerHandshake:
-    """The connecting side of one handshake."""
+    """The state of the authentication handshake on the side that opens the connection."""
 
     def __init__(self, identity: Identity, endpoint: Endpoint, *, is_trunk: bool = False) -> None:
         self._identity, self._endpoint = identity, endpoint
@@ -202,7 +208,7 @@ class ListenerHandshake:
 
     Attributes:
         expected: The actor that the dialler asked for.
-        is_trunk: Whether the dialler asked for a trunk.
+        is_trunk: Whether the dialler asked for a multiplexed socket.
     """
 
     def __init__(self, identity: Identity, find: Callable[[str], Identity | None] | None = None) -> None:

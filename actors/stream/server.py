@@ -73,7 +73,11 @@ class _ConnectionFactory:
     def open(
         self, local_actor: LocalActor, transport: asyncio.Transport, frames: FrameParser, peer: Peer
     ) -> Connection:
-        """Create a connection. Once it has an owner, the caller must `read` any bytes that followed the handshake."""
+        """Create a `Connection` on an authenticated socket.
+
+        After storing the connection, the caller must call `Connection.read` for any bytes that followed the
+        handshake.
+        """
         connection = Connection(
             transport,
             frames,
@@ -92,7 +96,10 @@ class _ConnectionFactory:
     def open_trunk(
         self, find: FindActor | None, transport: asyncio.Transport, frames: FrameParser, peer: Peer
     ) -> Trunk:
-        """Create a trunk. Once it has an owner, the caller must `read` any bytes that followed the handshake."""
+        """Create a `Trunk` on an authenticated socket.
+
+        After storing the result, the caller must call `Trunk.read` for any bytes that followed the handshake.
+        """
         trunk = Trunk(
             transport, frames, peer, cork=self.cork, delay=self._simulated_delay_seconds(peer), find=find
         )
@@ -152,7 +159,7 @@ class Server:
         return server
 
     async def _listen(self, host: str, tls: TlsContexts | None, *address: Any, **options: Any) -> None:
-        """Start to accept connections. `address` and `options` are those of `create_server`."""
+        """Start to accept connections. `address` and `options` are passed to asyncio's `create_server`."""
         loop, identity = asyncio.get_running_loop(), self._local_actor.identity
         accepted = partial(_AcceptedSocket, self, identity)
         if tls is not None:
@@ -202,7 +209,7 @@ class Server:
 
     @property
     def trunks(self) -> tuple[Trunk, ...]:
-        """The trunks that are open now."""
+        """The accepted multiplexed sockets that are open now."""
         return tuple(trunk for trunk in self._trunks if trunk.is_open)
 
     @property
@@ -249,7 +256,7 @@ class Server:
         frames: FrameParser,
         peer: Peer,
     ) -> None:
-        """Turn an authenticated socket into a connection or a trunk of the actor that it asked for."""
+        """Turn an authenticated socket into a connection to the requested actor, or into a multiplexed socket."""
         local_actor = self.find(handshake.expected)
         if local_actor is None:  # the actor stopped during the handshake
             transport.abort()
@@ -284,7 +291,7 @@ class Server:
 
 
 class _AcceptedSocket(asyncio.Protocol):
-    """The protocol of an accepted socket until it is authenticated.
+    """The asyncio protocol that runs the handshake on an accepted socket, until it is authenticated.
 
     Such sockets are limited in bytes, time and number.
     """
@@ -368,7 +375,7 @@ async def connect_trunk(
     tls: TlsContexts | None = None,
     distance: RegionDelay | None = None,
 ) -> Trunk:
-    """Return an authenticated trunk to the process that listens at an endpoint. Raise as `connect`."""
+    """Return an authenticated multiplexed socket to the process at an endpoint. Raise as `connect`."""
     opened = partial(_ConnectionFactory(identity.region, distance, cork).open_trunk, None)
     handshake = DiallerHandshake(identity, endpoint, is_trunk=True)
     return await _dial(handshake, endpoint, opened, tls, limits.CONNECT_SECONDS)
@@ -404,7 +411,7 @@ async def _dial(
 
 
 class _DialledSocket(asyncio.Protocol, Generic[_ProtocolT]):
-    """The protocol of a dialled socket until the listener's WELCOME has been verified."""
+    """The asyncio protocol that runs the handshake on an outgoing socket, until the listener is authenticated."""
 
     def __init__(
         self, handshake: DiallerHandshake, endpoint: Endpoint,

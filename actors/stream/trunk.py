@@ -1,8 +1,8 @@
-"""A trunk is one authenticated socket between two processes that carries many connections, each on a channel.
+"""A multiplexed socket: one authenticated socket between two processes, with a channel for each connection.
 
 Channels with a backlog take turns, one DATA frame at a time, and a small message goes ahead of them. The
-trunk always reads its socket, so a channel whose reader has stalled only runs out of credit. `trunk_codec`
-describes the frames.
+socket is always read, so a channel whose reader has stalled only runs out of credit. `trunk_codec` describes
+the frames.
 """
 
 from __future__ import annotations
@@ -25,18 +25,27 @@ from raylite.policies.errors import Unreachable
 
 C = TypeVar("C", bound=Connection)
 FindActor = Callable[[str], LocalActor | None]
-"""Returns the actor of this process that has the name, if it accepts connections."""
+"""A callback that looks up an actor of this process by name. It returns None unless the actor accepts connections."""
 
 TRUNK_CHANNELS: Final = 16_384
-"""Limit on the open channels of one trunk. Each hosted primary or replica needs one, as do some single requests."""
+"""The maximum number of open channels on one multiplexed socket.
+
+Each hosted primary or replica needs a channel, as do some single requests.
+"""
 TRUNK_BYTES: Final = 2 * limits.FRAME_BYTES
-"""Limit on the bytes that a trunk's channels buffer in total. Above it, the largest buffer's channel is reset."""
+"""The maximum bytes that all channels of a multiplexed socket may buffer together.
+
+Above this limit, the channel with the largest buffer is reset.
+"""
 NO_SUCH_ACTOR_REASON: Final = "the actor does not run in the process that was dialled"
 """The reason of the `Unreachable` error for a hosted primary or replica that is not in its last known host."""
 _MAX_BYTES_PER_FLUSH: Final = limits.WRITE_BUFFER_BYTES
 """The maximum bytes of channel backlog that one flush sends, so that a large message does not occupy the event loop."""
 _FIRST_PING_SECONDS: Final = 0.1
-"""The first pause between pings, which then doubles. It is short because startup often inflates a round trip."""
+"""The first interval between pings on a multiplexed socket. The interval then doubles with each ping.
+
+It starts short, because the first measured round trip is often inflated by startup.
+"""
 
 
 class Trunk(asyncio.Protocol):
@@ -117,7 +126,7 @@ class Trunk(asyncio.Protocol):
         self._transport_closed_future.add_done_callback(lambda _: callback())
 
     def close(self) -> None:
-        """Close all channels and then the socket. Queued bytes may still leave."""
+        """Close all channels and then the socket. Queued bytes may still be sent."""
         if self._close_reason is None:
             reason = "the connection was closed for a shutdown"
             for channel in [*self._channels.values()]:
@@ -128,7 +137,7 @@ class Trunk(asyncio.Protocol):
             self._timer = self._loop.call_later(limits.CLOSE_SECONDS, self._transport.abort)
 
     def abort(self, reason: str) -> None:
-        """End the trunk and all its channels at once."""
+        """Close the socket and all its channels at once, and discard unsent data."""
         self._end(reason)
         self._transport.abort()
 
@@ -136,11 +145,11 @@ class Trunk(asyncio.Protocol):
         """Return when the socket has closed."""
         await asyncio.shield(self._transport_closed_future)
 
-    # Called by channels and the cork
+    # Called by channels and the write batcher
 
     @property
     def is_full(self) -> bool:
-        """Whether the socket takes no more data for now."""
+        """Whether the socket's send buffer is full, so that channels must buffer their data."""
         return self._send_buffer.paused
 
     def send(self, kind: int, number: int, payload: Buffer = b"") -> None:
@@ -155,14 +164,17 @@ class Trunk(asyncio.Protocol):
         self._flush_soon()
 
     def add_buffered_bytes(self, size: int) -> None:
-        """Add `size` to the total of buffered bytes. Above `TRUNK_BYTES`, reset the channel with the largest buffer."""
+        """Add `size` to the total of bytes that the channels buffer.
+
+        Above `TRUNK_BYTES`, the channel with the largest buffer is reset.
+        """
         self._buffered_bytes += size
         if size > 0 and self._buffered_bytes > TRUNK_BYTES:
             largest = max(self._channels.values(), key=attrgetter("buffered_bytes"))
             largest.reset(f"the connections between two processes buffered more than {TRUNK_BYTES:,} bytes")
 
     def remove(self, channel: TrunkChannel, reason: str) -> None:
-        """Forget a channel that has ended, and tell its connection."""
+        """Remove a closed channel, and schedule `connection_lost` on the channel's connection."""
         del self._channels[channel.number]
         self._scheduled_channels.pop(channel.number, None)
         self._resolve_pending_open(
@@ -171,7 +183,7 @@ class Trunk(asyncio.Protocol):
         self._loop.call_soon(channel.connection.connection_lost, ConnectionError(reason) if reason else None)
 
     def flush(self) -> None:
-        """Write the queued frames and a share of the backlogs to the socket."""
+        """Write the queued frames, and a limited amount of the channels' buffered data, to the socket."""
         self._is_flush_scheduled, budget = True, _MAX_BYTES_PER_FLUSH
         try:
             while self._scheduled_channels and budget > 0 and not self._send_buffer.paused:
@@ -185,7 +197,7 @@ class Trunk(asyncio.Protocol):
     # Called by the transport
 
     def data_received(self, data: bytes) -> None:
-        """Handle the frames that these bytes complete."""
+        """Add received bytes to the frame parser, and handle every complete frame."""
         self._silent_seconds = None
         self._frame_parser.feed(data)
         self.read()
@@ -195,7 +207,7 @@ class Trunk(asyncio.Protocol):
         self._send_buffer.paused = True
 
     def resume_writing(self) -> None:
-        """Resume sending the channels' backlogs."""
+        """Resume sending the channels' buffered data, because the socket accepts writes again."""
         self._send_buffer.paused = False
         self._flush_soon()
 

@@ -1,4 +1,4 @@
-"""The frames of a trunk. They have the layout of `codec`, and their number identifies a channel.
+"""The frames of a multiplexed socket. They have the layout of `codec`, and their number identifies a channel.
 
     OPEN    dialler   the target actor, and the caller's name and region; numbers only increase
     ACCEPT  listener  the target exists; the dialler waits for this only if the target is a hosted primary or replica
@@ -34,7 +34,7 @@ _CREDIT_STRUCT: Final = struct.Struct(">I")
 
 
 class OpenChannel(msgspec.Struct, frozen=True, array_like=True):
-    """The payload of OPEN."""
+    """The payload of an OPEN frame, which asks the peer to open a channel from `caller` to the actor `target`."""
 
     target: str
     caller: str
@@ -45,12 +45,12 @@ _OPEN_DECODER: Final = msgspec.msgpack.Decoder(OpenChannel)
 
 
 def encode_open(request: OpenChannel) -> bytes:
-    """Return the payload of OPEN."""
+    """Encode a request to open a channel as the payload of an OPEN frame."""
     return msgspec.msgpack.encode(request)
 
 
 def decode_open(payload: bytes | memoryview) -> OpenChannel:
-    """Decode the payload of OPEN, or raise `ProtocolViolation`."""
+    """Decode a request to open a channel from an OPEN frame's payload, or raise `ProtocolViolation`."""
     try:
         return _OPEN_DECODER.decode(payload)
     except (ValueError, RecursionError) as error:
@@ -58,22 +58,22 @@ def decode_open(payload: bytes | memoryview) -> OpenChannel:
 
 
 def encode_credit(size: int) -> bytes:
-    """Return the payload of CREDIT."""
+    """Encode a grant of `size` bytes of flow control credit as the payload of a CREDIT frame."""
     return _CREDIT_STRUCT.pack(size)
 
 
 def decode_credit(payload: bytes | memoryview) -> int:
-    """Decode the payload of CREDIT, or raise `ProtocolViolation`."""
+    """Return the bytes of flow control credit in a CREDIT frame's payload, or raise `ProtocolViolation`."""
     if len(payload) != _CREDIT_STRUCT.size:
         raise ProtocolViolation(f"a credit has {len(payload)} bytes, expected {_CREDIT_STRUCT.size}")
     return int(_CREDIT_STRUCT.unpack(payload)[0])
 
 
 def encode_reason(reason: str) -> bytes:
-    """Return the payload of REFUSE or CLOSE."""
+    """Encode the reason for refusing or closing a channel as the payload of a REFUSE or CLOSE frame."""
     return reason.encode(errors="replace")[:_MAX_REASON_BYTES]
 
 
 def decode_reason(payload: bytes | memoryview) -> str:
-    """Decode the payload of REFUSE or CLOSE."""
+    """Return the reason for refusing or closing a channel from the payload of a REFUSE or CLOSE frame."""
     return bytes(payload[:_MAX_REASON_BYTES]).decode(errors="replace")

@@ -1,4 +1,4 @@
-"""The trunks that one process has dialled, one for each peer process."""
+"""The multiplexed sockets that one process has opened, one for each peer process."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from raylite.actors.stream.trunk import Trunk
 from raylite.policies.errors import Error, Unreachable
 
 FAILED_DIAL_SECONDS: Final = 0.25
-"""How long the error of a failed dial is cached, so that many links to a dead process cause few lookups."""
+"""How long a failure to connect is cached, so that many callers of a dead process cause few address lookups."""
 _SHUTTING_DOWN_REASON: Final = "the calling process is shutting down"
 
 
@@ -23,19 +23,21 @@ class RoundTripLog(Protocol):
     """Keeps the round-trip times to other processes."""
 
     def record(self, actor: str, round_trip_ms: float) -> None:
-        """Add a sample."""
+        """Record one measured round-trip time to `actor`."""
 
     def forget(self, actor: str) -> None:
-        """Discard the actor's samples."""
+        """Discard the round-trip times that were recorded for `actor`."""
 
 
 class TrunkPool:
-    """Dials trunks on demand. All callers share one attempt, which outlives a cancelled caller.
+    """Opens and caches one multiplexed socket for each peer process, on demand.
+
+    Concurrent callers share one attempt to connect, which continues if a caller is cancelled.
 
     Args:
         identity: This process.
         locate: Returns the current endpoint of a process, or raises `Unreachable`.
-        cork: The cork of all connections on these trunks.
+        cork: Batches the writes of all connections on these sockets.
         tls: The TLS contexts, if any.
         distance: The simulated delay between regions, if any.
         round_trips: Gets the round-trip times under the name of each process.
@@ -53,18 +55,18 @@ class TrunkPool:
         self._is_stopped = False
 
     async def trunk_to_process(self, name: str) -> Trunk:
-        """Return the trunk to the named follower or host, locating and dialling it if needed. Raise as `connect`."""
+        """Return the multiplexed socket to the named follower or host, connecting if needed. Raise as `connect`."""
         trunk = self._trunks_by_name.get(name)
         return trunk if trunk is not None and trunk.is_open else await self._await_shared_dial(name)
 
     async def trunk_to_endpoint(self, endpoint: Endpoint) -> Trunk:
-        """Return the trunk to the process that serves an endpoint. Raise as `connect`."""
+        """Return the multiplexed socket to the process that serves an endpoint. Raise as `connect`."""
         process = endpoint.process_endpoint()
         trunk = self._trunks_by_endpoint.get(process)
         return trunk if trunk is not None and trunk.is_open else await self._await_shared_dial(process)
 
     async def stop(self) -> None:
-        """Close all trunks, and dial no more."""
+        """Close all sockets of the pool, and refuse to open new ones."""
         self._is_stopped = True
         dials, trunks = [*self._dial_tasks.values()], [*self._trunks_by_endpoint.values()]
         for dial in dials:
