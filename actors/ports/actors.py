@@ -20,7 +20,7 @@ from raylite.policies.tokens import Token
 
 
 class ServiceMethods(Protocol):
-    """The methods of every actor that has a stream server."""
+    """The methods that can be called on every actor that accepts stream connections."""
 
     async def endpoint(self) -> Endpoint:
         """Return the endpoint at which the actor listens."""
@@ -36,10 +36,10 @@ class PrimaryMethods(ServiceMethods, Protocol):
         """Return the bookmark for a point in time."""
 
     async def span(self, database_id: str, /) -> TimeSpan:
-        """Return the period that time travel can reach."""
+        """Return the oldest and the newest state of the database that time travel can read."""
 
     async def prepare(self, database_id: str, bookmark: str, /) -> None:
-        """Download the state at a bookmark, without changing the database."""
+        """Download the database's state at a bookmark from cold storage, without changing the database."""
 
     async def restore(self, database_id: str, bookmark: str, /) -> Restored:
         """Restore the database to a bookmark."""
@@ -54,32 +54,38 @@ class PrimaryMethods(ServiceMethods, Protocol):
         """Return once cold storage holds every committed entry."""
 
     async def replace_follower(self, follower: str, other: str = "", /) -> str:
-        """Replace a member of the database's log. Return the new member, or "" if `follower` is no member."""
+        """Replace one of the database's followers. Return the new follower, or "" if `follower` is not a member."""
 
     async def resolve_followers(self, others: Sequence[str], /) -> list[str]:
-        """Accept the loss of committed entries that this primary's log lacks. Return what was done."""
+        """Accept the loss of committed entries that this primary's log lacks. Return messages for the operator."""
 
     async def resolve_cold_storage(self, take: bool, /) -> list[str]:
-        """Report an archive that ends in another history, or take it over. Return what was done."""
+        """Report a conflicting history in cold storage or, with `take`, supersede it with this primary's history.
+
+        Return messages for the operator.
+        """
 
 
 class HostMethods(ServiceMethods, Protocol):
     """The methods of a host that the routing actor calls."""
 
     async def bookmarks(self, source: str, version: int, /) -> GuestBookmarks:
-        """Return the guests' bookmarks that changed after the response with this source and version."""
+        """Return the hosted actors' bookmarks that changed since the caller's previous poll.
+
+        `source` and `version` are copied from the response to that poll.
+        """
 
 
 class RoutingMethods(Protocol):
     """The methods of the routing actor that clients call."""
 
     async def watch(self, subscription: str = "", version: int = 0, /) -> RouteChanges:
-        """Wait for the changes of a subscription's routes after the response with this version."""
+        """Long-poll for changed routes of the subscribed databases. `version` numbers the last response received."""
 
     async def subscribe(
         self, subscription: str, sequence: int, add: Sequence[str], remove: Sequence[str], /
     ) -> None:
-        """Change the databases of a subscription."""
+        """Add databases to a client's route subscription, and remove others from it."""
 
     async def set_policy(self, policy: bytes, /) -> None:
         """Store a pickled routing policy, and send it to every client."""
@@ -131,7 +137,7 @@ class RegistryMethods(Protocol):
         """Return a database, and start its primary if it hibernates."""
 
     async def replicate(self, name: str, replication: str, database_id: str = "", /) -> DatabaseEntry:
-        """Set where a database has replicas."""
+        """Set the regions in which a database has read replicas."""
 
     async def set_placement(self, name: str, placement: str, database_id: str = "", /) -> DatabaseEntry:
         """Set a database's `PlacementMode`."""
@@ -155,7 +161,7 @@ class RegistryMethods(Protocol):
         """Delete a token of the HTTP API."""
 
     async def drain(self, node: str, /) -> DrainStatus:
-        """Start to take raylite off a node, and return the progress."""
+        """Start to move all of raylite's actors off a node, and return the drain's progress."""
 
     async def drain_status(self, node: str, /) -> DrainStatus | None:
         """Return the progress of a node's drain, or None for a live node that does not drain."""
@@ -167,7 +173,7 @@ class RegistryMethods(Protocol):
         """Start followers on all nodes that add fault tolerance or cover a region. Return the new followers."""
 
     async def crowded(self) -> dict[str, tuple[str, ...]]:
-        """Return by database name the followers that should move to less used nodes."""
+        """Return, by database name, the followers that should be replaced to spread the database over more nodes."""
 
 
 class Registrar(Protocol):
@@ -186,10 +192,13 @@ class Registrar(Protocol):
         """Durably record a database's members, which its next primary contacts first."""
 
     async def members_of(self, database_id: str) -> Members | None:
-        """Return the last recorded members, or None for an unknown database. They are a hint, not a quorum."""
+        """Return a database's last recorded members, or None if the database is unknown. They may be out of date.
+
+        The members are a hint, and do not define a quorum.
+        """
 
     async def former_memberships(self, follower: str, database_ids: Sequence[str]) -> Sequence[str]:
-        """Return those of the databases of which the follower is certainly no longer a member."""
+        """Return the subset of `database_ids` in whose databases the follower is certainly no longer a member."""
 
     async def hibernate_if_idle(self, database_id: str) -> bool:
         """Ask to hibernate an idle database. Return whether its actors were stopped."""

@@ -20,7 +20,10 @@ from raylite.policies.system import Settings
 
 
 class Backend(Protocol):
-    """A process's connection to a system. This is all that a connected client needs of any cluster."""
+    """A client process's connection to a raylite system, whether the system runs on Ray or in this process.
+
+    A connected client needs nothing else from its cluster.
+    """
 
     @property
     def peers(self) -> Peers:
@@ -31,14 +34,17 @@ class Backend(Protocol):
         """Whether the connection is intact. Never blocks."""
 
     def flush(self) -> str:
-        """Upload the acknowledged writes of a system that `close` will stop. Return a warning, or "". Blocks."""
+        """Upload acknowledged writes to cold storage if `close` will stop the system.
+
+        Return a warning, or "". Blocks.
+        """
 
     def close(self) -> None:
         """Disconnect, and stop whatever this backend has started. Also safe after a failed start. Blocks."""
 
 
 class LocalBackend(Backend, Protocol):
-    """The backend of `raylite.local`."""
+    """The backend of `raylite.local`, which runs a system in this process without Ray."""
 
     @property
     def path(self) -> Path:
@@ -116,7 +122,7 @@ class RayBackend(Backend, Protocol):
         """Return the regions of the live nodes, sorted and without duplicates."""
 
     async def node_report(self) -> NodeReport:
-        """Return the nodes that raylite holds, with the reasons. This needs no raylite actor."""
+        """Return the nodes that raylite keeps in use, and why it needs each. This works without any raylite actor."""
 
     async def followers(self) -> list[str]:
         """Return the names of all followers, including replaced ones whose nodes are gone."""
@@ -139,7 +145,7 @@ class QueryOutcome(Protocol):
 
     @property
     def cursor(self) -> str:
-        """The id of the cursor that holds the later rows, or ""."""
+        """The id of the cursor from which the remaining rows can be fetched, or ""."""
 
 
 class InProcessReadCounter(Protocol):
@@ -158,10 +164,13 @@ class ReplicaReader(Protocol):
 
     @property
     def counter(self) -> InProcessReadCounter:
-        """The reads that have yet to be reported to the replica."""
+        """The counter of the in-process reads that have not been reported to the replica yet."""
 
     def read(self, query: Query, seen: Bookmark | None, /) -> tuple[QueryOutcome, Bookmark] | None:
-        """Run a read that must reflect `seen`. Return its outcome and bookmark, or None if the replica must run it."""
+        """Run a read on a state at least as new as the bookmark `seen`, and return its outcome and bookmark.
+
+        Return None if the query must be sent to the replica actor instead.
+        """
 
     def close(self) -> None:
         """Close the file."""

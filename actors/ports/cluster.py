@@ -103,13 +103,14 @@ class Cluster(Protocol):
     async def survey(
         self, sites: Sequence[FollowerSite], *, spare: bool, scope: SurveyScope = HELD_NODES_SCOPE
     ) -> DiskSurvey:
-        """Scan disks, start the followers that are not where `sites` says, and take the nodes that raylite needs.
+        """Scan the nodes' disks for followers, and start the followers that are not at their location in `sites`.
 
-        With `spare`, also start new followers until five are present.
+        Also start followers on further nodes that raylite needs. With `spare`, start new followers until five are
+        present.
         """
 
     async def note_registry_members(self, members: Members) -> None:
-        """Store the catalogue's members where a starting registry looks first."""
+        """Record which followers hold the catalogue's log, so that a starting registry contacts them first."""
 
     async def draining(self) -> Mapping[str, bool]:
         """Return the ids of the draining nodes, each with whether Ray itself drains it. Some may be dead."""
@@ -121,11 +122,14 @@ class Cluster(Protocol):
         """Return the names of all HTTP gateways."""
 
     async def move_gateway(self, name: str, node: str) -> None:
-        """Stop a gateway once it has responded to its requests. If it needs a successor, start that on `node`."""
+        """Stop an HTTP gateway after its pending requests.
+
+        If it needs a replacement, start the replacement on `node`.
+        """
 
 
 class ActorEnvironment(Protocol):
-    """What a primary, replica, follower or host needs of its cluster and its process."""
+    """The interface through which a primary, replica, follower or host uses its cluster and its process."""
 
     @property
     def peers(self) -> Peers:
@@ -144,7 +148,7 @@ class ActorEnvironment(Protocol):
         """Write the actor's log to a file in `folder`, if the actor has a process of its own."""
 
     def leave(self) -> None:
-        """Terminate this actor without a restart."""
+        """Request the termination of this actor, without a restart."""
 
     def exit(self) -> None:
         """Terminate this actor now, as `leave` has requested. Must be called inside an actor method."""
@@ -157,7 +161,7 @@ class ActorEnvironment(Protocol):
 
 
 class RoutingEnvironment(Protocol):
-    """What the routing actor needs of its cluster."""
+    """The interface through which the routing actor uses its cluster."""
 
     @property
     def peers(self) -> Peers:

@@ -17,7 +17,7 @@ ENTRIES_PER_PAGE: Final = 500
 async def list_databases(
     call: ActorCall, pattern: str = "", *, awake: bool = False, seconds: float = limits.CALL_SECONDS
 ) -> list[DatabaseEntry]:
-    """Return all databases that match. See `fetch_page`."""
+    """Return all databases whose names match a GLOB pattern. See `fetch_page`."""
     return [*(await fetch_page(call, pattern, awake=awake, seconds=seconds)).entries]
 
 

@@ -1,4 +1,4 @@
-"""Finds and calls the actors of a system by name. Every cluster shares this code, and hands it its own way to call."""
+"""Finds and calls the actors of a system by name. Each kind of cluster supplies its own `ActorCall`."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ T = TypeVar("T")
 _MAX_CACHED_HOSTS: Final = 10_000
 """The number of primaries and replicas whose hosts a process caches."""
 _LOOKUP_BATCH_SECONDS: Final = 0.1
-"""Pause after a batch of lookups, during which the next batch gathers."""
+"""Pause between two requests that ask the registry for actors' hosts. Lookups made meanwhile share a request."""
 
 
 class Peers:
@@ -134,7 +134,7 @@ class Peers:
             await self.call(REGISTRY, "report_missing", database)
 
     async def report_silent(self, database_ids: Sequence[str]) -> Sequence[str]:
-        """Report silent primaries to the registry, and return the ids that it does not know. Never raises."""
+        """Report unresponsive primaries to the registry. Return the ids that belong to no database. Never raises."""
         try:
             unknown: Sequence[str] = await self.call(REGISTRY, "report_silent", tuple(database_ids))
         except Error:

@@ -15,7 +15,7 @@ from raylite.policies.system import REGISTRY, ROUTING
 T = TypeVar("T")
 
 NOT_RUNNING_REASON: Final = "the actor is not running"
-"""The reason of the `Unreachable` error for a name that no actor has. Such a call was never sent."""
+"""The reason in the `Unreachable` error for a call to an actor that does not exist. Such a call was never sent."""
 
 
 class ActorCall(Protocol):
@@ -72,7 +72,7 @@ def is_not_running(error: Unreachable) -> bool:
 
 @contextlib.contextmanager
 def outcome_unknown_if_unreachable(name: str) -> Generator[None]:
-    """Wrap a call that changes the named database. It may have run, so turn `Unreachable` into `OutcomeUnknown`."""
+    """Turn `Unreachable` into `OutcomeUnknown` around a call that changes a database, as the call may have run."""
     try:
         yield
     except Unreachable as error:

@@ -23,15 +23,21 @@ from raylite.policies.status import Overview
 from raylite.policies.system import REGISTRY, FollowerSite
 
 MAX_CHECKED_DATABASES: Final = 100
-"""Number of databases, besides the dedicated ones, whose followers an overview asks. The audit covers the others."""
+"""Maximum number of databases whose followers are queried to build an overview, besides the dedicated databases.
+
+For the other databases, the overview uses the results of `FollowerAudit`.
+"""
 _FULL_SCAN_WAIT_SECONDS: Final = 2.0
-"""Time that an overview waits for a new registry to check all databases."""
+"""Time that an overview waits for a new registry's first audit of all databases' followers."""
 
 Dial = Callable[[str], Awaitable[Connection]]
 
 
 class OverviewBuilder:
-    """Builds overviews, in a time that does not depend on the number of databases."""
+    """Builds the overview of the actors that should run and of how many nodes may be lost.
+
+    The time that this takes does not depend on the number of databases.
+    """
 
     def __init__(
         self,
@@ -50,7 +56,7 @@ class OverviewBuilder:
 
     @property
     def problem(self) -> str:
-        """The status problem if an overview had to assume that no node may be lost, or ""."""
+        """A warning if an overview reported no fault tolerance because the first audit is still running, or else ""."""
         if self._has_assumed_zero_tolerance and not self._audit.first_scan_done.is_set():
             return "the registry is still checking the databases' followers, and assumes that no node may be lost"
         return ""
@@ -58,7 +64,10 @@ class OverviewBuilder:
     async def build(
         self, registry_id: str, members: Members, hosts: Sequence[str], *, has_quorum: bool
     ) -> Overview:
-        """Return the overview. Without a quorum it uses the last known catalogue, to show which actors are down."""
+        """Return the actors that should run, and how many nodes may be lost.
+
+        Without a quorum, use the last known catalogue, so that the caller can still see which actors are down.
+        """
         present, catalogue, awake = (
             await self._surveyor.sites_on_live_nodes(),
             self._databases.catalogue,
@@ -123,7 +132,7 @@ class OverviewBuilder:
 def _fault_tolerance(
     holder_sets: Collection[frozenset[str]], present: Sequence[FollowerSite]
 ) -> tuple[int, bool]:
-    """Return the number of nodes that may be lost, and whether some database's followers could spread out."""
+    """Return how many nodes may be lost, and whether some database's followers could be spread over more nodes."""
     tolerated = min(
         tolerated_nodes([site for site in present if site.follower in names], limits.FOLLOWERS)
         for names in holder_sets

@@ -222,9 +222,9 @@ class Registry:
     # Startup and background tasks
 
     async def ready(self) -> int:
-        """Return the catalogue's epoch once it is open, or raise `Unreachable`.
+        """Wait until the catalogue is open and return its primary's epoch, or raise `Unreachable`.
 
-        Without a quorum, wait a while for one: killed followers are soon back.
+        If the catalogue has no quorum, wait a limited time for one, because killed followers restart quickly.
         """
         await self._wait_until_open()
         until = boottime() + limits.CONFIRM_SECONDS
@@ -323,7 +323,7 @@ class Registry:
             return await self._databases.get(entry.name)
 
     async def databases(self) -> list[DatabaseEntry]:
-        """Return all databases, by name. Use `page` if there may be many."""
+        """Return all databases, sorted by name. Use `page` if there may be many."""
         await self.ready()
         return await self._catalogue.all()
 
@@ -454,7 +454,7 @@ class Registry:
         return True
 
     async def replicate(self, name: str, replication: str, database_id: str = "") -> DatabaseEntry:
-        """Set where a database has replicas. See `DatabaseEntry`.
+        """Set the regions in which a database has read replicas. See `DatabaseEntry`.
 
         Raises:
             DatabaseNotFound: No database has this name, or its id is not `database_id`.
@@ -488,7 +488,10 @@ class Registry:
         return entry
 
     async def open_replica(self, name: str, region: str) -> None:
-        """Start a database's on-demand replica in a region, for its first session read. Do nothing if there is none."""
+        """Start a database's on-demand replica in a region, when a session first reads there.
+
+        Do nothing if the database has no on-demand replica in that region.
+        """
         await self.ready()
         if (entry := self._databases.active(name)) and region in entry.on_demand:
             async with self._databases.locked(name):
@@ -496,7 +499,7 @@ class Registry:
                     await self._reconciler.open_replica(entry, region)
 
     async def delete(self, name: str, database_id: str = "") -> None:
-        """Delete a database. Its acknowledged writes reach cold storage first, if that responds in time.
+        """Delete a database. First upload its acknowledged writes, provided that cold storage responds in time.
 
         Raises:
             DatabaseNotFound: No database has this name, or its id is not `database_id`.
@@ -561,7 +564,7 @@ class Registry:
         return RebuiltDatabase(name, seen.database_id, rebuilt)
 
     async def recovered(self) -> Recovery:
-        """Return the databases that were rebuilt from cold storage, and up to which entries."""
+        """Return the databases that were rebuilt from cold storage, each with the last log entry that was recovered."""
         await self.ready()
         return await self._rebuilding.report()
 
@@ -590,7 +593,7 @@ class Registry:
     # Draining
 
     async def drain(self, node: str) -> DrainStatus:
-        """Start to take raylite off a node, and return the progress. Safe to repeat.
+        """Start to move all of raylite's actors off a node, and return the drain's progress. Safe to repeat.
 
         Raises:
             NotAllowed: raylite has no other node.
@@ -678,7 +681,10 @@ class Registry:
         return await self._surveyor.take_nodes()
 
     async def crowded(self) -> dict[str, tuple[str, ...]]:
-        """Return by database name the followers that should move to less used nodes. See `placement.crowded`."""
+        """Return, by database name, the followers that should be replaced to spread the database over more nodes.
+
+        See `placement.crowded`.
+        """
         known = {REGISTRY_DATABASE: (followers_of(self.primary.members), self.primary.region)}
         known |= {one.name: (followers_of(one.members), one.region) for one in await self.databases()}
         present, regions = await self._surveyor.sites_on_live_nodes(), self._settings.regions

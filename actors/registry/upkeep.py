@@ -16,7 +16,10 @@ from raylite.policies.errors import DatabaseNotFound, Error
 
 
 class PeriodicChecks:
-    """Runs each check every `limits.PERIODIC_CHECK_SECONDS`, and sooner after an event that concerns it."""
+    """Runs the registry's checks of nodes, followers, the routing actor and deleted databases.
+
+    Each check runs every `limits.PERIODIC_CHECK_SECONDS`, and sooner after an event that concerns it.
+    """
 
     def __init__(
         self,
@@ -42,7 +45,7 @@ class PeriodicChecks:
         self._survey_wakeup.set()
 
     def on_deletion(self) -> None:
-        """Schedule a round of removal, because a database may have been deleted."""
+        """Schedule the removal of deleted databases from the followers, because a database may have been deleted."""
         self._follower_removal.has_pending_tombstones = True
         self._removal_wakeup.set()
 

@@ -22,7 +22,10 @@ from raylite.policies.hosting import GuestBookmarks
 from raylite.policies.routes import assumed_health, replicas_and_primary
 
 NEW_REPLICA_POLL_SECONDS: Final = 0.1
-"""Pause before a host is asked about a new replica, which gets no reads until then. Later pauses double."""
+"""Pause before a host is first polled for a new replica's health. Later pauses double.
+
+The replica gets no reads until it has been polled.
+"""
 
 
 @dataclass(slots=True)
@@ -33,7 +36,7 @@ class _WatchedDatabase:
 
 @dataclass(slots=True)
 class _WatchedHost:
-    """What is known about one host.
+    """The health monitor's state for one host that it polls.
 
     Attributes:
         guests: The database of each guest that has a route.
@@ -76,7 +79,10 @@ class HealthMonitor:
         self.silent_hosts: frozenset[str] = frozenset()
 
     def follow(self, route: RouteEntry) -> None:
-        """Watch a database's new route. The actors that have not moved keep their health."""
+        """Start to monitor the actors in a database's new route.
+
+        Actors that have not moved keep their recorded health.
+        """
         before = self._databases.get(route.name)
         if before is not None and before.route.database_id != route.database_id:
             before = None
@@ -172,7 +178,10 @@ class HealthMonitor:
                     host.to_check[actor] = None
 
     def _record_primary_bookmark(self, database: _WatchedDatabase, bookmark: str, now: float) -> None:
-        """Record the primary's bookmark, and schedule a check of its hosted replicas, which are silent if stalled."""
+        """Record the primary's bookmark, and schedule a lag check of the database's hosted replicas.
+
+        The check is needed because a host does not report a stalled replica, whose bookmark does not change.
+        """
         if bookmark:
             database.trail.record(bookmark, now)
             for replica in database.route.replicas:
@@ -203,7 +212,7 @@ class HealthMonitor:
                 await asyncio.sleep(limits.HEALTH_PAUSE_SECONDS * copies)
 
     async def _poll_dedicated(self, name: str) -> None:
-        """Poll a database's dedicated actors. The primary goes first, so that a current replica shows no lag."""
+        """Poll a database's dedicated actors. Poll the primary first, so that an up-to-date replica shows no lag."""
         if name not in self._dedicated_databases:
             return
         route, loop = self._dedicated_databases[name].route, asyncio.get_running_loop()

@@ -57,7 +57,7 @@ class Routing:
         self._subscriptions.notify((*changed, *removed))
 
     async def published(self) -> int:
-        """Return the version of the registry's last table, or 0 before the first."""
+        """Return the version of the last routing table received from the registry, or 0 if none has arrived."""
         return self._table_version
 
     async def set_policy(self, policy: bytes) -> None:
@@ -68,7 +68,7 @@ class Routing:
         self._subscriptions.notify_all(policy=True)
 
     async def replace_registry(self, node: str) -> None:
-        """Move the registry off a draining node. An actor cannot start a successor that has its own name."""
+        """Move the registry off a draining node. The registry cannot do so itself, as its successor needs its name."""
         await self._surroundings.replace_registry(node)
 
     async def pid(self) -> int:
@@ -82,11 +82,11 @@ class Routing:
     async def subscribe(
         self, subscription: str, sequence: int, add: Sequence[str], remove: Sequence[str]
     ) -> None:
-        """Change the databases of a subscription. Its poll then returns the state of those that were added."""
+        """Add and remove databases in a client's subscription. The next `watch` returns the added databases' routes."""
         self._subscriptions.change(subscription, sequence, add, remove)
 
     async def watch(self, subscription: str = "", version: int = 0) -> RouteChanges:
-        """Return what changed after the response with this version, waiting for at most `ROUTE_POLL_SECONDS`.
+        """Return the route changes since the response numbered `version`. Wait for at most `ROUTE_POLL_SECONDS`.
 
         An unknown subscription is replaced by an empty one, and the response is immediate.
         """

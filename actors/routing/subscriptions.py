@@ -15,7 +15,7 @@ from raylite.policies.routes import CLIENT_ROUTES
 MAX_SUBSCRIPTIONS: Final = 10_000
 """The number of clients that the routing actor tracks at most. A client that was dropped subscribes again."""
 EXPIRY_SECONDS: Final = 3 * limits.ROUTE_POLL_SECONDS
-"""Time without a poll after which a client counts as gone."""
+"""Time without a poll after which a client's route subscription is dropped."""
 
 
 class Subscription:
@@ -42,7 +42,7 @@ class Subscription:
         self._sent: dict[str, None] = {}
 
     async def wait(self, acknowledged: int) -> None:
-        """Wait for a change, for at most `ROUTE_POLL_SECONDS`. A response that was lost is due again."""
+        """Wait for a route change, for at most `ROUTE_POLL_SECONDS`. Return at once if the last response was lost."""
         if acknowledged != self.version:
             return
         with contextlib.suppress(TimeoutError):
@@ -50,7 +50,10 @@ class Subscription:
                 await self.wakeup.wait()
 
     def take(self, acknowledged: int) -> list[str]:
-        """Advance the version, and return the databases to report: the changed ones, and those of a lost response."""
+        """Advance the response version, and return the names of the databases whose routes the response must carry.
+
+        These are the changed databases and, if the client missed the last response, the databases in that response.
+        """
         if acknowledged != self.version:  # the client did not receive the last response
             self.pending |= {name: None for name in self._sent if name in self.names}
             self.needs_policy = True
@@ -61,14 +64,17 @@ class Subscription:
 
 
 class Subscriptions:
-    """All subscriptions, indexed by database, so that a change costs nothing for clients that do not use it."""
+    """All clients' route subscriptions. They are indexed by database, so a change costs nothing for other clients."""
 
     def __init__(self) -> None:
         self._by_id: OrderedDict[str, Subscription] = OrderedDict()
         self._by_database: dict[str, dict[str, Subscription]] = {}
 
     def record_poll(self, subscription_id: str) -> Subscription:
-        """Return the subscription with this id, or a new one. Drop those that have expired."""
+        """Record a client's poll and return its subscription, which is new if the id is unknown.
+
+        Drop expired subscriptions.
+        """
         now = asyncio.get_running_loop().time()
         subscriber = self._by_id.pop(subscription_id, None) or Subscription()
         subscriber.last_polled_at, self._by_id[subscriber.id] = now, subscriber
@@ -79,7 +85,7 @@ class Subscriptions:
             self._remove_databases(self._by_id.pop(oldest.id), [*oldest.names])
 
     def change(self, subscription_id: str, sequence: int, add: Iterable[str], remove: Iterable[str]) -> None:
-        """Add and remove names. Ignore an unknown subscription, and a request that a later one has overtaken."""
+        """Add and remove databases in a subscription. Ignore an unknown subscription and an out-of-order request."""
         subscriber = self._by_id.get(subscription_id)
         if subscriber is None or sequence <= subscriber.sequence:
             return
@@ -99,7 +105,7 @@ class Subscriptions:
                 one.wakeup.set()
 
     def notify_all(self, *, policy: bool = False, routes: bool = False) -> None:
-        """Wake every client's poll. `policy` resends the routing policy, and `routes` resends all of its routes."""
+        """Wake every client's long poll. With `policy` resend the routing policy, and with `routes` all routes."""
         for one in self._by_id.values():
             one.needs_policy |= policy
             if routes:

@@ -14,7 +14,7 @@ class IdleTimer:
 
     Attributes:
         queries: The queries in progress with their arrival times, keyed by `id()`.
-        holds: Each returns whether an import, export or cursor is open. That is work, even between its requests.
+        holds: Callbacks that return whether an import, export or cursor is open, which keeps the actor busy.
     """
 
     def __init__(self, clock: Callable[[], float] = boottime) -> None:
@@ -43,6 +43,6 @@ class IdleTimer:
             self.add(-1)
 
     def add(self, count: int) -> None:
-        """Add to the number of operations in progress. The count may be negative."""
+        """Add `count` to the number of operations in progress, and reset the idle time. `count` may be negative."""
         self._busy += count
         self._last = self._clock()

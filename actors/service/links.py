@@ -51,7 +51,7 @@ class ActorLink:
             self._connect_requested_event.set()
 
     def post(self, message: Payload, on_reply: OnReply) -> None:
-        """Send a request. Without a connection, drop it as the network might."""
+        """Send a request without waiting for its response. If there is no connection, drop the request silently."""
         if self.connection is not None:
             self.connection.post(message, on_reply)
 

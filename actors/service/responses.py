@@ -24,7 +24,10 @@ from raylite.policies.status import StatementTotals, Work
 _LATENCY_BUCKET_EXPONENTS: Final = range(FIRST_BUCKET_EXPONENT, 7)
 """The histogram's bucket bounds in seconds are 2 to these powers, from 0.24 ms to 64 s."""
 HOSTED_STATS_STATEMENTS: Final = 64
-"""The number of SQL statements whose statistics a hosted database keeps. It is small, as a host has up to 2,000."""
+"""The number of SQL statements whose statistics a hosted database keeps.
+
+It is small, because a host has up to 2,000 databases.
+"""
 
 
 class QueryResponder:
@@ -54,7 +57,7 @@ class QueryResponder:
     ) -> Answer | Failure:
         """Record an executed query and return its response.
 
-        `began` is the `boottime` at which the query arrived. `ran` is that at which it finished, by default now.
+        `began` is the `boottime` at which the query arrived. `ran` is the time at which it finished, by default now.
         """
         if query.trace:
             sql_ms = sum(one.meta.duration_ms for one in execution.results)
@@ -113,7 +116,7 @@ class QueryResponder:
                 tally.returned += reads.returned
 
     def count_later_batches(self, sql: str, returned: int, rows_read: int, duration_ms: float) -> None:
-        """Add the work that a cursor's statement did beyond its first response."""
+        """Add to a statement's statistics the rows and the time that its cursor used after the first batch of rows."""
         tally = self._totals_by_sql.get(sql) or self._find_or_create_totals(sql)
         tally.ms += duration_ms
         tally.slowest_ms = max(tally.slowest_ms, duration_ms)

@@ -39,14 +39,14 @@ from raylite.policies.system import Settings, database_of
 SpawnTask = Callable[[Coroutine[object, object, None]], object]
 """Starts a background task of an actor. If the task fails, the actor crashes."""
 _LOOP_TURNS_TO_SEND_ERRORS: Final = 2
-"""Turns of the event loop that `stop` waits, so that the errors of fenced requests reach their connections."""
+"""Event loop iterations that `Service.stop` waits, so that rejected requests' errors reach their connections."""
 
 
 class Service:
     """The base class of actors. Subclasses implement `handle`, which gets each connection's requests in order.
 
-    A hosted primary or replica, called a guest, has no socket of its own. Its host's server accepts its connections,
-    and it dials over its host's trunks.
+    A hosted primary or replica has no socket of its own. Its host's server accepts its connections,
+    and it dials over its host's multiplexed sockets.
 
     Attributes:
         responder: Builds query responses and keeps their statistics.
@@ -109,7 +109,7 @@ class Service:
         return Endpoint(own.host, own.port, self.name, own.region, host_actor=own.actor)
 
     def port_problems(self) -> tuple[str, ...]:
-        """Return why the actor does not listen, if it waits for a free port. It is empty for a hosted actor."""
+        """Return error messages if the actor is waiting for a free port to listen on. A hosted actor has none."""
         server = self._server
         if self.is_guest or not server.done() or server.cancelled() or server.exception():
             return ()
@@ -120,7 +120,7 @@ class Service:
         return node_data_directory(self.settings.data_dir, self.settings.virtual) / directory
 
     async def leave(self) -> None:
-        """Terminate the actor without a restart. `Surroundings.leave` calls this as an actor method."""
+        """Terminate the actor without a restart. `ActorEnvironment.leave` calls this as an actor method."""
         self.surroundings.exit()
 
     async def ask(self, encoded: bytes) -> bytes:
@@ -195,7 +195,7 @@ class Service:
         return ActorStatus(self.name, "", self.region, os.getpid(), "")
 
     async def insights(self) -> dict[str, StatementTotals]:
-        """Return the statistics of each statement since the process started."""
+        """Return the statistics of each SQL statement that the actor has run since its process started."""
         return {**self.responder.statement_totals}  # Ray pickles it on another thread
 
     async def metrics(self) -> list[Metric]:

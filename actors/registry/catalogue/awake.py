@@ -34,7 +34,7 @@ class AwakeDatabases:
         self._reserved_host_by_actor: dict[str, str] = {}
 
     def put(self, name: str, entry: DatabaseEntry | None) -> None:
-        """Mirror the catalogue's entry for a name. None, or a hibernating entry, removes the name."""
+        """Update the in-memory copy of a database's catalogue entry. None, or a hibernating entry, removes the copy."""
         if (before := self.by_name.pop(name, None)) is not None:
             del self._names_by_id[before.database_id]
             self.dedicated.pop(name, None)
@@ -72,13 +72,16 @@ class AwakeDatabases:
         return tuple(guest_config(self.by_name[database_of(one)], one) for one in sorted(self.guests(host)))
 
     def load(self, host: str) -> int:
-        """Return the number of a host's guests, or of dedicated databases for "". Reservations count."""
+        """Return the number of actors in a host, or of dedicated databases if `host` is "". Reserved slots count."""
         placed = self._guests_by_host.get(host, {}) if host else self.dedicated
         return len(placed) + sum(one == host for one in self._reserved_host_by_actor.values())
 
     @contextlib.contextmanager
     def reserve_slot(self, actor: str, host: str) -> Generator[None]:
-        """Reserve a slot in a host, or a dedicated slot for "", until the placement is committed."""
+        """Count an actor toward a host's load during the block, while the caller commits the actor's placement.
+
+        If `host` is "", count the actor toward the dedicated databases.
+        """
         self._reserved_host_by_actor[actor] = host
         try:
             yield

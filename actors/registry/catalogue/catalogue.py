@@ -45,7 +45,10 @@ class Tombstone(msgspec.Struct, frozen=True):
 
 
 class DeletedDatabase(msgspec.Struct, frozen=True):
-    """What undelete needs of a deleted database. Each field but the last is a column of `databases` and `former`."""
+    """The properties of a deleted database that undelete needs to restore it.
+
+    Each field but the last is a column of the tables `databases` and `former`.
+    """
 
     name: str
     region: str
@@ -55,7 +58,7 @@ class DeletedDatabase(msgspec.Struct, frozen=True):
 
 
 _RESTORED_COLUMNS = ", ".join(DeletedDatabase.__struct_fields__[:-1])
-"""The columns that a tombstone keeps, and that undelete restores."""
+"""The columns of a database's catalogue entry that are kept after its deletion, so that undelete can restore them."""
 
 
 class Catalogue:
@@ -73,7 +76,7 @@ class Catalogue:
         await self.run("SELECT 1")
 
     async def insert(self, entry: DatabaseEntry, former: str = "") -> None:
-        """Add a database in the state CREATING. It succeeds the deleted database with the id `former`, if any.
+        """Add a database in the state CREATING. `former` is the id of the deleted database that it restores, or "".
 
         Raises:
             DatabaseExists: The name is taken.
@@ -121,7 +124,7 @@ class Catalogue:
         )
 
     async def record_members(self, database_id: str, members: Members) -> None:
-        """Store the members of an active database. In any other state, the update comes from a deposed primary."""
+        """Store a database's members if it is active. Otherwise do nothing: the update comes from a deposed primary."""
         update = "UPDATE databases SET members = ?1 WHERE id = ?2 AND members != ?1 AND state = 'active'"
         await self.run(update, _encode_members(members), database_id)
 
@@ -156,7 +159,7 @@ class Catalogue:
         return _decode_entry(rows[0]) if rows else None
 
     async def existing_ids(self, database_ids: Sequence[str]) -> set[str]:
-        """Return those of the ids that belong to a database."""
+        """Return the subset of `database_ids` that exist in the catalogue."""
         ids = msgspec.json.encode(database_ids).decode()
         rows = await self.run("SELECT id FROM databases WHERE id IN (SELECT value FROM json_each(?))", ids)
         return {str(row[0]) for row in rows}
@@ -170,7 +173,7 @@ class Catalogue:
         return found
 
     async def all(self, *, awake: bool = False) -> list[DatabaseEntry]:
-        """Return all databases, or the awake ones, by name."""
+        """Return all databases, or only the awake ones, sorted by name."""
         found: list[DatabaseEntry] = []
         while part := await self.page(
             found[-1].name if found else "", limits.CATALOGUE_PAGE_ROWS, awake=awake
@@ -187,7 +190,7 @@ class Catalogue:
         return [_decode_entry(row) for row in await self.run(select, after, *values, limit, offset)]
 
     async def count(self, pattern: str = "", *, awake: bool = False) -> int:
-        """Return the number of databases that match. The number of all databases needs no scan."""
+        """Return the number of databases that match a GLOB pattern. Counting all databases needs no table scan."""
         condition, values = _name_condition(pattern, awake)
         select = f"SELECT count(*) FROM databases WHERE {condition}"
         ((count,),) = await self.run(select if values or awake else "SELECT databases FROM totals", *values)
@@ -210,7 +213,7 @@ class Catalogue:
         return count
 
     async def extend_replicas(self, regions: Sequence[str]) -> None:
-        """Add the regions to those databases that are not awake and whose replication includes them."""
+        """Add replicas in these regions to each database that is not awake, if its replication covers them."""
         for replication, replicas in await self.run("SELECT DISTINCT replication, replicas FROM databases"):
             before = _decode_regions(replicas)
             wanted = Replication.parse(str(replication)).wanted({*regions, *before})
@@ -238,7 +241,7 @@ class Catalogue:
         )
 
     async def tombstone_ids(self, until_us: int = (1 << 63) - 1) -> list[str]:
-        """Return the ids of the tombstones up to a time, oldest first."""
+        """Return the ids of the databases that were deleted at or before `until_us`, oldest first."""
         rows = await self.run("SELECT id FROM deleted WHERE deleted_us <= ? ORDER BY deleted_us", until_us)
         return [str(row[0]) for row in rows]
 
@@ -255,7 +258,10 @@ class Catalogue:
         await self.run("UPDATE deleted SET told = 1 WHERE id = ?", database_id)
 
     async def find_last_deleted(self, name: str) -> DeletedDatabase | None:
-        """Return the deleted database with this id, or the latest with this name, unless it has been restored."""
+        """Return the deleted database with this id, or the last one deleted under this name.
+
+        Skip restored databases.
+        """
         rows = await self.run(
             f"SELECT {_RESTORED_COLUMNS}, id, members, deleted_us FROM former JOIN deleted USING (id) "
             "WHERE (?1 IN (id, name) OR id = (SELECT became FROM former WHERE id = ?1)) AND became = '' "
@@ -268,7 +274,10 @@ class Catalogue:
         return DeletedDatabase(name, region, replication, placement, _decode_tombstone(rows[0][-3:]))
 
     async def add_abandoned_fork(self, database_id: str, deleted_us: int) -> None:
-        """Add a tombstone for an abandoned fork unless the fork exists. The tombstone prevents its creation."""
+        """Add a tombstone for a fork whose creation was abandoned, so that the creation can no longer finish.
+
+        Do nothing if the fork is in the catalogue.
+        """
         await self.run(
             "INSERT OR IGNORE INTO deleted (id, members, deleted_us) "
             "SELECT ?1, NULL, ?2 WHERE NOT EXISTS (SELECT 1 FROM databases WHERE id = ?1)",
@@ -290,7 +299,7 @@ class Catalogue:
         )
 
     async def was_rebuilt_for(self, system_id: str) -> bool:
-        """Return whether the recovery points of all databases have been recorded for this system."""
+        """Return whether `rebuild` has recorded the databases' recovery points for the system with this id."""
         return bool(await self.run("SELECT id FROM systems WHERE id = ?", system_id))
 
     async def rebuild(self, system_id: str, rebuilt: Mapping[str, Rebuilt]) -> None:

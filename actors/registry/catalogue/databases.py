@@ -65,7 +65,7 @@ class Databases:
 
     @contextlib.asynccontextmanager
     async def locked(self, name: str) -> AsyncGenerator[None]:
-        """Hold the lock of a name. While it is held, `awake` is correct for that name."""
+        """Hold the lock of a database name during the block. Meanwhile the in-memory entry for that name is current."""
         lock = self._locks.setdefault(name, asyncio.Lock())
         self._lock_users[name] += 1
         try:
@@ -120,7 +120,7 @@ class Databases:
         self.awake.put(entry.name, None)
 
     async def rebuild(self, entry: DatabaseEntry, rebuilt: Rebuilt) -> None:
-        """Record that a database has lost its log, and where a new log begins."""
+        """Record that a database has lost its log, with the recovery point from which its new log continues."""
         with self._mark_stale_on_error(entry.name):
             await self.catalogue.record_database_rebuild(entry.database_id, rebuilt)
             await self._reload(entry.name)

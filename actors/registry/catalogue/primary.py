@@ -18,7 +18,7 @@ from raylite.policies.system import REGISTRY, PrimaryConfig, Settings
 
 
 class CataloguePrimary(Primary):
-    """A primary that runs under the registry's name and never hibernates.
+    """The primary of the catalogue's database. It runs under the registry's actor name and never hibernates.
 
     Args:
         config: The catalogue's configuration.
@@ -65,7 +65,7 @@ class CataloguePrimary(Primary):
         return msgspec.structs.replace(found, problems=(*found.problems, *self._get_registry_problems()))
 
     async def execute(self, query: Query) -> Answer | Failure:
-        """Run a query of the registry."""
+        """Run one of the registry's queries on the catalogue's database."""
         return await self._submit_when_open(query)
 
     @property
@@ -79,7 +79,7 @@ class CataloguePrimary(Primary):
         return self.replicator.core.members if self.replicator else self.config.members
 
     def time_us(self) -> int:
-        """Return the time by the clocks of most followers, as Unix time in microseconds."""
+        """Return the current Unix time in microseconds, according to the clocks of a majority of followers."""
         return self._time_us()
 
     def has_quorum(self) -> bool:
@@ -88,7 +88,7 @@ class CataloguePrimary(Primary):
         return leader is None or leader.voters.has_responsive_quorum(boottime())
 
     async def has_foreign_archive(self) -> bool:
-        """Return whether cold storage holds another history of the catalogue."""
+        """Return whether the catalogue's archive in cold storage conflicts with this primary's log."""
         return (
             self.archive_manager is not None and await self.archive_manager.find_foreign_entry() is not None
         )

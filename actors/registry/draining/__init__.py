@@ -1,1 +1,1 @@
-"""Takes raylite off the nodes that drain."""
+"""Moves raylite's actors and data off draining nodes."""

@@ -102,7 +102,7 @@ class DrainCoordinator:
         return None if is_in_use else DrainStatus(node)
 
     def add_to_overview(self, overview: Overview) -> Overview:
-        """Add the drains to an overview, and leave out the followers that were stopped on purpose."""
+        """Return the overview with the drains' progress added, and without the followers that drains have stopped."""
         actors = tuple(one for one in overview.actors if one not in self._surveyor.retired_followers)
         return msgspec.structs.replace(overview, actors=actors, drains=tuple(self._statuses.values()))
 
@@ -129,7 +129,7 @@ class DrainCoordinator:
             )
 
     async def _advance_drains(self, draining: Mapping[str, bool]) -> None:
-        """Find out what is left on each node, and start the next steps."""
+        """Update the status of each draining node, and start the next actor moves and follower replacements."""
         nodes, sites = await self._surveyor.live_nodes(), self._surveyor.sites
         alive, can_leave = {node.id for node in nodes}, self._has_other_node(nodes, draining)
         actors = await self._find_actors_on_nodes(alive.intersection(draining), sites)
@@ -165,7 +165,10 @@ class DrainCoordinator:
     async def _check_node(
         self, found: DrainStatus, sites: Sequence[FollowerSite], *, is_alive: bool
     ) -> DrainStatus:
-        """Count the databases that need a node's followers. Stop the followers if nothing else is left there."""
+        """Return a draining node's status, with the number of databases that still use the node's followers.
+
+        Stop those followers if no database uses them and no other actor is left on the node.
+        """
         followers, running = [site.follower for site in sites], {*found.actors}
         if found.by_ray and not self._draining_at_last_check.get(
             found.node

@@ -36,7 +36,7 @@ _MOVE_PAUSE_SECONDS: Final = 0.1
 """Pause after a move. It keeps a move that had no effect from being repeated in a tight loop."""
 _MAX_CONCURRENT_GUEST_MOVES: Final = 16
 _MAX_CONCURRENT_ACTOR_MOVES: Final = 2 * limits.REPAIR_WAKES_PER_NODE
-"""Dedicated actors that move at a time. Starting processes delay each other."""
+"""Maximum number of dedicated actors that move at a time. Processes that start together delay each other."""
 
 
 class NodeEvacuator:
@@ -77,7 +77,10 @@ class NodeEvacuator:
         self.no_critical_moves.set()
 
     def upload(self) -> None:
-        """Have every awake database upload its log, in the background. Any of them may have followers on the node."""
+        """Have every awake database upload its log to cold storage, in the background.
+
+        All databases upload, because any of them may have followers on a draining node.
+        """
         if self._settings.cold and not self._is_uploading:
             self._is_uploading = True
             self._spawn(self._upload_logs())
@@ -161,7 +164,7 @@ class NodeEvacuator:
             await self._mover.relocate_dedicated(actor, node, destination)
 
     async def _move_host(self, host: HostSupervisor) -> None:
-        """Move the guests, the busiest first, and then stop the host."""
+        """Move all hosted actors out of a draining host, the busiest first, and then stop the host."""
         if not host.is_draining:
             await host.locate()
             return
@@ -198,7 +201,7 @@ class NodeEvacuator:
             await follower.prefetch(entry.database_id)
 
     async def _choose_target_site(self, region: str) -> FollowerSite:
-        """Choose a follower on a node that stays, as near to the region as possible."""
+        """Return the location of a follower on a node that is not draining, as near to `region` as possible."""
         sites = [*await self._surveyor.available_sites()]
         if not sites:
             raise Unreachable("the other nodes", "none of them runs a follower yet")

@@ -25,9 +25,12 @@ from raylite.policies.system import REGISTRY, REGISTRY_DATABASE, primary_name
 _MAX_CONCURRENT_DATABASES: Final = 64
 _DATABASES_PER_PAGE: Final = 8 * _MAX_CONCURRENT_DATABASES
 _REPLACE_SECONDS: Final = 3 * limits.CALL_SECONDS
-"""Time to wait for one follower's replacement. The primary continues a slower one, and the next pass asks again."""
+"""Time to wait for a primary to replace one follower. After that the primary continues, and is asked again later."""
 _EVACUATION_WAIT_SECONDS: Final = 10.0
-"""Time that a pass waits for primaries to move. The download of a large database must not hold up the others."""
+"""Maximum time that follower replacement waits for primaries to move off the draining nodes.
+
+The download of one large database must not delay the other databases.
+"""
 _HIBERNATION_ATTEMPTS: Final = 10
 
 
@@ -56,12 +59,12 @@ class FollowerRetirement:
         self.problem = ""
 
     async def remaining(self, followers: Collection[str]) -> int:
-        """Return the number of databases, with the catalogue's, in which one of the followers is a member."""
+        """Return the number of databases, including the catalogue, in which one of the followers is still a member."""
         in_catalogue = bool(_members_among(self._primary.members, followers))
         return in_catalogue + await self._databases.catalogue.count_with_members(followers)
 
     def replace(self, followers: Collection[str]) -> None:
-        """Set the followers to replace. A pass that is running continues with the new set."""
+        """Set the followers to replace in all databases. A running pass over the databases switches to the new set."""
         self._followers = followers
         if followers:
             self._wakeup.set()
@@ -88,7 +91,10 @@ class FollowerRetirement:
                 self.problem = ""
 
     async def _wait_for_spare_followers(self) -> None:
-        """Raise unless there are enough other followers. Otherwise a pass would wake every database in vain."""
+        """Wait for the followers on the other nodes to start. Raise `Unreachable` if there are too few of them.
+
+        Without enough replacements, every database would be woken in vain.
+        """
         names = [site.follower for site in await self._surveyor.available_sites()]
         if len(names) < limits.FOLLOWERS:
             raise Unreachable(
@@ -129,7 +135,7 @@ class FollowerRetirement:
             raise failure
 
     async def _replace_in_database(self, entry: DatabaseEntry | None) -> None:
-        """Replace the followers in one database, or in the catalogue's for None."""
+        """Replace the draining nodes' followers in one database, or in the catalogue if `entry` is None."""
         try:
             if entry is None:
                 await self._change_members(REGISTRY, "", self._primary.members)

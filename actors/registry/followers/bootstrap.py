@@ -76,7 +76,7 @@ class LogBootstrapper:
     ) -> str:
         """Choose a follower to replace a member, preferably close to the region `near`. See `Registrar.substitute`.
 
-        If every follower is a member already, raylite takes another node.
+        If every follower is a member already, start a follower on an unused node.
         """
         excluded = {*beside, *without}
         if all(site.follower in excluded for site in await self._surveyor.available_sites()):
@@ -133,7 +133,7 @@ class LogBootstrapper:
             self._bootstrapped_members.put(entry.database_id, entry.members)
 
     async def bootstrap_once(self, entry: DatabaseEntry) -> None:
-        """Bootstrap a database's log, unless that has succeeded recently and no member has failed to respond."""
+        """Create a database's log on its members, unless a recent attempt succeeded and no member failed to respond."""
         if self._bootstrapped_members.get(entry.database_id, None) != entry.members:
             await self.bootstrap(entry)
 

@@ -31,7 +31,7 @@ class FollowerClient:
     async def call_on_shared_connection(self, follower: str, message: m.Join | m.Bootstrap) -> object:
         """Send a request over a connection that many databases share. Return the response, or raise an `Error`.
 
-        Both requests are idempotent, so they are retried on a new connection if the shared one fails or times out.
+        `Join` and `Bootstrap` are idempotent, so they are retried on a new connection after a failure or timeout.
         """
         shared_dial = self._shared_connections.get(follower)
         if shared_dial is not None:
@@ -60,7 +60,7 @@ class FollowerClient:
         return await self.ask(member.follower, m.InspectLog(database_id))
 
     async def responding(self, followers: Sequence[str]) -> list[str]:
-        """Return those of the followers that respond to a probe."""
+        """Probe the followers, and return the names of those that respond."""
         probes = (
             asyncio.wait_for(self.ask(one, m.InspectLog(self._catalogue_id)), PROBE_SECONDS)
             for one in followers

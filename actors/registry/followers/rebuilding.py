@@ -30,11 +30,14 @@ from raylite.policies.rebuilt import Rebuilt, RebuiltDatabase, Recovery
 from raylite.policies.system import REGISTRY_DATABASE, Settings
 
 CallFollower = Callable[[str, m.InspectLog | m.CheckLogs | m.ReadChunks], Awaitable[object]]
-"""Returns the named follower's response, or raises an `Error`."""
+"""Sends a request to the named follower and returns the response, or raises an `Error`."""
 
 
 class RemainingLogs(msgspec.Struct, frozen=True):
-    """The remaining logs of a database, by follower. `longest` names the follower with the longest log, or is ""."""
+    """The logs that followers still hold of a database that has lost its quorum.
+
+    `longest` names the follower with the longest log, or is "".
+    """
 
     members: Members
     logs: dict[str, m.LogStatus]
@@ -45,7 +48,7 @@ _UNREAD_RECOVERY_POINT = Rebuilt("", 0, problem="cold storage has not been read 
 
 
 def _format_retry_problem(error: Error) -> str:
-    """Return the status problem of a recovery that is retried after this error."""
+    """Return the message that the status shows while a recovery is being retried after this error."""
     return f"recovery from cold storage failed and will be retried: {error.summary}"
 
 
@@ -85,7 +88,10 @@ class DatabaseRebuilder:
         self.problem = ""
 
     async def _record_recovery_points(self, system_id: str) -> None:
-        """Read and record the recovery points of all databases. A retry reuses them, as each takes about a second."""
+        """Read each database's recovery point from cold storage, and record all of them in the catalogue.
+
+        A retry reuses the points that were read already, because each read takes about a second.
+        """
         entries, slots = await self._catalogue.all(), asyncio.Semaphore(limits.CONCURRENT_RECONCILIATIONS)
 
         async def read_point(entry: DatabaseEntry) -> None:
@@ -111,7 +117,7 @@ class DatabaseRebuilder:
     ) -> Rebuilt:
         """Return a database's recovery point. See `Registry.recover`. `present` has the followers on live nodes.
 
-        Entries of the longest remaining log that cold storage lacks are rescued first. They may have been acknowledged.
+        First copy to cold storage the entries that only the longest surviving log has. They may have been acknowledged.
         """
         if not self._settings.cold:
             raise NotAllowed(
@@ -133,7 +139,10 @@ class DatabaseRebuilder:
     async def inspect_remaining_logs(
         self, entry: DatabaseEntry, present: Collection[str], gone: Collection[str]
     ) -> RemainingLogs:
-        """Return a database's remaining logs. Raise `NotAllowed` unless it has certainly lost its quorum."""
+        """Ask the followers which logs they still hold of a database.
+
+        Raise `NotAllowed` unless the database has certainly lost its quorum.
+        """
         recorded = entry.members.all_members if entry.members else ()
         asked = sorted({*present, *(one.follower for one in recorded)}.difference(gone))
         requests = (self._ask(one, m.InspectLog(entry.database_id)) for one in asked)
@@ -179,7 +188,7 @@ class DatabaseRebuilder:
             )
 
     async def _drop_stale_rescue(self, database_id: str, log: m.LogStatus) -> None:
-        """Drop the entries that a failed recovery rescued, if this log shows that the database has advanced since."""
+        """Discard the entries that a failed recovery copied to cold storage, if the follower's `log` is newer."""
 
         def drop() -> None:
             rescue = RescueStore(self._open_archive(database_id).store, database_id)
@@ -225,7 +234,7 @@ class DatabaseRebuilder:
         return found
 
     async def write_log_base(self, entry: DatabaseEntry) -> None:
-        """Write the base of a recovered database's new log to cold storage. Call this before it gets members.
+        """Write the base of a recovered database's new log to cold storage. Call this before followers join.
 
         Raises:
             Corrupt: The database cannot be rebuilt.
@@ -248,7 +257,7 @@ class DatabaseRebuilder:
         archive_recovery_entry(archive, rebuilt, SnapshotUpload(token_hex(8), boottime))
 
     def _archive_with_rescue(self, database_id: str) -> Archive:
-        """Return a database's archive, including the rescued entries."""
+        """Return a database's archive, including the entries that a recovery has copied from a surviving follower."""
         return Archive(RescueStore(self._open_archive(database_id).store, database_id), database_id)
 
     def _open_archive(self, database_id: str) -> Archive:

@@ -1,4 +1,4 @@
-"""Keeps the follower actors running, and takes the nodes that they need."""
+"""Keeps the follower actors running, and starts followers on more nodes when needed."""
 
 from __future__ import annotations
 
@@ -34,9 +34,9 @@ class _ScanRetry(msgspec.Struct, frozen=True):
 
 
 class NodeSurveyor:
-    """Keeps an actor running for each follower on a live node, and takes more nodes when raylite needs them.
+    """Keeps an actor running for each follower on a live node, and starts followers on more nodes when needed.
 
-    The surveyor scans a node's disk once when the node joins, because the node may have brought a journal. It takes the
+    The surveyor scans a node's disk once when the node joins, because the node may have brought a journal. It uses the
     node only for a reason that `storage_nodes.nodes_to_take` accepts. With virtual regions there is only one node, and
     no scan.
 
@@ -73,11 +73,11 @@ class NodeSurveyor:
 
     @property
     def problems(self) -> tuple[str, ...]:
-        """The failure of the last `check_nodes`, or else the disks that the last survey could not use."""
+        """The error of the last `check_nodes`, or else the disks that the last scan found unusable."""
         return self._check_problems or self._disk_problems
 
     async def live_nodes(self, *, cached: bool = False) -> Sequence[Node]:
-        """Return all live nodes. With `cached` they may be those of the last check, which saves a call to Ray."""
+        """Return all live nodes. With `cached`, reuse the last list that Ray returned, which saves a call."""
         await self._refresh_nodes(cached=cached)
         return [*self._live_nodes_by_id.values()]
 
@@ -88,12 +88,15 @@ class NodeSurveyor:
 
     @property
     def has_surveyed(self) -> bool:
-        """Whether `sites` is current. A registry restarts with the sites that its first process was given."""
+        """Whether the followers' locations in `sites` are known to be current.
+
+        A restarted registry begins with the locations that were passed to its first process.
+        """
         return bool(self._virtual_regions) or self._draining_at_last_survey is not None
 
     @property
     def draining(self) -> frozenset[str]:
-        """The ids of the nodes that were draining at the last refresh. Empty if raylite has no other node to go to."""
+        """The ids of the nodes that were draining at the last refresh. Empty if all usable nodes are draining."""
         if all(node.draining for node in self._cached_serving_nodes):
             return frozenset()
         return frozenset(node.id for node in self._live_nodes_by_id.values() if node.draining)
@@ -105,7 +108,7 @@ class NodeSurveyor:
         return tuple(dict.fromkeys(node.region for node in await self.serving_nodes(cached=cached)))
 
     async def sites_on_live_nodes(self, *, cached: bool = False) -> tuple[FollowerSite, ...]:
-        """Return the sites on live nodes, without the retired followers."""
+        """Return the locations of the followers on live nodes, except for followers that a drain has stopped."""
         await self._refresh_nodes(cached=cached)
         return tuple(
             msgspec.structs.replace(site, suitability=self._live_nodes_by_id[site.node].suitability)
@@ -114,13 +117,16 @@ class NodeSurveyor:
         )
 
     async def available_sites(self, *, cached: bool = False) -> tuple[FollowerSite, ...]:
-        """Return the sites of the followers that may join a database: those on live nodes that are not draining."""
+        """Return the locations of the followers that may join a database. Their nodes are alive and not draining."""
         present = await self.sites_on_live_nodes(cached=cached)
         draining = self.draining
         return tuple(site for site in present if site.node not in draining)
 
     async def take_nodes(self) -> list[str]:
-        """Start followers on all nodes that add fault tolerance or cover a region. Return the new ones, or raise."""
+        """Start followers on all nodes that add fault tolerance or cover a region. Return the new followers' names.
+
+        Raises an `Error` if that fails.
+        """
         before = {site.follower for site in await self.sites_on_live_nodes()}
         await self._take_more_nodes(FULL_GROWTH)
         return [site.follower for site in await self.available_sites() if site.follower not in before]
@@ -141,7 +147,7 @@ class NodeSurveyor:
                     await self._take_more_nodes(NodeGrowth(regions=tuple(sorted(missing))))
 
     def is_new(self, follower: str) -> bool:
-        """Return whether a survey found or added this follower so recently that it may still be starting."""
+        """Return whether this follower was found or added so recently that its actor may still be starting."""
         return self._clock() - self._follower_added_at.get(follower, -math.inf) < limits.START_SECONDS
 
     def _unused_nodes(self) -> list[Node]:

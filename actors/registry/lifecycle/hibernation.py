@@ -27,11 +27,14 @@ EVICTION_IDLE_SECONDS: Final = 0.25
 _MAX_PENDING_CLOSES_PER_HOST: Final = 64
 """Maximum number of one host's guests that are being closed or are queued for it."""
 _MAX_CONCURRENT_CLOSES: Final = 8
-"""Guests of one host that upload and close at a time."""
+"""Maximum number of one host's actors that upload their logs and close at the same time."""
 _CLOSE_RETRY_SECONDS: Final = 2.0
 """Time before another attempt to close a hosted primary or replica. The host's other guests are tried meanwhile."""
 _REPLICATED_RETRY_SECONDS: Final = 30.0
-"""The longest retry delay for a database with replicas. Its primary can be idle for days while a replica is in use."""
+"""Maximum delay before another attempt to hibernate a database that has replicas.
+
+Its primary can be idle for days while a replica is in use.
+"""
 
 
 class Hibernator:
@@ -66,7 +69,7 @@ class Hibernator:
     async def hibernate(
         self, entry: DatabaseEntry, idle_seconds: float, *, compacts: bool, is_evicted: bool = False
     ) -> bool:
-        """Hibernate a database if its primary and replicas have been idle this long. Return whether it hibernated.
+        """Hibernate a database if all its actors have been idle for `idle_seconds`. Return whether it hibernated.
 
         Raises:
             Unreachable: Ray's head does not respond, so a wake could not start an actor. An evicted database
@@ -109,7 +112,10 @@ class Hibernator:
         return tuple(self._retry_at[host])
 
     def on_host_report(self, host: str, report: HostReport) -> None:
-        """Close a host's guests that are due to hibernate, and the longest idle ones if the host is nearly full."""
+        """Close a host's actors that are due to hibernate.
+
+        If the host is nearly full, also close the longest idle ones.
+        """
         awake, closing, kept = (
             self._databases.awake,
             self._closing.setdefault(host, set()),
@@ -170,7 +176,10 @@ class Hibernator:
 async def quiesce(
     cluster: Cluster, entry: DatabaseEntry, idle_seconds: float, *, compacts: bool
 ) -> Members | None:
-    """Quiesce a database's primary if it has been idle this long. Return its members, or None if it refuses."""
+    """Quiesce a database's primary if it has been idle for `idle_seconds`.
+
+    Return its members, or None if it refuses.
+    """
     seconds = limits.QUIESCE_SECONDS + limits.CALL_SECONDS
     primary = cluster.actor(Primary, primary_name(entry.name), host=entry.host, seconds=seconds)
     return await primary.quiesce(entry.database_id, idle_seconds, compacts)

@@ -49,7 +49,10 @@ class FollowerDataRemover:
         self._confirmed_drops: dict[tuple[str, bool], set[str]] = {}
 
     async def run(self, present: Collection[str], now_us: int) -> None:
-        """Run one round over the `present` followers if one is due. Raises the catalogue's errors."""
+        """Ask the `present` followers to drop the deleted databases, if any are pending.
+
+        Raises the catalogue's errors.
+        """
         if not self.has_pending_tombstones:
             return
         deleted = await self._catalogue.undropped_tombstones()
@@ -66,7 +69,7 @@ class FollowerDataRemover:
     async def _drop(
         self, deleted: Tombstone, present: Collection[str], responsive: set[str], seconds: float
     ) -> bool:
-        """Return whether all present followers and all former members have dropped the database.
+        """Ask followers to drop a deleted database. Return whether all present followers and former members have.
 
         A follower that fails is removed from `responsive`, and is skipped until the next round. `seconds` is the time
         since the deletion.
@@ -90,8 +93,8 @@ class ColdStorageRemover:
     """Removes the objects of deleted databases and abandoned forks from cold storage.
 
     A deleted database's objects stay for the retention period. A fork is written to cold storage before the catalogue,
-    so a client that dies in between leaves a pin without a name. Such a fork gets a tombstone and the same retention,
-    which leaves time to notice that a rebuilt catalogue lacks a database.
+    so a client that dies in between leaves a pin that no database owns. Such a fork gets a tombstone and the same
+    retention, which leaves time to notice that a rebuilt catalogue lacks a database.
 
     Args:
         catalogue: Holds the tombstones.
@@ -121,14 +124,17 @@ class ColdStorageRemover:
         self._clock_us = clock_us
 
     async def run(self) -> None:
-        """Run a round each day until cancelled, and sooner after a failure. Do nothing without cold storage."""
+        """Remove expired data from cold storage once a day until cancelled, and sooner after a failure.
+
+        Do nothing if the system has no cold storage.
+        """
         while self._settings.cold:
             await self.run_once()
             pause = COLD_RETENTION_CHECK_SECONDS if self.problem else COLD_GRACE_SECONDS
             await asyncio.sleep(COLD_LONGEST_RETRY_SECONDS if self._is_store_unavailable else pause)
 
     async def run_once(self) -> None:
-        """Run one round, and record its failures in `problem`."""
+        """Remove the expired data of deleted databases from cold storage, and record any failures in `problem`."""
         problems: list[str] = []
         self._is_store_unavailable = False
         try:
@@ -191,7 +197,10 @@ class ColdStorageRemover:
         return await asyncio.to_thread(make)
 
     async def _remove_expired_objects(self, store: Store, database_id: str, now: float) -> str:
-        """Remove a database's expired objects. Return the reason for a failure or "", so that the round continues."""
+        """Remove a deleted database's expired objects from cold storage. Return an error message, or "".
+
+        A failure is returned instead of raised, so that the caller continues with the other databases.
+        """
         try:
             segments = await asyncio.to_thread(Archive(store, database_id).list_segments)
             deleted_by = now - self._settings.retention_seconds + COLD_CLOCK_SKEW_SECONDS

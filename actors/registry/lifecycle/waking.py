@@ -13,18 +13,24 @@ from raylite.policies.catalogue import DatabaseEntry
 from raylite.policies.errors import Error, Overloaded, Unreachable
 
 _WAIT_SECONDS: Final = 0.8 * limits.CALL_SECONDS
-"""Time that one call waits for a wake. The caller gets the reason before its call times out, and can call again."""
+"""Time that a request waits for a database to wake.
+
+It is shorter than the call's timeout, so the caller learns the reason for the delay and can call again.
+"""
 _START_POLL_SECONDS: Final = 0.05
-"""Interval at which a caller checks whether a dedicated primary has had its turn to start."""
+"""Interval at which a wake request checks whether a dedicated primary has left the start queue."""
 _MAX_CONCURRENT_WAKES: Final = 64
-"""Maximum number of wakes that use the catalogue and the hosts at once. One group commit holds that many writes."""
+"""Maximum number of waking databases that use the catalogue and the hosts at once.
+
+Their writes fit one group commit.
+"""
 _MAX_WAITING_WAKES: Final = 10_000
 
 WakeOutcome = asyncio.Future[DatabaseEntry | Error]
 
 
 class DatabaseWaker:
-    """Wakes databases. A wake goes on if its caller gives up, and concurrent callers share it."""
+    """Wakes hibernating databases. Concurrent callers share one wake, which continues even if they give up."""
 
     def __init__(self, databases: Databases, reconciler: Reconciler, spawn: SpawnTask) -> None:
         self._databases, self._reconciler, self._spawn = databases, reconciler, spawn

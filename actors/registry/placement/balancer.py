@@ -1,4 +1,4 @@
-"""Decides in the background which database moves next."""
+"""Decides in the background which database moves next between a host and dedicated actors."""
 
 from __future__ import annotations
 
@@ -31,7 +31,10 @@ _MAX_CONCURRENT_SAMPLES: Final = 16
 
 
 class PlacementBalancer:
-    """Moves databases between hosts and dedicated actors, one at a time: first misplaced ones, then the busiest."""
+    """Moves databases between hosts and dedicated actors, one at a time.
+
+    Databases that do not run as their `PlacementMode` requires move first, and then the busiest hosted databases.
+    """
 
     def __init__(
         self,

@@ -29,22 +29,28 @@ from raylite.policies.restarts import RestartCause
 REPORT_SECONDS: Final = 1.0
 """Duration of one long poll for a host's report."""
 _PROBE_SECONDS: Final = 0.25
-"""Interval of further polls while a report is overdue. Ray takes up to 2 s to fail a call to a dead process."""
+"""Interval between polls of a host whose report is overdue. Ray takes up to 2 s to fail a call to a dead process."""
 _REPORT_OVERDUE_SECONDS: Final = 1.0
 """Time by which a host's report may be late before the host gets no new guests."""
 _HOST_SILENT_SECONDS: Final = 3.0
-"""Time after which a host with an overdue report may have failed. Polls add load, so they then slow to one a second."""
+"""Time for which a host's report may be overdue before the host is suspected of having failed.
+
+Polls add load, so they then slow to one a second.
+"""
 _ASSIGN_WAIT_SECONDS: Final = 1.0
 """Time to wait for a host to start or stop its guests as assigned. A slower host applies the change later."""
 _CUT_OFF_SECONDS: Final = 5.0
-"""Time for which a host must miss a quorum of reachable followers before it moves to another node."""
+"""Time for which a host may fail to reach a quorum of followers before it is moved to another node.
+
+Only followers that the registry can reach count.
+"""
 _RELOCATION_INTERVAL_SECONDS: Final = 30.0
-"""Minimum time between two moves of a host that was cut off, because the next node may be no better."""
+"""Minimum time between two moves of a host that cannot reach its followers, because the next node may be no better."""
 
 
 @dataclass(frozen=True, slots=True)
 class HostContext:
-    """What all host supervisors share.
+    """The dependencies and callbacks that all `HostSupervisor` objects share.
 
     Attributes:
         on_report: Called with each report of a host.
@@ -72,7 +78,7 @@ class HostSupervisor:
         capacity: The capacity in the host's last report, or 0.
         busy: The busiest guests in the host's last report, with their queries per second.
         has_stuck_guest: Whether the host's process is about to be replaced, because a guest cannot be stopped.
-        is_adopted: Whether the host has applied a complete list from this registry.
+        is_adopted: Whether the host has applied a complete list of assignments from this registry.
     """
 
     def __init__(self, name: str, node: str, context: HostContext) -> None:
@@ -91,7 +97,7 @@ class HostSupervisor:
 
     @property
     def is_draining(self) -> bool:
-        """Whether the host runs on a node that raylite is leaving."""
+        """Whether the host runs on a draining node."""
         return self.node in self._context.surveyor.draining
 
     @property
@@ -107,7 +113,7 @@ class HostSupervisor:
                 task.cancel()
 
     async def stop(self) -> None:
-        """Kill the host, and stop supervising it. Raises an `Error`, and the supervision then continues."""
+        """Kill the host and stop supervising it. If that fails, raise an `Error` and keep supervising the host."""
         async with self._replace_lock:
             await self._context.databases.catalogue.check_lease()
             await self._cluster.kill(self.name)
@@ -124,7 +130,10 @@ class HostSupervisor:
     # Assignments
 
     async def assign(self, start: tuple[GuestConfig, ...] = (), stop: tuple[str, ...] = ()) -> None:
-        """Tell the host to start and stop guests. Never raises: a host that misses this gets its complete list."""
+        """Tell the host which hosted actors to start and stop. Never raises.
+
+        If the request fails, the host is later sent the complete list of its assignments.
+        """
         change, done = Assignments(self._context.versions.next_version(), start, stop), asyncio.Event()
 
         async def send() -> None:
@@ -215,7 +224,7 @@ class HostSupervisor:
         self._context.on_capacity_change()
 
     async def _next_report(self) -> HostReport:
-        """Poll until the host responds, and replace it meanwhile if it has failed."""
+        """Poll the host until it returns a report. Replace the host meanwhile if it has failed."""
         arrived: asyncio.Future[HostReport] = asyncio.get_running_loop().create_future()
         polling = asyncio.create_task(self._poll_for_report(arrived))
         try:

@@ -39,7 +39,7 @@ _MAX_REMEMBERED_GUESTS: Final = 65_536
 
 
 class HostPool:
-    """The supervisors of all hosts. `HostContext` describes the callbacks."""
+    """Starts and supervises all hosts, and reserves slots in them. `HostContext` describes the callbacks."""
 
     def __init__(
         self,

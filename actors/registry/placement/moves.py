@@ -31,7 +31,7 @@ DRAIN_SECONDS: Final = 2.0
 _DRAIN_RETRY_SECONDS: Final = 1.0
 """Pause between two attempts to drain a primary. It is longer than a client's longest pause between retries."""
 _EVACUATION_SECONDS: Final = 30.0
-"""Time that the guests of a retiring host have to move. The rest restart with the host."""
+"""Time allowed for moving hosted actors out of a host that is being replaced. Those left restart with the host."""
 _MAX_CONCURRENT_EVACUATIONS: Final = 16
 
 
@@ -44,7 +44,7 @@ class DatabaseMover:
         self._databases, self._reconciler, self._hosts, self._cluster = databases, reconciler, hosts, cluster
 
     async def promote_to_dedicated(self, name: str) -> bool:
-        """Move a hosted database to dedicated actors. Return False if it is not hosted or does not drain."""
+        """Move a hosted database to dedicated actors. Return False if it is not hosted or cannot be drained."""
         actor = primary_name(name)
         async with self._databases.locked(name):
             entry = self._databases.active(name)
@@ -64,7 +64,7 @@ class DatabaseMover:
             return is_drained
 
     async def demote_to_host(self, name: str) -> bool:
-        """Move a dedicated database to a host. Return False if it is not dedicated or does not drain."""
+        """Move a dedicated database to a host. Return False if it is not dedicated or cannot be drained."""
         actor = primary_name(name)
         async with self._databases.locked(name):
             entry = self._databases.active(name)
@@ -79,7 +79,10 @@ class DatabaseMover:
             return True
 
     async def retire_host(self, host: HostSupervisor, stuck: tuple[str, ...]) -> None:
-        """Replace a host that cannot stop some guests. First make their databases dedicated, and move the rest."""
+        """Replace a host that cannot stop the hosted actors named in `stuck`.
+
+        First give the databases of those actors dedicated processes, and move the other actors to other hosts.
+        """
         for name in dict.fromkeys(map(database_of, stuck)):
             with contextlib.suppress(DatabaseNotFound):
                 await self._pin_to_dedicated(name, stuck)

@@ -39,7 +39,7 @@ _MAX_LISTED_PROBLEMS: Final = 10
 
 @dataclass(eq=False, slots=True)
 class ActorInstance:
-    """A primary or replica that may be running. An empty `database_id` means that it must stop."""
+    """A record of a primary or replica that may be running. An empty `database_id` means that it must stop."""
 
     actor: str
     host: str
@@ -50,8 +50,8 @@ class ActorInstance:
 class Reconciler:
     """Starts and stops primaries and replicas, dedicated or hosted, until they match the catalogue.
 
-    Invariant: every primary or replica that may be running has an `ActorInstance`, unless its host is due a complete
-    list. A stale actor therefore stops before another database takes its name.
+    Invariant: every primary or replica that may be running has an `ActorInstance`, unless its host is about to receive
+    the complete list of its assignments. A stale actor therefore stops before another database takes its name.
     """
 
     def __init__(
@@ -82,7 +82,7 @@ class Reconciler:
 
     @property
     def problems(self) -> tuple[str, ...]:
-        """The databases that do not match the catalogue, with the reasons."""
+        """Messages about the databases whose actors could not be made to match the catalogue, with the reasons."""
         found = [
             f"database {name!r} could not start: {why}" for name, why in self._failure_by_database.items()
         ]
@@ -108,7 +108,7 @@ class Reconciler:
             self.schedule(database_of(actor))
 
     def primary_instance(self, name: str) -> ActorInstance | None:
-        """Return the record of a database's primary. It is a new object after each move, or stop and start."""
+        """Return the `ActorInstance` of a database's primary, or None. Each move or restart creates a new object."""
         return next(
             (instance for instance in self._instances.get(name, ()) if instance.actor == primary_name(name)),
             None,
@@ -123,9 +123,9 @@ class Reconciler:
         )
 
     def is_host_adopted(self, entry: DatabaseEntry) -> bool:
-        """Return whether a database is dedicated, or its host has applied a complete list from this registry.
+        """Return whether a database's host has applied a complete list of assignments from this registry.
 
-        Until then, that list may still restart the hosted primary.
+        Until then, that list may still restart the hosted primary. The result is True for a dedicated database.
         """
         return not entry.host or self._hosts[entry.host].is_adopted
 
@@ -164,7 +164,10 @@ class Reconciler:
         self.schedule(name)
 
     async def start_standby(self, entry: DatabaseEntry, node: str) -> None:
-        """Start a dedicated primary that waits for the directory of the hosted one. `reconcile` keeps or stops it."""
+        """Start a dedicated primary that waits until the hosted primary releases the database's directory.
+
+        The next `reconcile` keeps or stops the new primary.
+        """
         instance = ActorInstance(primary_name(entry.name), "", entry.database_id)
         self._instances.setdefault(entry.name, []).append(instance)
         await self._cluster.start_primary(primary_config(entry, 2 * limits.START_SECONDS), node=node)
@@ -218,7 +221,7 @@ class Reconciler:
                 yield entry.with_hosts({actor: host})
 
     async def _should_wake_dedicated(self, entry: DatabaseEntry, nodes: int, *, briefly: bool) -> bool:
-        """Return whether a database wakes in its own actors, which takes seconds.
+        """Return whether a database should wake in dedicated actors instead of a host. Starting them takes seconds.
 
         With automatic placement it does so only if every database, awake or not, can have a slot. Among more databases
         wakes are frequent, and the slots are kept for the busy ones.
@@ -287,7 +290,10 @@ class Reconciler:
         instance.is_started = True
 
     async def _start_dedicated_actor(self, entry: DatabaseEntry, actor: str) -> bool:
-        """Start a dedicated actor. Return False if it must wait: the queue then schedules its database."""
+        """Start a dedicated actor.
+
+        Return False if it must wait in the start queue, which reconciles its database later.
+        """
         max_starts = sum(
             max(STARTS_PER_NODE, node.cpus) for node in await self._surveyor.serving_nodes(cached=True)
         )
@@ -338,7 +344,10 @@ class Reconciler:
 
 
 def with_replica_regions(entry: DatabaseEntry, regions: Iterable[str]) -> DatabaseEntry:
-    """Add the regions that a database's replication includes. A region whose nodes are down keeps its replica."""
+    """Return the entry with replicas in those of `regions` that its replication setting covers.
+
+    A region whose nodes are down keeps its replica.
+    """
     replicas = Replication.parse(entry.replication).wanted({*regions, *entry.replicas})
     return msgspec.structs.replace(entry, replicas=replicas).with_hosts(entry.hosts)
 

@@ -58,7 +58,7 @@ class RoutePublisher:
                 await self.publish(whole=False)
 
     async def publish(self, *, whole: bool = True) -> None:
-        """Send all routes, or the changed ones. Raises an `Error`."""
+        """Send all routes to the routing actor, or only the changed routes if `whole` is false. Raises an `Error`."""
         async with self._sending:
             since, changed, entries = (
                 0 if whole else self._delivered_version,
@@ -79,7 +79,10 @@ class RoutePublisher:
             self._delivered_version = table.version
 
     async def check_routing_actor(self) -> None:
-        """Send the table if the routing actor has another one, and replace that actor if it hangs. Never raises."""
+        """Resend the routing table if the routing actor's is out of date, and replace that actor if it hangs.
+
+        Never raises.
+        """
         with contextlib.suppress(Error):
             expected = self._delivered_version
             if await self._cluster.published() < expected or not (expected or self._sending.locked()):

@@ -1,4 +1,4 @@
-"""Limits the processes of dedicated actors that start at a time.
+"""Limits how many processes of dedicated actors start at a time.
 
 A start takes a second or more of CPU time. Many at once would take the time that followers and primaries need to keep
 their leases, and would delay the one that a caller waits for.
@@ -17,11 +17,11 @@ from raylite.policies.errors import Error
 from raylite.policies.system import database_of, primary_name
 
 STARTS_PER_NODE: Final = 2
-"""Concurrent starts for each node. A node with more CPUs adds one start for each CPU."""
+"""Number of dedicated actors that may start at a time for each node. A node with more CPUs allows one for each CPU."""
 
 
 class StartQueue:
-    """Gives actors their turns to start. Primaries go first, because callers wait for them.
+    """Limits how many dedicated actors start at a time. Primaries go first, because callers wait for them.
 
     A primary waits only for other primaries. A replica waits for all starts, and for its own primary to open.
 
@@ -62,14 +62,14 @@ class StartQueue:
         self._spawn(wait())
 
     def remove(self, actor: str) -> None:
-        """Take an actor out of the queue, or end its turn."""
+        """Remove a waiting or starting actor from the queue, so that the next actor can start."""
         self._waiting.pop(actor, None)
         self._starting_actors.pop(actor, None)
         for one in self._actors_allowed_to_start():
             self._retry(database_of(one))
 
     def _actors_allowed_to_start(self) -> list[str]:
-        """Return the waiting actors whose turn has come."""
+        """Return the waiting actors that may start now without exceeding the limit on concurrent starts."""
         free = self._max_starts - sum(map(_is_primary, self._starting_actors))
         primaries = [one for one in self._waiting if _is_primary(one)]
         replicas = [

@@ -18,10 +18,13 @@ from raylite.policies.quorum import Members
 PAGE_DATABASES: Final = 1000
 """Number of databases that one audit step checks. A step blocks the registry's event loop for a few milliseconds."""
 _STEPS_PER_INTERVAL: Final = 60
-"""Number of audit steps within `limits.AUDIT_INTERVAL_SECONDS`, which is also the pause between two passes."""
+"""Number of pages of databases that the audit checks within `limits.AUDIT_INTERVAL_SECONDS`.
+
+That interval is also the pause between two passes over all databases.
+"""
 
 SendCheckLogs = Callable[[str, m.CheckLogs], Awaitable[object]]
-"""Returns the named follower's response, or raises an `Error`."""
+"""Sends a `CheckLogs` request to the named follower and returns the response, or raises an `Error`."""
 Repair = Callable[[DatabaseEntry, str], Awaitable[object]]
 """Wakes a database, so that its primary restores a follower's log or replaces the named follower."""
 
@@ -29,7 +32,10 @@ Repair = Callable[[DatabaseEntry, str], Awaitable[object]]
 async def find_missing_logs(
     ask: SendCheckLogs, entries: Sequence[DatabaseEntry]
 ) -> Mapping[str, set[str] | None]:
-    """Return for each member the ids of the databases that it lacks, or None if it does not respond."""
+    """Return, for each follower of these databases, the ids of the databases whose logs it should hold but lacks.
+
+    The value is None for a follower that does not respond.
+    """
     expected: dict[str, list[tuple[str, str]]] = {}
     for entry in entries:
         for one in entry.members.current if entry.members else ():
@@ -52,7 +58,7 @@ async def find_missing_logs(
 
 
 def followers_of(members: Members | None) -> list[str]:
-    """Return the names of the current members."""
+    """Return the names of the followers that are currently members of a database."""
     return [one.follower for one in members.current] if members else []
 
 
@@ -95,7 +101,10 @@ class FollowerAudit:
 
     @property
     def holder_sets(self) -> set[frozenset[str]]:
-        """The distinct sets of followers that held some database at its last check. Silent members count."""
+        """The distinct sets of followers that hold a database's log, as of each database's last check.
+
+        An unresponsive member is assumed to hold the log.
+        """
         return self._holders_last_pass | self._holders_this_pass
 
     def add_holder_set(self, members: Members | None) -> None:
@@ -148,7 +157,10 @@ class FollowerAudit:
                 self._holders_this_pass.add(frozenset(held))
 
     async def step(self) -> bool:
-        """Check one page and repair its databases, those with most lost logs first. Return False if time ran out."""
+        """Check the logs of the next page of databases, and repair first the databases that have lost the most logs.
+
+        Return False if time ran out before all repairs had started.
+        """
         entries = await self._fetch_page(self._page_cursor, PAGE_DATABASES)
         found, now = await find_missing_logs(self._ask, entries), self._clock()
         self._record_holders(entries, found)

@@ -41,7 +41,10 @@ class MembershipRepair:
         self._bootstrapping_ids: set[str] = set()
 
     async def is_former_member(self, follower: str, entry: DatabaseEntry) -> bool:
-        """Return whether a follower is certainly no longer a member. Raises an `Error` if the primary is silent."""
+        """Return whether a follower has certainly left a database.
+
+        Raises an `Error` if the primary does not respond.
+        """
         recorded = followers_of(entry.members)
         if entry.asleep or (entry.host and follower in recorded):  # followers ask about every idle guest
             return bool(recorded) and follower not in recorded

@@ -18,7 +18,7 @@ from raylite.policies.system import database_of, primary_name, replica_name
 
 
 class FailureReportHandler:
-    """Passes reports of dedicated actors to `ActorSupervisor`.
+    """Passes reports of unresponsive dedicated actors to `ActorSupervisor`.
 
     A report never stops a hosted primary or replica, because its host is supervised. Nor does a report start an
     actor that waits in the start queue.

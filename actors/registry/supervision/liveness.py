@@ -26,14 +26,20 @@ from raylite.policies.system import FollowerSite
 T = TypeVar("T")
 
 MAX_SPIN_CPU_SECONDS: Final = 5.0
-"""CPU time that an event loop may use without responding. Unlike elapsed time, it does not depend on the load."""
+"""CPU time that an actor's event loop may use without responding before the actor counts as hung.
+
+Unlike elapsed time, CPU time does not depend on the machine's load.
+"""
 _CHECK_PAUSE_SECONDS: Final = 0.5
-"""Pause before the first check of an actor. Later pauses grow, because checks add to the load."""
+"""Pause before the first check of an unresponsive actor. Later pauses grow, because checks add to the load."""
 _MAX_PAUSE_SECONDS: Final = 5.0
 _PROBE_SECONDS: Final = 2 * STALL_SECONDS
-"""Time that the followers on the actor's node have to respond."""
+"""Time that the followers on an unresponsive actor's node have to report the progress of that actor's process."""
 _WITNESS_SECONDS: Final = 1.0
-"""Time in which a follower on another node must respond, to show that the observer is neither slow nor cut off."""
+"""Timeout of a probe of a follower on another node than the unresponsive actor's.
+
+A response shows that the probing process is neither slow nor cut off from the network.
+"""
 _MAX_WITNESSES: Final = 5
 _MAX_BACKOFF: Final = 8
 _BACKOFF_RESET_SECONDS: Final = 1800.0
@@ -53,7 +59,7 @@ class ActorFailure(NamedTuple):
 
 
 class FailureDetector:
-    """Watches unresponsive actors.
+    """Decides whether an unresponsive actor has failed or is only slow.
 
     Args:
         cluster: Locates actors and calls followers.
@@ -124,7 +130,10 @@ class FailureDetector:
                 return ActorFailure(RestartCause.NODE_LOST if is_node_lost else RestartCause.HUNG, process)
 
     async def _probe(self, process: ActorProcessState) -> tuple[Progress | None, bool]:
-        """Return the process's progress, or None, and whether its node is silent while another responds."""
+        """Ask the followers on a process's node whether the process makes progress.
+
+        Return the progress, or None, and whether the node is lost: it does not respond, but another node does.
+        """
         sites = self._get_sites()
         local = [site.follower for site in sites if site.node == process.node]
         if not local:

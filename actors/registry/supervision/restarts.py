@@ -12,10 +12,16 @@ from raylite.policies.restarts import Restart, RestartCause
 from raylite.policies.system import database_of
 
 _DETAIL_CHARACTERS: Final = 2000
-"""Ray's report of a memory shortage lists the node's largest processes, and can be several pages long."""
+"""Maximum length of the detail in a restart's log message.
+
+Ray's report of a memory shortage lists the node's largest processes, and can be several pages long.
+"""
 
 listeners: Final[set[Callable[[Restart], None]]] = set()
-"""Called with each restart, and must not block. A process of a Ray cluster adds the cluster's history here."""
+"""The callbacks that are called with each actor restart. They must not block.
+
+On Ray, each process adds a callback that writes to the cluster's restart history.
+"""
 
 
 def report(actor: str, cause: RestartCause, detail: str = "") -> None:
