@@ -21,7 +21,10 @@ from raylite.policies.quorum import Member
 
 
 class FetchChunks(msgspec.Struct, frozen=True):
-    """Read the chunks after `after` from `source`, on behalf of `peer`. Pass the reply to `Leader.fetched`."""
+    """An effect: read the log chunks after position `after` from the follower `source`, for the lagging `peer`.
+
+    Pass the reply to `Leader.fetched`.
+    """
 
     peer: str
     source: Member
@@ -29,7 +32,7 @@ class FetchChunks(msgspec.Struct, frozen=True):
 
 
 class ForwardChunks(msgspec.Struct, frozen=True):
-    """Send `peer` an `Append` with the chunks that were fetched for it from another follower."""
+    """An effect: send a lagging peer an `Append` with the log chunks that were fetched from another follower."""
 
     peer: str
     number: int
@@ -40,7 +43,10 @@ class ForwardChunks(msgspec.Struct, frozen=True):
 
 
 class SendRebase(msgspec.Struct, frozen=True):
-    """Restart a follower's log after `base`, because the other followers have compacted the entries that it lacks."""
+    """An effect: tell a lagging follower to restart its log after the committed entry `base`.
+
+    The other followers have compacted the entries that it lacks.
+    """
 
     peer: str
     number: int
@@ -48,7 +54,10 @@ class SendRebase(msgspec.Struct, frozen=True):
 
 
 class PeerCatchUp:
-    """Catches up a lagging peer: picks a follower to read from, and forwards the chunks that are in this log."""
+    """Catches up a lagging follower or replica with log chunks that are read from an up-to-date follower.
+
+    Only chunks that are in the leader's log are forwarded.
+    """
 
     def __init__(
         self,
@@ -61,7 +70,10 @@ class PeerCatchUp:
         self._commit_index, self._sender = commit_index, sender
 
     def begin(self, peer: PeerProgress, after: Bookmark, now: float) -> list[FetchChunks]:
-        """Fetch the chunks that follow `after` for this peer. If there is no source, the next tick retries."""
+        """Request the log chunks after position `after` from another follower, on behalf of a lagging peer.
+
+        If no follower can supply them, the next tick retries.
+        """
         peer.catch_up(after, now)
         peer.source_matched_position = self._window.start
         source = None if peer.is_disk_full else self._choose_source(peer, after)
@@ -71,7 +83,7 @@ class PeerCatchUp:
         return [FetchChunks(peer.id, source, after)]
 
     def begin_for_lagging_peers(self, now: float) -> list[FetchChunks]:
-        """Start a catch-up for each streaming peer whose next chunk has left the window."""
+        """Start a catch-up for each streaming peer whose next chunk was evicted from the leader's in-memory window."""
         behind = [
             peer
             for peer in self._peers.values()
@@ -80,7 +92,10 @@ class PeerCatchUp:
         return [fetch for peer in behind for fetch in self.begin(peer, peer.next_position, now)]
 
     def on_appended(self, peer: PeerProgress, reply: m.Appended, now: float) -> list[FetchChunks]:
-        """Continue the catch-up after an acknowledgement outside the window. Stale replies are ignored."""
+        """Fetch more chunks for a peer that acknowledged a position older than the leader's in-memory window.
+
+        Stale replies are ignored.
+        """
         probed = peer.state is PeerState.PROBING and peer.is_sent_since_probe(reply.number)
         if probed or (peer.state is PeerState.CATCHING_UP and reply.position == peer.forwarded_position):
             return self.begin(peer, reply.position, now)
@@ -89,7 +104,7 @@ class PeerCatchUp:
     def forward(
         self, peer: PeerProgress, reply: m.Chunks, chunks: Sequence[Chunk], now: float
     ) -> list[ForwardChunks]:
-        """Forward the fetched chunks that are known to belong to this leader's log."""
+        """Send the lagging peer those of the fetched chunks that are known to belong to this leader's log."""
         count = next(
             (
                 i
@@ -116,7 +131,7 @@ class PeerCatchUp:
     def on_rebased(
         self, peer: PeerProgress, reply: m.Rebased, now: float
     ) -> Sequence[FetchChunks | SendAppend]:
-        """Handle the reply to a rebase: send the peer the entries after its new base, if there are any."""
+        """Handle a follower's confirmation that its log now starts at a later entry. Send it any entries after that."""
         if peer.state is not PeerState.CATCHING_UP or not peer.is_sent_since_probe(reply.number):
             return []
         peer.record_reply(now)
@@ -133,7 +148,10 @@ class PeerCatchUp:
         return min(whole, committed, key=lambda position: position.sequence)
 
     def _choose_source(self, peer: PeerProgress, after: Bookmark) -> Member | None:
-        """Return a follower whose log matches the leader's up to the window, and up to `after` if that is later."""
+        """Return a follower from which to read the chunks that `peer` lacks, or None if there is none.
+
+        Its log must match the leader's up to the leader's in-memory window, and up to `after` if that is later.
+        """
         needed = max(self._window.first, self._window.find(after) or 0)
         sources = [
             one.member
@@ -146,6 +164,9 @@ class PeerCatchUp:
         return sources[self._sender.number % len(sources)] if sources else None
 
     def is_in_leader_log(self, position: Bookmark, matched: Bookmark) -> bool:
-        """Return whether a follower's position is certainly in this log. The two logs match up to `matched`."""
+        """Return whether a position read from a follower is certainly in the leader's log.
+
+        The follower's log is known to match the leader's up to `matched`.
+        """
         before = (position.epoch, position.sequence) <= (matched.epoch, matched.sequence)
         return before or self._window.find(position) is not None

@@ -22,13 +22,13 @@ from raylite.policies.quorum import Members
 from raylite.policies.versions import check_stored
 
 VERSION = 2
-"""The layout version of new chunks. Digests cover a chunk's bytes, so older chunks are never converted."""
+"""The format version of new log chunks. Older chunks are never converted, as log digests cover their bytes."""
 _HEADER = struct.Struct(">BBBBIQIQIIII")
 _LAST_CHUNK_FLAG = 1
 
 
 class EntryKind(enum.IntEnum):
-    """The type of a log entry. The format reserves a number for `RESTORE`."""
+    """The type of a log entry. `RESTORE` only reserves a number in the stored format."""
 
     WRITE = 1
     EMPTY = 2
@@ -48,7 +48,7 @@ class ChunkHeader(msgspec.Struct, frozen=True):
         page_size: Bytes per page.
         database_pages: The size of the database after the entry.
         extra: For MEMBERS, the encoded members. For EMPTY and the last chunk of a WRITE, the idempotency keys and
-            outcomes of the entry's writes.
+            results of the entry's writes.
     """
 
     kind: EntryKind
@@ -64,7 +64,7 @@ class ChunkHeader(msgspec.Struct, frozen=True):
 
 
 class Chunk(msgspec.Struct, frozen=True):
-    """The metadata of a chunk that the protocol needs. `size` is its encoded length in bytes."""
+    """The metadata of a log chunk, which is a log entry or one part of a large one. `size` is its encoded length."""
 
     position: Bookmark
     kind: EntryKind
@@ -183,7 +183,7 @@ def consecutive_page_runs(pages: ChunkPages) -> Iterator[tuple[int, bytes]]:
 
 
 def encoded_outcomes_of(header: ChunkHeader) -> bytes:
-    """Return the encoded idempotency keys and outcomes in a chunk's header, or empty bytes if it has none."""
+    """Return the encoded idempotency keys and write results in a chunk's header, or empty bytes if it has none."""
     if header.kind is EntryKind.MEMBERS or not header.extra:
         return b""
     if header.version == 1:  # version 1 stores a single outcome instead of an array
@@ -192,7 +192,10 @@ def encoded_outcomes_of(header: ChunkHeader) -> bytes:
 
 
 def describe(previous: Bookmark, encoded: bytes | memoryview) -> Chunk:
-    """Return the metadata of the chunk that follows `previous`. Raise `Corrupt` if it is out of order."""
+    """Parse the metadata of the encoded chunk that follows position `previous`.
+
+    Raise `Corrupt` if it is out of order.
+    """
     header, _ = decode_header(encoded)
     if header.epoch < previous.epoch or not previous.sequence <= header.sequence <= previous.sequence + 1:
         raise Corrupt(
@@ -216,7 +219,7 @@ def parse_chunks_metadata(previous: Bookmark, encoded: Iterable[bytes | memoryvi
 
 
 def check_end_position(chunks: Sequence[Chunk], end: Bookmark) -> None:
-    """Raise `Corrupt` if there are chunks and they do not end at `end`, the position that their sender claims."""
+    """Raise `Corrupt` if a message has chunks and they do not end at `end`, the position that its sender claims."""
     if chunks and chunks[-1].position != end:
         raise Corrupt(
             "a replication message",

@@ -34,7 +34,7 @@ class WalChunk(msgspec.Struct, frozen=True):
 
 
 class NewChunk(Chunk, frozen=True, kw_only=True):
-    """A chunk that the leader has just created.
+    """A log chunk that the leader has just created, with the source of its data.
 
     `source` holds the encoded bytes if the entry has only this chunk. Otherwise it refers to frames in the WAL.
     """
@@ -60,7 +60,7 @@ class EntryWriter:
         self._last_clock_reading_us = 0
 
     def empty(self, outcomes: bytes = b"", version: int = VERSION) -> NewChunk:
-        """Create an entry without pages: the first of an epoch, or one that only logs idempotency keys."""
+        """Create a log entry without pages: an epoch's initial no-op, or one that only logs idempotency keys."""
         return self._create_entry_without_pages(EntryKind.EMPTY, outcomes, None, version)
 
     def members(self, members: Members) -> NewChunk:
@@ -82,7 +82,7 @@ class EntryWriter:
             database_pages: The size of the database after the commit.
             pages: Pairs of a page number and its WAL frame, in ascending order of page number.
             read: Returns the page in a WAL frame.
-            outcomes: The encoded idempotency keys and outcomes of the commit's writes. The last chunk carries them.
+            outcomes: The encoded idempotency keys and results of the commit's writes. The last chunk carries them.
         """
         per_chunk = max(1, CHUNK_BYTES // page_size)
         count = -(-len(pages) // per_chunk)

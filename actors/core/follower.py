@@ -23,14 +23,14 @@ from raylite.policies.errors import Corrupt
 
 
 class SendReply(msgspec.Struct, frozen=True):
-    """Send `message` in reply to the request `to`, once everything stored before it has been fsynced."""
+    """An effect: send `message` in reply to the request `to`, once all earlier journal writes have been fsynced."""
 
     to: object
     message: m.FromFollower
 
 
 class ReadIndexed(msgspec.Struct, frozen=True):
-    """Read these chunks from their journal locations, and send them in order as a `Chunks` reply to `to`."""
+    """An effect: read log chunks from known journal locations, and send them in order in reply to the request `to`."""
 
     to: object
     after: Bookmark
@@ -41,7 +41,10 @@ class ReadIndexed(msgspec.Struct, frozen=True):
 
 
 class ReadUnindexed(msgspec.Struct, frozen=True):
-    """Scan the journal for about `limit` bytes of unindexed chunks after `after`, and send them in reply to `to`."""
+    """An effect: scan the journal for old log chunks that are no longer indexed in memory, and send them in a reply.
+
+    The reply to the request `to` has about `limit` bytes of the chunks after position `after`.
+    """
 
     to: object
     after: Bookmark
@@ -141,7 +144,10 @@ class FollowerLog:
         return now - max(self.promise_state.leased_until, self._joined_at)
 
     def receive(self, message: m.ToFollower, to: object, now: float) -> list[Effect]:
-        """Handle the request `to` and return its effects. A malformed append raises `Corrupt` and changes nothing."""
+        """Handle a leader's message and return the effects. `to` identifies the request that the reply answers.
+
+        A malformed append raises `Corrupt` and changes nothing.
+        """
         match message:
             case m.Join():
                 self._joined_at = now
@@ -174,9 +180,10 @@ class FollowerLog:
         return history.contradicts(self.committed) or own.contradicts(history.end)
 
     def needs_new_incarnation(self, message: m.Join) -> bool:
-        """Return whether this `Join` needs a new incarnation, because the log is discarded or is to be replaced.
+        """Return whether this `Join` must start an empty log under a new incarnation id.
 
-        A deleted database is never joined again.
+        It must if the current log was discarded as corrupt, or if the request asks to replace it. A deleted database is
+        never joined again.
         """
         return not self.dropped and (self.discarded or message.former == self.incarnation)
 
@@ -229,7 +236,10 @@ class FollowerLog:
         return [StoreDiscarded()]
 
     def _handle_bootstrap(self, message: m.Bootstrap, to: object) -> list[Effect]:
-        """Bootstrap the log. If it starts after a base, also promise the epoch of that entry."""
+        """Set the log's initial membership.
+
+        If the log starts after an existing entry, also promise that entry's epoch.
+        """
         followed = self._promise_if_higher(message.base.position.epoch) if message.base else []
         changes = self.stored.bootstrap(message.members, message.base)
         return [*followed, *changes, SendReply(to, m.Bootstrapped(self.database))]
@@ -318,7 +328,10 @@ class FollowerLog:
         return self.stored.compact(message.archived)
 
     def _promise_if_higher(self, epoch: int) -> list[Store]:
-        """Promise `epoch` if it is higher than the promised epoch. A message from its leader implies the promise."""
+        """Promise `epoch` if it exceeds the promised epoch.
+
+        Any message from that epoch's leader implies the promise.
+        """
         return self.promise_state.promise(epoch) if epoch > self.promised else []
 
     def _mismatch_reply(self, message: m.Append) -> m.LogMismatch:
@@ -341,13 +354,16 @@ class FollowerLog:
         return SendReply(to, self.position_not_found_reply(after))
 
     def position_not_found_reply(self, after: Bookmark) -> m.PositionNotFound:
-        """Return the reply to a read after a position that is not in the log. It states the range of the log."""
+        """Return the reply to a read whose start position is not in the log. It says where the log starts and ends."""
         start = self.stored.start if self.base.sequence else None
         return m.PositionNotFound(self.database, after, self.base, self.index.tail, start)
 
 
 class Lease(msgspec.Struct, frozen=True):
-    """A lease granted to the leader of `epoch`, which holds the lock on `directory`. It expires at `until`."""
+    """A leader lease that this follower granted to the primary of `epoch`. It expires at `until`.
+
+    `directory` is the id of the data directory that this primary has locked.
+    """
 
     epoch: int
     directory: str
@@ -355,7 +371,7 @@ class Lease(msgspec.Struct, frozen=True):
 
 
 class PendingPromise(msgspec.Struct, frozen=True):
-    """A promise request that has not been answered yet. `to` identifies the request in the reply."""
+    """An unanswered request to promise an epoch (a Paxos prepare). `to` identifies the request for the reply."""
 
     message: m.Promise
     to: object
@@ -364,8 +380,8 @@ class PendingPromise(msgspec.Struct, frozen=True):
 class PromiseState:
     """The epoch that a follower has promised for one database, and the lease that it has granted.
 
-    `promised` never decreases. No promise is granted while a lease of another directory is valid: such requests stay in
-    `waiting` until the lease expires.
+    `promised` never decreases. No promise is granted while a primary with another data directory holds a valid lease:
+    such requests stay in `waiting` until the lease expires.
     """
 
     def __init__(
@@ -377,7 +393,10 @@ class PromiseState:
         self.waiting: list[PendingPromise] = []
 
     def _lease_at_start(self, started: float) -> Lease:
-        """Return a lease that outlasts any granted before a restart. A primary relies only on the minimum lease."""
+        """Return the lease to assume at startup, which outlasts any lease that was granted before the restart.
+
+        The minimum lease duration suffices, because a primary never relies on a longer one.
+        """
         return Lease(self.promised, "", started + m.MIN_LEASE_SECONDS if self.promised else started)
 
     def promise(self, epoch: int) -> list[Store]:
@@ -386,7 +405,7 @@ class PromiseState:
         return [StorePromise(epoch)]
 
     def defer_if_leased(self, request: PendingPromise, now: float) -> bool:
-        """Defer the request and return True if another directory holds a valid lease.
+        """Defer a promise request and return True if a primary with another data directory holds a valid lease.
 
         The request replaces an earlier deferred request from the same directory.
         """
@@ -398,7 +417,7 @@ class PromiseState:
         return True
 
     def pop_due_requests(self, now: float) -> list[PendingPromise]:
-        """Remove and return the deferred requests, highest epoch first, if the lease has expired."""
+        """Remove and return the deferred promise requests, highest epoch first, if the lease has expired."""
         if not self.waiting or now < self._lease.until:
             return []
         waiting, self.waiting = self.waiting, []

@@ -77,7 +77,7 @@ class CommitQueue(Generic[T]):
         return released
 
     def drop(self, chosen: Callable[[T], bool]) -> list[T]:
-        """Remove and return, in order, the waiters for which `chosen` is true, such as those past their deadline."""
+        """Remove the waiters that match the predicate `chosen`, such as expired ones, and return them in order."""
         ordered = sorted(self._heap, key=lambda held: held[:2])
         dropped = [held[2] for held in ordered if chosen(held[2])]
         if dropped:
@@ -86,14 +86,17 @@ class CommitQueue(Generic[T]):
         return dropped
 
     def close(self, error: Error) -> list[T]:
-        """Close the queue and return all waiters in order. Later calls to `wait` raise the first such `error`."""
+        """Close the queue and return all waiters in order.
+
+        `wait` then raises the `error` of the first call to `close`.
+        """
         if self.error is None:
             self.error = error
         return self.drop(lambda _: True)
 
 
 class Respond(msgspec.Struct, frozen=True):
-    """Send the response identified by `token`, or send `error` instead if it is set."""
+    """An effect: send a client the held query response that `token` identifies, or send `error` if it is set."""
 
     token: object
     bookmark: Bookmark
@@ -101,7 +104,7 @@ class Respond(msgspec.Struct, frozen=True):
 
 
 class HeldResponse(msgspec.Struct, frozen=True):
-    """A response that is held at the output gate.
+    """A query's response that is held back until the log entries that the query may have seen are committed.
 
     Attributes:
         position: The newest entry that the query may have seen.
@@ -119,10 +122,10 @@ class HeldResponse(msgspec.Struct, frozen=True):
 
 
 class QueryGate:
-    """Admits a primary's queries and releases their responses. After `end`, it releases only errors.
+    """Admits queries to a primary, and holds each response until the data that it reflects is committed.
 
-    `responses_awaiting_lease` holds responses that are committed but wait for the lease. The quorum check is cached
-    until `_next_quorum_check_at`.
+    After `end`, it releases only errors. `responses_awaiting_lease` holds responses that are committed but wait for the
+    lease. The quorum check is cached until `_next_quorum_check_at`.
     """
 
     def __init__(self, name: str, leader: Leader, history: LogHistory) -> None:
@@ -177,7 +180,7 @@ class QueryGate:
         self._admitted_count += 1
 
     def release_slot(self) -> None:
-        """Free the slot of an admitted query that has been answered or abandoned."""
+        """Stop counting an admitted query towards the in-flight limit, because it was answered or abandoned."""
         self._admitted_count -= 1
 
     def _check_quorum(self, now: float) -> None:
@@ -199,7 +202,10 @@ class QueryGate:
         )
 
     def _check_bookmark(self, bookmark: Bookmark, now: float) -> None:
-        """Validate a bookmark. A higher epoch indicates a newer primary, unless the lease is still valid."""
+        """Raise `BookmarkError` if a client's bookmark is not in this primary's log.
+
+        A bookmark of a higher epoch indicates a newer primary, and raises `NotPrimary` unless the lease is still valid.
+        """
         self._history.check_same_database(bookmark)
         if bookmark.epoch > self._leader.epoch and not self._leader.holds_lease(now):
             raise self._not_primary_error()
@@ -221,7 +227,7 @@ class QueryGate:
         return self._release(self._queue.committed(position.sequence), now)
 
     def release_if_leased(self, now: float) -> list[Respond]:
-        """Release the responses that were waiting for the lease, if it is valid again."""
+        """Release the read responses that were waiting for the leader lease, if that lease is valid again."""
         waiting, self.responses_awaiting_lease = self.responses_awaiting_lease, []
         return self._release(waiting, now)
 

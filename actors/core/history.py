@@ -12,11 +12,11 @@ from raylite.policies.errors import BookmarkError
 from raylite.policies.limits import RECOVERY_EPOCHS, REMEMBERED_POSITIONS
 
 _MEMORY_BYTES_PER_ITEM = 180
-"""The approximate memory that the Python objects of one digest or epoch take."""
+"""The approximate bytes of memory that `LogHistory` uses for each digest or epoch that it keeps."""
 
 
 class LogHistory:
-    """The digests of a log's recent entries, and a table of epochs that covers the older ones.
+    """Tells whether a position belongs to a log, by digest for recent entries and by epoch for older ones.
 
     Attributes:
         end: The newest known entry.
@@ -59,7 +59,7 @@ class LogHistory:
             raise BookmarkError(str(bookmark), "belongs to another database")
 
     def covers(self, bookmark: Bookmark) -> bool:
-        """Return whether the log reaches this bookmark, comparing epochs first."""
+        """Return whether the log's last entry is at or after this bookmark, comparing by epoch and then by sequence."""
         return (bookmark.epoch, bookmark.sequence) <= (self.end.epoch, self.end.sequence)
 
     def check(self, bookmark: Bookmark) -> None:
@@ -73,7 +73,10 @@ class LogHistory:
             )
 
     def contains(self, bookmark: Bookmark) -> bool:
-        """Return whether the log has this entry. Without its digest, only the table of epochs decides."""
+        """Return whether the log has the entry at this bookmark.
+
+        If its digest is not kept, only epochs are compared.
+        """
         return self.covers(bookmark) and self._matches_digest_or_epoch(bookmark)
 
     def has_digest_for(self, bookmark: Bookmark) -> bool:
@@ -109,6 +112,9 @@ class LogHistory:
         return bookmark.sequence == 0 or epoch is None or epoch == bookmark.epoch
 
     def _epoch_of(self, sequence: int) -> int | None:
-        """Return the entry's epoch, or None if the table does not reach it, as in a replica that just started."""
+        """Return the epoch of the entry with this sequence number, or None if the epoch table starts after it.
+
+        That happens in a replica that has just started.
+        """
         index = bisect_right(self._epochs, sequence, key=lambda entry: entry[1])
         return self._epochs[index - 1][0] if index else None

@@ -17,11 +17,11 @@ from raylite.policies.errors import Corrupt
 from raylite.policies.query import KEY_BYTES
 
 _OUTCOME_OVERHEAD_BYTES: Final = 220
-"""The approximate memory that the Python objects and the dictionary slot of one keyed outcome take."""
+"""The approximate memory overhead, in Python objects and a dictionary slot, of one idempotency key and its result."""
 
 
 def encode_outcomes(outcomes: Sequence[bytes]) -> bytes:
-    """Encode the keyed outcomes of one log entry for its header. Return empty bytes if there are none."""
+    """Encode the idempotency keys and results of a log entry's writes for its header. No writes give empty bytes."""
     return msgspec.msgpack.encode(outcomes) if outcomes else b""
 
 
@@ -54,7 +54,7 @@ class IdempotencyKeys:
         return self._bytes + len(self._outcomes) * _OUTCOME_OVERHEAD_BYTES
 
     def add(self, sequence: int, outcomes: bytes) -> None:
-        """Add the keyed outcomes of the next entry, as encoded in its header. Raise `Corrupt` if they are invalid."""
+        """Add the idempotency keys and write results encoded in the next log entry's header, or raise `Corrupt`."""
         if not outcomes:
             return
         try:
@@ -66,7 +66,10 @@ class IdempotencyKeys:
         self.remember(sequence, found)
 
     def remember(self, sequence: int, outcomes: Sequence[bytes]) -> None:
-        """Add the decoded keyed outcomes of one entry, evicting the oldest. Raise `Corrupt` if one is truncated."""
+        """Add the decoded idempotency keys and write results of one log entry, and evict the oldest above the limits.
+
+        Raises `Corrupt` if an item is too short to hold a key.
+        """
         for keyed_outcome in outcomes:
             if len(keyed_outcome) < KEY_BYTES:
                 raise Corrupt(
@@ -92,18 +95,21 @@ class IdempotencyKeys:
         return since < self.floor
 
     def copy(self) -> IdempotencyKeys:
-        """Return an independent copy."""
+        """Return an independent copy of this table of idempotency keys."""
         other = type(self)(self.floor, max_keys=self._max_keys, max_bytes=self._max_bytes)
         other._outcomes, other._bytes = dict(self._outcomes), self._bytes
         return other
 
     def encode(self) -> bytes:
-        """Return the stored form of the table."""
+        """Serialize the idempotency keys and their write results for storage on disk."""
         return msgspec.msgpack.encode(_StoredKeys(self.floor, list(self._outcomes.values())))
 
     @classmethod
     def decode(cls, encoded: bytes, sequence: int) -> IdempotencyKeys:
-        """Decode the table stored at entry `sequence`, or raise `Corrupt`. Empty input gives an empty table."""
+        """Decode the idempotency keys that were saved at log entry `sequence`, or raise `Corrupt`.
+
+        Empty input gives an empty table.
+        """
         if not encoded:
             return cls(sequence)
         try:

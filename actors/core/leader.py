@@ -29,13 +29,13 @@ from raylite.policies.quorum import Member, Members, is_quorum
 
 
 class ProposeMembers(msgspec.Struct, frozen=True):
-    """Create a MEMBERS entry with this membership, and pass it to `Leader.propose`."""
+    """An effect: create a membership-change log entry with these members, and pass it to `Leader.propose`."""
 
     members: Members
 
 
 class MembershipChange:
-    """The progress of a membership change, which waits for new followers, then for its entry, then for a quorum.
+    """Tracks a joint-consensus membership change: new followers catch up, then its entry is written and committed.
 
     Attributes:
         target: The new member set, while its new followers are catching up.
@@ -68,7 +68,7 @@ class MembershipChange:
         return bool(changes or self._uncommitted_entry_ordinal or self._awaits_first_commit)
 
     def change(self, following: tuple[Member, ...], now: float) -> list[ProposeMembers]:
-        """Start to replace the members by `following`. New followers must first store every committed entry.
+        """Start a change to the member set `following`. New followers must first store every committed entry.
 
         Nothing happens while another change is in the log. A change that still waits for its new followers is
         superseded by this one, or cancelled if `following` equals the current members.
@@ -102,7 +102,7 @@ class MembershipChange:
         return self._propose(self._voters.members)
 
     def written(self, members: Members, ordinal: int, now: float) -> None:
-        """Switch to `members`, whose log entry is now in the window and ends at `ordinal`."""
+        """Switch to `members`, because their membership entry was appended to the log. The entry ends at `ordinal`."""
         self._has_entry_in_epoch = True
         self._proposed_members, self._uncommitted_entry_ordinal = None, ordinal
         self._voters.set_members(members, now)
@@ -134,19 +134,19 @@ class MembershipChange:
 
 
 class Committed(msgspec.Struct, frozen=True):
-    """The log is committed up to and including this entry."""
+    """An effect that reports that a quorum has committed the log up to and including `position`."""
 
     position: Bookmark
 
 
 class Fenced(msgspec.Struct, frozen=True):
-    """A follower has promised the higher `epoch`, so this leader must stop."""
+    """An effect that tells this leader to stop, because a follower has promised the higher `epoch`."""
 
     epoch: int
 
 
 class SendDiverged(msgspec.Struct, frozen=True):
-    """Tell a replica that its last entry is not in the leader's log."""
+    """An effect: tell a replica that its last entry is not in the leader's log."""
 
     peer: str
 
@@ -224,7 +224,7 @@ class Leader:
 
     @property
     def is_repairing_follower(self) -> bool:
-        """Whether a follower is about to rejoin or to be replaced, for which this leader must keep running."""
+        """Whether a follower is about to rejoin or to be replaced. This leader must keep running until that is done."""
         return self.is_changing_members or any(one.has_no_log for one in self.peers.values())
 
     @property
@@ -239,11 +239,14 @@ class Leader:
 
     @property
     def matching_followers(self) -> list[Member]:
-        """The followers whose logs match this leader's at least up to the start of its window."""
+        """The followers whose logs match this leader's at least up to the start of its in-memory window of chunks."""
         return self.voters.followers_acked_through(self.window.first)
 
     def is_adopted_log_unavailable(self, now: float) -> bool:
-        """Return whether a quorum reports that it lacks the adopted log, and no responsive follower has it."""
+        """Return whether the log that the takeover adopted cannot be read from any follower.
+
+        That is the case if a quorum reports that it lacks that log, and no responsive follower has it.
+        """
         there = [peer for peer in self.peers.values() if peer.member is not None and peer.connected]
         without = [peer.member for peer in there if peer.member and peer.state is PeerState.CATCHING_UP]
         has_log = any(peer.acked_ordinal >= self.window.first and peer.is_responsive(now) for peer in there)
@@ -252,7 +255,7 @@ class Leader:
     def has_committed(self, position: Bookmark, matched: Bookmark) -> bool:
         """Return whether a position read from one of the `matching_followers` is in a committed entry.
 
-        `matched` is the start of the window at the time when `matching_followers` was evaluated.
+        `matched` is where the leader's in-memory window started when `matching_followers` was evaluated.
         """
         return position.sequence <= self.committed.sequence and self._catch_up.is_in_leader_log(
             position, matched
@@ -273,7 +276,10 @@ class Leader:
         return [ship for peer in self.peers.values() for ship in self._sender.send_pending(peer, now)]
 
     def change_members(self, following: tuple[Member, ...], now: float) -> Sequence[Effect]:
-        """Start to replace the members by `following`, unless a change is in the log or nothing is committed yet."""
+        """Start a membership change to the member set `following`.
+
+        Does nothing while another change is in the log, or before this epoch's first commit.
+        """
         return self._membership_change.change(following, now)
 
     def connected(self, peer_id: str, now: float) -> list[Effect]:
@@ -308,7 +314,10 @@ class Leader:
         peer.isolate(committed)
 
     def on_chunks_unavailable(self, peer_id: str, first: int, now: float) -> Sequence[Effect]:
-        """Fetch the chunks from ordinal `first` from a follower, because the caller no longer has their bytes."""
+        """Handle a send that failed because the primary no longer has the chunks' data. Fetch them from a follower.
+
+        `first` is the ordinal of the first missing chunk.
+        """
         peer = self.peers.get(peer_id)
         if peer is None:
             return []
@@ -334,7 +343,7 @@ class Leader:
         return peer.is_heartbeat_due(now)
 
     def _update_clock_offset(self, now: float) -> None:
-        """Correct the clock offset from the median of the followers' clocks.
+        """Correct this leader's offset to Unix time, using the median of the followers' wall clocks.
 
         Most clocks may have been wrong at the takeover, for example if all followers share a machine that had just
         booted. Append replies give a more exact offset than promises do, so the first offset from them is always

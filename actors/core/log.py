@@ -24,7 +24,7 @@ from raylite.policies.quorum import Members
 
 
 class UnindexedRange(msgspec.Struct, frozen=True):
-    """A committed range of the log that is no longer indexed in memory.
+    """A committed part of a follower's log that is still in the journal on disk, but no longer in the in-memory index.
 
     Its chunks follow `start`, end at `end`, and are stored in the journal segments `first` to `last`.
     """
@@ -59,7 +59,10 @@ class StoredLog:
 
     @property
     def start(self) -> LogBase | None:
-        """The base of the whole log with its metadata, or None if the log has no members yet."""
+        """The position after which the log starts, with its membership and epochs.
+
+        None if the log has no members yet.
+        """
         return self.unindexed_ranges[0].start if self.unindexed_ranges else self.index.base_after_chunks(0)
 
     @property
@@ -85,7 +88,7 @@ class StoredLog:
             index.compact(count, end)
 
     def unindexed_range_after(self, position: Bookmark) -> UnindexedRange | None:
-        """Return the unindexed range that holds the chunks after `position`, or None."""
+        """Return the range of chunks that follows `position` and is on disk but not in the in-memory index, or None."""
         if position == self.index.base or position.sequence > self.index.base.sequence:
             return None
         starts = ((part, part.start.position) for part in reversed(self.unindexed_ranges))
@@ -130,7 +133,7 @@ class StoredLog:
         return [StoreBase(base)]
 
     def start_after(self, base: LogBase) -> None:
-        """Start the log after `base`. Later entries are kept only if the log contains that entry."""
+        """Make the log start after the entry `base`. Later entries are kept only if the log contains that entry."""
         count = self.index.find(base.position)
         if count is None and base.position.sequence <= self.index.base.sequence:
             passed = bisect_right(
@@ -154,7 +157,10 @@ class StoredLog:
         self.committed = self.index.base
 
     def extend(self, start: int, chunks: Sequence[Chunk], encoded: Sequence[bytes]) -> list[Store]:
-        """Store `chunks` at index `start`, truncating a conflicting suffix. Raise `Corrupt` if it is committed."""
+        """Store `chunks` at index `start`, truncating a conflicting suffix.
+
+        Raise `Corrupt` if that suffix is committed.
+        """
         index, effects = self.index, list[Store]()
         kept = self._count_chunks_to_keep(start, chunks) if start < len(index.chunks) else start
         if kept < len(index.chunks):
@@ -202,7 +208,7 @@ class StoredLog:
         return shared if shared.sequence < message.committed.sequence else message.committed
 
     def read(self, after: Bookmark, limit: int) -> slice | None:
-        """Return the slice of the index to read after `after`, or None if that position is not in the index.
+        """Return the slice of indexed chunks that follows position `after`, or None if that position is not indexed.
 
         The slice has up to about `limit` bytes, but at least one chunk if there is one. It never includes chunks of an
         incomplete last entry.

@@ -14,26 +14,29 @@ from raylite.policies.quorum import Members
 
 
 class StoreChunk(msgspec.Struct, frozen=True):
-    """Append a chunk to the log."""
+    """An effect: write a journal record that appends a chunk to the log."""
 
     chunk: Chunk
     encoded: bytes
 
 
 class StorePromise(msgspec.Struct, frozen=True):
-    """Record the promise to reject all lower epochs."""
+    """An effect: record in the journal the follower's promise to reject all epochs below `epoch`."""
 
     epoch: int
 
 
 class StoreTruncate(msgspec.Struct, frozen=True):
-    """Truncate the log after `position`."""
+    """An effect: record in the journal that the log is truncated after `position`."""
 
     position: Bookmark
 
 
 class StoreCommitted(msgspec.Struct, frozen=True):
-    """Record the commit position. This needs no fsync, because an older position is still correct."""
+    """An effect: record the commit position in the journal.
+
+    It needs no fsync, as an older position is still correct.
+    """
 
     committed: Bookmark
 
@@ -45,7 +48,10 @@ class StoreBootstrap(msgspec.Struct, frozen=True):
 
 
 class StoreBase(msgspec.Struct, frozen=True):
-    """Start the log after `base`. Later entries are kept only if the log contains that entry."""
+    """An effect: record in the journal that the log now starts after the entry `base`.
+
+    Later entries are kept only if the log contains that entry.
+    """
 
     base: LogBase
 

@@ -14,7 +14,7 @@ from raylite.policies.quorum import Members
 
 
 def record_epoch(epochs: list[tuple[int, int]], position: Bookmark) -> None:
-    """Record this entry as the first of a new epoch, and evict the oldest epochs above the limit."""
+    """Add `position` to the epoch table as the first entry of a new epoch. Evict the oldest epochs above the limit."""
     epochs.append((position.epoch, position.sequence))
     del epochs[: -limits.REMEMBERED_EPOCHS]
 
@@ -28,10 +28,11 @@ class RecordLocation(msgspec.Struct, frozen=True, gc=False):
 
 
 class LogIndex:
-    """The consecutive chunks that follow `base`.
+    """The in-memory metadata of a log's consecutive chunks after position `base`.
 
-    Only the last entry can be incomplete, and `tail` excludes it. The arguments `members`, `epochs` and `base_us`
-    describe the log up to the base (see `LogBase`). The caller that stores the chunks fills in `record_locations`.
+    Only the last entry can be incomplete, and `tail` excludes it. Only the last entry can be incomplete, and `tail`
+    excludes it. The arguments `members`, `epochs` and `base_us` describe the log up to the base (see `LogBase`). The
+    caller that stores the chunks fills in `record_locations`.
     """
 
     def __init__(
@@ -70,7 +71,10 @@ class LogIndex:
 
     @property
     def members(self) -> Members | None:
-        """The newest membership in the log, whether or not it is committed. Defaults to that of the base."""
+        """The newest membership in the log, committed or not.
+
+        Without a membership entry, it is the membership at the start of the log.
+        """
         return self._membership_history[-1][1] if self._membership_history else None
 
     def bootstrap(self, members: Members) -> None:
@@ -93,7 +97,10 @@ class LogIndex:
         return count
 
     def base_after_chunks(self, count: int) -> LogBase | None:
-        """Return the base after `count` chunks, which must end an entry. Return None if there are no members."""
+        """Return the `LogBase` that the log would start from if its first `count` chunks were compacted.
+
+        The chunks must end with a complete entry. Returns None if the log has no membership at that point.
+        """
         position = self.position(count)
         members = next((one for end, one in reversed(self._membership_history) if end < count), None)
         if members is None:
@@ -103,7 +110,10 @@ class LogIndex:
 
     @property
     def base_with_earliest_members(self) -> LogBase | None:
-        """The log's base. If the initial membership is unknown, it has the first membership in the log."""
+        """The `LogBase` from which the index starts.
+
+        An unknown initial membership is replaced by the first in the log.
+        """
         return self.base_after_chunks(0) or (
             LogBase(self.base, self._membership_history[0][1]) if self._membership_history else None
         )
@@ -175,7 +185,10 @@ class LogBase(msgspec.Struct, frozen=True, array_like=True):
     time_us: int = 0
 
     def after(self, chunks: Sequence[Chunk]) -> LogBase:
-        """Return the base after these chunks. They must follow this base and end with a complete entry."""
+        """Return the `LogBase` that results from compacting these chunks away.
+
+        They must directly follow this base, and end with a complete entry.
+        """
         members = next((chunk.members for chunk in reversed(chunks) if chunk.members), self.members)
         epochs = list(self.epochs)
         for chunk in chunks:

@@ -30,7 +30,9 @@ class Message(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class Join(Message, frozen=True):
-    """Ask a follower to create an incarnation with an empty log. A repeated request returns the same incarnation.
+    """Ask a follower to create an empty log for a database, under a new random id that is called its incarnation.
+
+    A repeated request returns the same incarnation.
 
     Attributes:
         former: An incarnation to replace. Its log is obsolete, because the database was rebuilt without it.
@@ -40,7 +42,7 @@ class Join(Message, frozen=True):
 
 
 class Bootstrap(Message, frozen=True):
-    """Set the initial membership of this incarnation's log, unless it already has one.
+    """Ask a follower to set the initial membership of its log, unless the log already has one.
 
     The log of a fork or of a rebuilt database starts after `base`. The follower then also promises the base's epoch.
     """
@@ -51,10 +53,10 @@ class Bootstrap(Message, frozen=True):
 
 
 class Promise(Message, frozen=True):
-    """Ask a follower to promise that it will reject all epochs below `epoch`.
+    """Ask a follower to promise that it will reject all epochs below `epoch`. This is Paxos's prepare request.
 
     Attributes:
-        directory: The id of the directory whose lock the sender holds.
+        directory: The id of the data directory whose lock the sender holds.
     """
 
     incarnation: str
@@ -64,7 +66,9 @@ class Promise(Message, frozen=True):
 
 
 class Append(Message, frozen=True):
-    """Ask a follower or replica to append `chunks` after `previous`. Without chunks, this is a heartbeat.
+    """Ask a follower or replica to append `chunks` after position `previous`, like Raft's AppendEntries.
+
+    Without chunks, this is a heartbeat.
 
     Attributes:
         incarnation: The follower's incarnation, or empty for a replica.
@@ -91,7 +95,7 @@ class Append(Message, frozen=True):
 
 
 class ReadChunks(Message, frozen=True):
-    """Ask a follower for up to about `limit` bytes of chunks after `after`, and at least one if there is one."""
+    """Ask a follower for the log chunks after position `after`: about `limit` bytes, but at least one chunk if any."""
 
     incarnation: str
     after: Bookmark
@@ -172,13 +176,13 @@ class Follow(Message, frozen=True):
 
 
 class Joined(Message, frozen=True):
-    """The reply to `Join`, with the follower's incarnation in that database."""
+    """The reply to `Join`. `incarnation` is the random id of the follower's log of that database."""
 
     incarnation: str
 
 
 class Bootstrapped(Message, frozen=True):
-    """The reply to `Bootstrap`: the log's initial membership and base are fsynced."""
+    """The reply to `Bootstrap`: the follower has fsynced the log's initial membership and start position."""
 
 
 class Promised(Message, frozen=True):
@@ -226,7 +230,7 @@ class Appended(Message, frozen=True):
 
 
 class DiskFull(Message, frozen=True):
-    """The reply to a request that had no effect because the disk is full. It echoes `number` and `epoch`."""
+    """The reply to a request that had no effect because the disk is full. `number` and `epoch` are the request's."""
 
     number: int
     epoch: int
@@ -273,7 +277,7 @@ class NoSuchLog(Message, frozen=True):
 
 
 class Chunks(Message, frozen=True):
-    """The chunks that follow `after` in a follower's log. Those beyond `committed` may be uncommitted."""
+    """The reply to `ReadChunks`: the chunks after position `after`. Those beyond `committed` may be uncommitted."""
 
     after: Bookmark
     chunks: list[bytes]
@@ -297,9 +301,9 @@ class PositionNotFound(Message, frozen=True):
 
 
 class Rebased(Message, frozen=True):
-    """The reply to `Rebase`: the log durably contains `position` or starts after it.
+    """The reply to `Rebase`: the follower's log durably contains `position` or starts after it.
 
-    It echoes `number` and `epoch`.
+    `number` and `epoch` are copied from the request. It echoes `number` and `epoch`.
     """
 
     number: int

@@ -18,15 +18,24 @@ from raylite.policies.bookmark import Bookmark
 from raylite.policies.quorum import Member, Members
 
 LEASE_RENEWAL_MARGIN_SECONDS: Final = 1.2
-"""The remaining lease time below which a read renews it. One read per second never waits, even across regions."""
+"""A read renews the leader lease if less than this time is left on it.
+
+The margin is large enough that reads at one per second never wait for a renewal, even across regions.
+"""
 IDLE_WINDOW_BYTES: Final = 16 << 10
-"""The size to which an idle leader shrinks its window. Peers that lag further catch up from a follower."""
+"""The bytes of recent log chunks that an idle leader keeps. Peers that lag further catch up from a follower."""
 HOSTED_FLOW_LIMITS: Final = FlowLimits(window_bytes=4 << 20, inflight_bytes=4 << 20)
-"""The flow limits of a hosted primary. A host has hundreds of windows, so each is smaller than a dedicated one."""
+"""The replication buffer limits of a primary that shares a host process with others.
+
+A host runs hundreds of primaries, so the limits are lower than for a primary with its own process.
+"""
 
 
 class OnDemandPeer(PeerProgress):
-    """The progress of an on-demand leader's peer. It counts as silent only while it owes a reply."""
+    """The replication progress of a peer whose leader sends no periodic heartbeats.
+
+    The peer counts as silent only while the leader is waiting for a reply from it.
+    """
 
     def __init__(self, peer_id: str, member: Member | None, position: Bookmark, now: float) -> None:
         super().__init__(peer_id, member, position, now)
@@ -34,37 +43,40 @@ class OnDemandPeer(PeerProgress):
 
     @property
     def is_reply_due(self) -> bool:
-        """Whether a reply or a connection is due."""
+        """Whether the leader is waiting for this peer to reply or to connect."""
         return self._reply_due_since < math.inf
 
     def silence(self, now: float) -> float:
-        """Return for how many seconds a reply has been due, or 0 if none is."""
+        """Return for how many seconds the leader has waited for this peer's reply, or 0 if it expects none."""
         return max(0.0, now - self._reply_due_since)
 
     def expect_reply_since(self, since: float) -> None:
-        """Record that a reply has been due from the time `since`, unless the peer has replied after that time."""
+        """Count this peer as silent from the time `since`, unless it has replied after that time."""
         if self.last_reply_at <= since:
             self._reply_due_since = min(self._reply_due_since, since)
 
     def presume_alive(self) -> None:
-        """Reset the silence timer of a peer that answers the host's heartbeats, unless it still owes a reply."""
+        """Stop counting this peer as silent, because it answers the heartbeats of the primary's host process.
+
+        Does nothing if a message to the peer is still unanswered, or if the peer has no log.
+        """
         if not self._inflight_messages and not self.has_no_log:
             self._reply_due_since = math.inf
 
     def record_send(self, number: int, size: int, now: float) -> None:
-        """Record that a message was sent, which makes a reply due."""
+        """Record that a message was sent to this peer, and start to wait for its reply."""
         super().record_send(number, size, now)
         self._reply_due_since = min(self._reply_due_since, now)
 
     def record_ack(
         self, number: int, now: float, *, leased: bool, has_space: bool = True, wall_us: int = 0
     ) -> None:
-        """Record an acknowledgement. Another reply is due only if more messages are in flight."""
+        """Record the peer's acknowledgement. Keep waiting for a reply only if more messages are in flight."""
         super().record_ack(number, now, leased=leased, has_space=has_space, wall_us=wall_us)
         self._reply_due_since = now if self._inflight_messages else math.inf
 
     def record_reply(self, now: float) -> None:
-        """Record a reply that is not an acknowledgement. Another reply is then due."""
+        """Record a reply that is not an acknowledgement, such as a rejection, and start to wait for another reply."""
         super().record_reply(now)
         self._reply_due_since = now
 
@@ -90,7 +102,10 @@ class OnDemandLeader(Leader):
         return OnDemandPeer(replica, None, committed, now)
 
     def needs_tick(self, now: float) -> bool:
-        """Return whether `tick` must keep running. A silent peer does not require it, as the host watches that peer."""
+        """Return whether this leader has pending work for which `tick` must keep being called.
+
+        A silent peer does not count, because the primary's host process watches that peer.
+        """
         return self.is_changing_members or any(
             (peer.has_no_log and peer.connected) or (peer.is_responsive(now) and self._needs_messages(peer))
             for peer in self.peers.values()
@@ -103,7 +118,7 @@ class OnDemandLeader(Leader):
         return self.contact_followers(now) if now >= self._renew_lease_at else []
 
     def contact_followers(self, now: float) -> list[Effect]:
-        """Send a message to each follower that has not had one recently, and expect the absent ones to connect."""
+        """Send a heartbeat or probe to each follower that has had none recently. Start timing out disconnected ones."""
         self.expect_followers_to_connect(now)
         effects: list[Effect] = []
         for peer in self.peers.values():
@@ -114,7 +129,7 @@ class OnDemandLeader(Leader):
         return effects
 
     def expect_followers_to_connect(self, now: float) -> None:
-        """Start the silence timer of each disconnected follower, because there is now something to send to it."""
+        """Start counting each disconnected follower as silent, because there is now something to send to it."""
         for peer in self.peers.values():
             if peer.state is PeerState.DISCONNECTED and isinstance(peer, OnDemandPeer):
                 peer.expect_reply_since(now)
@@ -128,7 +143,10 @@ class OnDemandLeader(Leader):
         ]
 
     def follower(self, name: str) -> list[OnDemandPeer]:
-        """Return one peer for each incarnation of the named follower. There are two while it rejoins."""
+        """Return the peers for the follower with this name.
+
+        While it rejoins there are two: its old log and its new one.
+        """
         return [
             peer
             for peer in self.peers.values()
@@ -136,7 +154,7 @@ class OnDemandLeader(Leader):
         ]
 
     def tick(self, now: float) -> list[Effect]:
-        """Run the timers as `Leader.tick` does. The last tick before an idle period also shrinks the window."""
+        """Send due heartbeats and retries. If the leader is now idle, also shrink its in-memory window of chunks."""
         effects = super().tick(now)
         if self.window.size > IDLE_WINDOW_BYTES and not self.needs_tick(now):
             self.window.shrink(IDLE_WINDOW_BYTES, self.commit_index.ordinal)

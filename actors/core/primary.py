@@ -46,13 +46,16 @@ class PrimaryPhase(enum.Enum):
 
 
 class BeginEpoch(msgspec.Struct, frozen=True):
-    """Create the epoch's first entry, an EMPTY one after the adopted tail, and pass it to `PrimaryCore.replicate`."""
+    """An effect: create the epoch's initial no-op entry after the adopted log.
+
+    Pass the entry to `PrimaryCore.replicate`.
+    """
 
     adopted: take.AdoptedLog
 
 
 class StartReplay(msgspec.Struct, frozen=True):
-    """Bring the database file up to this committed entry, then call `replayed`."""
+    """An effect: apply the log to the database file up to this committed entry, then call `PrimaryCore.replayed`."""
 
     position: Bookmark
 
@@ -129,7 +132,10 @@ class PrimaryCore:
         return [*leader.renew(now)] if leader else []
 
     def resume(self, now: float) -> list[Effect]:
-        """Send a heartbeat or probe to the followers that are due one, because a follower may need repair."""
+        """Send a heartbeat or probe to each follower that has had none recently, because a follower may need repair.
+
+        Does nothing if this primary sends periodic heartbeats.
+        """
         leader = self._on_demand_leader()
         return [*leader.contact_followers(now)] if leader else []
 
@@ -142,13 +148,13 @@ class PrimaryCore:
         return [*leader.broadcast_commit_position(now)]
 
     def on_follower_silent(self, name: str, since: float) -> None:
-        """Record that a follower has not responded to the host's heartbeat since this time."""
+        """Record that a follower has not answered the heartbeats of this primary's host process since `since`."""
         leader = self._on_demand_leader()
         for peer in leader.follower(name) if leader else ():
             peer.expect_reply_since(since)
 
     def on_follower_responsive(self, name: str) -> None:
-        """Record that a follower responds to the host's heartbeat."""
+        """Record that a follower answers the heartbeats of this primary's host process."""
         leader = self._on_demand_leader()
         for peer in leader.follower(name) if leader else ():
             peer.presume_alive()
@@ -163,7 +169,7 @@ class PrimaryCore:
     # Replication events
 
     def begin(self, adopted: take.AdoptedLog, now: float) -> list[Effect]:
-        """Start to lead from the adopted log, and commit the first entry of the new epoch."""
+        """Become the leader of the log that the takeover adopted, and start to commit the new epoch's first entry."""
         self.phase = PrimaryPhase.COMMITTING
         self.leader = self._make_leader(adopted, now)
         self.history = LogHistory(adopted.tail, adopted.epochs)
@@ -236,13 +242,13 @@ class PrimaryCore:
         return self._expand_leader_effects(self.leader.fetched(peer_id, reply, chunks, now), now)
 
     def on_chunks_unavailable(self, peer_id: str, first: int, now: float) -> list[Effect]:
-        """Handle a send that failed because the data of ordinal `first` is no longer available locally."""
+        """Handle a send that failed because the primary no longer has the data of the chunk with ordinal `first`."""
         if self.leader is None or self.phase is PrimaryPhase.OVER:
             return []
         return self._expand_leader_effects(self.leader.on_chunks_unavailable(peer_id, first, now), now)
 
     def replicate(self, chunks: Sequence[Chunk], now: float) -> list[Effect]:
-        """Replicate new chunks from the database thread, in order."""
+        """Append newly written log chunks, which must be in log order, and send them to the followers and replicas."""
         if self.leader is None or self.history is None or self.phase is PrimaryPhase.OVER:
             return []
         for chunk in chunks:
@@ -259,7 +265,10 @@ class PrimaryCore:
         return [*released, *self.renew(now)] if self.queries.responses_awaiting_lease else released
 
     def replayed(self) -> list[Effect]:
-        """Open for queries now that the file has reached the `StartReplay` position. Return deferred proposals."""
+        """Start serving queries, because the log has been replayed into the database file.
+
+        Returns the membership proposals that were deferred until then.
+        """
         if self.phase is not PrimaryPhase.REPLAYING:
             return []
         self.phase = PrimaryPhase.OPEN
@@ -267,7 +276,7 @@ class PrimaryCore:
         return proposed
 
     def change_members(self, following: tuple[Member, ...], now: float) -> list[Effect]:
-        """Start a membership change, unless one is in progress or the primary is not open."""
+        """Start a membership change, unless one is in progress or the primary does not serve queries."""
         if self.phase is not PrimaryPhase.OPEN or self.leader is None:
             return []
         known = set(self.leader.peers)
@@ -277,7 +286,10 @@ class PrimaryCore:
         return self._expand_leader_effects(effects, now)
 
     def tick(self, now: float) -> list[Effect]:
-        """Run the timers. Call this at least ten times per minimum lease."""
+        """Send due heartbeats and retries, and time out held responses.
+
+        Call this ten times or more per minimum lease.
+        """
         if self.phase is PrimaryPhase.OVER:
             return []
         if self.leader is None:
@@ -289,9 +301,10 @@ class PrimaryCore:
         ]
 
     def is_adopted_log_lost(self, now: float) -> bool:
-        """Return whether the only follower with the adopted tail was lost before the tail was replicated.
+        """Return whether the only follower with the last entries of the adopted log was lost before they were copied.
 
-        This primary can then never open. The tail was not committed, so the next primary can adopt a shorter log.
+        This primary can then never serve queries. Those entries were not committed, so the next primary can adopt a
+        shorter log.
         """
         if (
             self.phase is not PrimaryPhase.COMMITTING
@@ -312,9 +325,10 @@ class PrimaryCore:
     def _find_conflicting_commit(
         self, leader: Leader, peer_id: str, reply: m.LogMismatch | m.StaleEpoch, now: float
     ) -> Bookmark | None:
-        """Return the follower's commit position if this log lacks it and no newer primary can have written it.
+        """Return a follower's commit position if it shows data loss, and None otherwise.
 
-        Entries that an operator gave up with `raylite recover` do not count.
+        It does if this primary's log lacks that entry, and no newer primary can have written it. Entries that an
+        operator gave up with `raylite recover` do not count.
         """
         peer, commit_position = leader.peers.get(peer_id), reply.committed
         if peer is None or peer.member is None or commit_position is None or self.history is None:

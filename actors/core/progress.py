@@ -31,7 +31,7 @@ class PeerState(enum.Enum):
 
 
 def follower_peer_id(member: Member) -> str:
-    """Return a follower's peer id. Each incarnation is unique, so no two logs share an id."""
+    """Return the id of a follower as a leader's peer. It includes the incarnation, so no two logs share an id."""
     return f"{member.follower}/{member.incarnation}"
 
 
@@ -94,7 +94,10 @@ class PeerProgress:
         )
 
     def is_sent_since_probe(self, number: int) -> bool:
-        """Return whether this message was sent at or after the latest probe."""
+        """Return whether message `number` was sent at or after the latest probe of the peer's log.
+
+        Older replies are stale.
+        """
         return self.connected and number >= self.min_reply_message_number
 
     def silence(self, now: float) -> float:
@@ -102,7 +105,10 @@ class PeerProgress:
         return now - self.last_reply_at
 
     def is_responsive(self, now: float) -> bool:
-        """Return whether the peer has replied recently. An isolated follower never counts."""
+        """Return whether the peer has replied recently.
+
+        A follower whose committed log conflicts with the leader's never counts.
+        """
         return self.silence(now) < PEER_SILENCE_SECONDS and self.conflict is None
 
     def is_reply_overdue(self, now: float) -> bool:
@@ -120,7 +126,7 @@ class PeerProgress:
         return idle and now - self._last_sent_at >= HEARTBEAT_SECONDS
 
     def should_retry_fetch(self) -> bool:
-        """Return whether a failed catch-up read should be retried."""
+        """Return whether to retry a failed read, from another follower, of the chunks that this lagging peer lacks."""
         return self.state is PeerState.CATCHING_UP and self._has_fetch_failed and not self.is_disk_full
 
     def disconnect(self) -> None:
@@ -132,18 +138,21 @@ class PeerProgress:
         self._reset(PeerState.DISCONNECTED)
 
     def start_probe(self, end: int, position: Bookmark, number: int, now: float) -> None:
-        """Record that message `number` asks whether the peer holds the log up to ordinal `end`, at `position`."""
+        """Enter the PROBING state, in which the leader waits to learn where the peer's log ends.
+
+        Message `number` asks whether the peer holds the log up to `position`, which is at chunk ordinal `end`.
+        """
         self._reset(PeerState.PROBING)
         self.next, self.next_position = end, position
         self.min_reply_message_number, self._last_sent_at = number, now
 
     def stream_from(self, ordinal: int, position: Bookmark) -> None:
-        """Start streaming at `ordinal`. The peer holds the log up to `position`."""
+        """Start streaming chunks to the peer from chunk number `ordinal`. The peer holds the log up to `position`."""
         self.state, self.next, self.next_position = PeerState.STREAMING, ordinal, position
         self.position = self.forwarded_position = None
 
     def catch_up(self, after: Bookmark, now: float) -> None:
-        """Start a catch-up from the position `after`."""
+        """Enter the CATCHING_UP state, in which the chunks after position `after` are read from another follower."""
         self._reset(PeerState.CATCHING_UP)
         self.position, self._last_sent_at = after, now
 
@@ -153,7 +162,10 @@ class PeerProgress:
         self.conflict, self.acked_ordinal = committed, -1
 
     def record_failed_fetch(self) -> None:
-        """Record a failed catch-up read. The next tick retries it."""
+        """Record that reading this peer's missing chunks from another follower failed.
+
+        The next tick retries the read.
+        """
         self._has_fetch_failed = True
 
     def record_send(self, number: int, size: int, now: float) -> None:
@@ -163,7 +175,7 @@ class PeerProgress:
         self._last_sent_at = now
 
     def record_forward(self, number: int, position: Bookmark, now: float) -> None:
-        """Record that fetched chunks up to `position` were sent."""
+        """Record that chunks read from another follower were sent to this peer, up to `position`."""
         self.forwarded_position, self.min_reply_message_number, self._last_sent_at = position, number, now
 
     def record_ack(
@@ -189,7 +201,7 @@ class PeerProgress:
         self.has_low_space = self.is_disk_full = True
 
     def record_reply(self, now: float) -> None:
-        """Record a reply of any kind."""
+        """Record that the peer replied, with any kind of message, and so is alive."""
         self.last_reply_at, self.has_no_log = now, False
 
     def _reset(self, state: PeerState) -> None:

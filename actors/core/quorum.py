@@ -33,7 +33,7 @@ class Voters:
         self.add(members.all_members, now)
 
     def add(self, members: Iterable[Member], now: float) -> None:
-        """Create a peer for each of these members that has none."""
+        """Start tracking the replication progress of each of these followers that is not tracked yet."""
         for member in members:
             if member not in self._followers:
                 peer = self._make_peer(member, now)
@@ -43,7 +43,7 @@ class Voters:
         return PeerProgress(follower_peer_id(member), member, self._window.start, now)
 
     def drop_former_members(self, newcomers: Iterable[Member]) -> None:
-        """Forget the followers that are neither members nor `newcomers`."""
+        """Stop tracking the followers that are neither members nor among the `newcomers` that are about to join."""
         known = {*self.members.all_members, *newcomers}
         for member in [one for one in self._followers if one not in known]:
             del self._peers[self._followers.pop(member).id]
@@ -51,7 +51,7 @@ class Voters:
     # Acknowledgements
 
     def acked_ordinal(self, member: Member) -> int:
-        """Return the ordinal below which this follower has acknowledged every chunk."""
+        """Return this follower's match index: it has acknowledged every log chunk whose ordinal is lower."""
         return self._followers[member].acked_ordinal
 
     def leased_until(self) -> float:
@@ -76,7 +76,10 @@ class Voters:
         return sum(self._followers[member].is_responsive(now) for member in self.members.all_members)
 
     def clock_us(self, now: float) -> int | None:
-        """Return the median offset of the followers' wall clocks, or None if no quorum has reported one."""
+        """Return the median offset from the leader's monotonic clock to the followers' wall clocks, in microseconds.
+
+        Returns None until a responsive quorum has reported its clocks.
+        """
         if not self._has_quorum_where(lambda peer: peer.clock_us is not None, now):
             return None
         answering = [peer for peer in self._followers.values() if peer.is_responsive(now)]
@@ -109,7 +112,7 @@ class Voters:
         return is_quorum(self._quorum_sets(), chosen)
 
     def _quorum_sets(self) -> Members:
-        """Return the member sets whose quorums are needed for the lease and for admission."""
+        """Return the member sets that must each have a quorum for the lease to hold and for queries to be admitted."""
         return self.members
 
 
@@ -134,7 +137,7 @@ class CommitIndex:
         self.quorum_ordinal = 0
 
     def advance(self, now: float) -> bool:
-        """Apply the latest acknowledgements. Return whether the commit position advanced."""
+        """Recompute the commit position from the followers' acknowledgements. Return whether it advanced."""
         former, ordinal = self.quorum_ordinal, int(agreed(self._voters.members, self._voters.acked_ordinal))
         if ordinal <= former:
             return False

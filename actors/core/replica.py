@@ -26,14 +26,17 @@ class TruncateChunks(msgspec.Struct, frozen=True):
 
 
 class Publish(msgspec.Struct, frozen=True):
-    """Make the entries up to `position` visible. `committed_us` is the leader's clock at the commit, or 0."""
+    """An effect: make the log entries up to `position` visible to the replica's readers.
+
+    `committed_us` is the leader's wall clock at the commit, or 0.
+    """
 
     position: Bookmark
     committed_us: int
 
 
 class Rebuild(msgspec.Struct, frozen=True):
-    """Rebuild the replica from an empty file, because a published entry is not in the leader's log."""
+    """An effect: rebuild the replica from an empty file, as its readers saw an entry that the leader's log lacks."""
 
     reason: str
 
@@ -50,7 +53,8 @@ Effect = WriteChunks | TruncateChunks | Publish | Rebuild | ReplyToLeader
 class ReplicaLog:
     """A replica's view of one database's log.
 
-    An entry is published only when the leader has reported it, or a later entry of the same log, committed by digest.
+    An entry is published (made visible to readers) only once the leader has reported that it, or a later entry of the
+    same log, is committed. Entries are compared by digest.
 
     Attributes:
         published: The newest entry that is visible to readers. It is committed, and only `roll_back` lowers it.
@@ -91,7 +95,7 @@ class ReplicaLog:
         ]
 
     def on_diverged(self, message: m.Diverged) -> list[Effect]:
-        """Handle a leader's report that its log lacks this replica's published entry."""
+        """Handle a leader's report that its log lacks the newest entry that this replica's readers can see."""
         if message.epoch < self.epoch:
             return []
         self.epoch = message.epoch
@@ -102,7 +106,7 @@ class ReplicaLog:
         ]
 
     def roll_back(self, published: Bookmark) -> None:
-        """Return to the position `published` and forget all later chunks, because they could not be written."""
+        """Reset the log to end at the position `published`, because the later chunks could not be written to disk."""
         self.unpublished_chunks.clear()
         self.published = published
 
@@ -110,7 +114,7 @@ class ReplicaLog:
         return m.LogMismatch(self.database, message.number, message.epoch, self.tail, self.published)
 
     def _start(self, previous: Bookmark, chunks: Sequence[Chunk]) -> tuple[int, int] | None:
-        """Locate an append in this log, or return None if it does not connect to it.
+        """Find where an append's chunks attach to this log. Return None if they do not connect to it.
 
         The result is the number of `chunks` that are already published, and the number of unpublished chunks that
         precede the remaining ones.

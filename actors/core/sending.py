@@ -12,7 +12,10 @@ from raylite.policies.bookmark import Bookmark
 
 
 class SendAppend(msgspec.Struct, frozen=True):
-    """Send an `Append` with the window's chunks `first` to `end - 1`. An empty range makes it a heartbeat."""
+    """An effect: send a peer an `Append` with the leader's chunks that have the ordinals `first` to `end - 1`.
+
+    An empty range makes it a heartbeat.
+    """
 
     peer: str
     number: int
@@ -27,7 +30,7 @@ class FlowLimits(msgspec.Struct, frozen=True):
     """A leader's limits on memory and flow control.
 
     Attributes:
-        window_bytes: Size of the window.
+        window_bytes: Size of the leader's in-memory window of recent chunks.
         append_bytes: Size of one append.
         inflight_bytes: Unacknowledged data per peer.
         ahead_chunks: If more chunks than this are uncommitted, replicas receive them before the commit.
@@ -50,7 +53,7 @@ class AppendSender:
         self.number = 0
 
     def send_pending(self, peer: PeerProgress, now: float) -> list[SendAppend]:
-        """Return the appends that the peer lacks and that flow control allows.
+        """Return appends with the chunks that the peer lacks, as many as flow control allows.
 
         Unless the backlog is large, a replica receives an entry only once it is committed. One message then carries
         both the entry and its commit.
@@ -89,13 +92,16 @@ class AppendSender:
         return SendAppend(peer.id, self.number, position, peer.next, peer.next, position, commit_position)
 
     def send_probe(self, peer: PeerProgress, now: float) -> SendAppend:
-        """Ask the peer whether it holds the whole log."""
+        """Return an empty append whose reply shows whether the peer holds the leader's whole log."""
         end = self._window.end
         peer.start_probe(end, self._window.position(end), self.number + 1, now)
         return self.heartbeat(peer, now)
 
     def _commit_position_for(self, peer: PeerProgress, end: int) -> Bookmark:
-        """Return the commit position for a message that ends at `end`. For a replica it is capped at `end`."""
+        """Return the commit position to send in an append whose chunks end at ordinal `end`.
+
+        For a replica, it is capped at the last complete entry up to `end`.
+        """
         if peer.member is not None or end >= self._commit_index.ordinal:
             return self._commit_index.position
         return self._window.position(self._window.round_down_to_entry(end))

@@ -17,7 +17,7 @@ from raylite.policies.quorum import Member, Members, has_quorum_without, is_quor
 
 
 class RequestPromise(msgspec.Struct, frozen=True):
-    """Send this promise request to a follower."""
+    """An effect: ask a follower to promise a new epoch, as in the prepare phase of Paxos."""
 
     member: Member
     message: m.Promise
@@ -46,7 +46,10 @@ class AdoptedLog(msgspec.Struct, frozen=True):
 
 
 class _WaitStage(enum.Enum):
-    """The stages of a takeover's wait for absent members after followers restart. Each starts a new attempt."""
+    """The stages of a takeover's wait for members that have not replied, which is needed after followers restart.
+
+    Each new stage starts a new takeover attempt, with a higher epoch.
+    """
 
     FOR_MEMBERS = enum.auto()
     FOR_REQUIRED_ENTRY = enum.auto()
@@ -79,7 +82,9 @@ class Takeover:
         jitter: float,
         lease_seconds: float = DEFAULT_CONFIG.lease_seconds,
     ) -> None:
-        """Prepare a takeover. `jitter`, from 0 to 1, keeps two rivals from outbidding each other forever.
+        """Prepare a takeover.
+
+        `jitter`, from 0 to 1, delays retries so that two primaries do not preempt each other forever.
 
         The first rejection only reveals which epochs have been used, so the second attempt follows without a delay.
         """
@@ -108,7 +113,7 @@ class Takeover:
 
     @property
     def is_blocked_on_absent_members(self) -> bool:
-        """Whether the takeover must keep waiting, because no promised log reaches the `required` position."""
+        """Whether the takeover must keep waiting for absent members, because no reported log reaches `required`."""
         if self._wait is _WaitStage.FOR_MEMBERS or not self.awaited_members or self.required is None:
             return False
         return all(
@@ -116,19 +121,22 @@ class Takeover:
         )
 
     def start_above_epoch(self, epoch: int) -> None:
-        """Skip the epochs up to one that is known to have been used, so that the first attempt is not refused."""
+        """Propose only epochs above `epoch`, which is known to be used, so that the first attempt is not rejected."""
         self._highest_seen_epoch = max(self._highest_seen_epoch, epoch)
 
     def require_position(self, committed: Bookmark | None) -> None:
-        """Set the position that a log must reach to be adopted without the absent members. None sets no condition."""
+        """Set the position that a log must reach to be adopted while some members have not replied.
+
+        None sets no such condition.
+        """
         self.required, self.awaits_required_position = committed, False
 
     def adopt_if_wait_over(self, now: float) -> AdoptedLog | None:
-        """Return the adopted log if the wait for absent members is over. Call it before each `tick`."""
+        """Adopt and return the newest log if the wait for absent members is over. Call this before each `tick`."""
         return self._adopt(now) if self.awaited_members and self.adopted is None else None
 
     def tick(self, now: float) -> list[RequestPromise]:
-        """Repeat the requests that have no reply yet, or start a new attempt after a rejection."""
+        """Resend the unanswered promise requests, or retry with a higher epoch after a rejection."""
         if self.adopted is not None:
             return []
         if self.epoch <= self._highest_seen_epoch and now >= self._next_attempt_at:
@@ -143,13 +151,16 @@ class Takeover:
         ]
 
     def update_members(self, members: Members) -> None:
-        """Switch to a reported membership and ask it for promises. The newest log's membership decides the quorum."""
+        """Request promises from this newly reported member set.
+
+        The newest log's membership still decides the quorum.
+        """
         if self.adopted is None and members != self.members:
             self.members = members
             self._next_request_at = 0.0
 
     def connected(self, member: Member) -> list[RequestPromise]:
-        """Repeat the request to a member that has just connected, as it may have been lost with an old connection."""
+        """Resend the promise request to a member that has just connected, as an old connection may have lost it."""
         if self.adopted or self.epoch <= self._highest_seen_epoch or member in self.promises:
             return []
         return [self._request_promise(member)]
@@ -256,7 +267,10 @@ class Takeover:
         return tuple(member for member in self.members.all_members if member not in answered)
 
     def _may_adopt_without_absent(self, now: float) -> bool:
-        """Advance the wait for absent members. Return whether to adopt a log without them."""
+        """Move the wait for members that have not replied to its next stage, if due.
+
+        Return whether the wait is over.
+        """
         match self._wait:
             case _WaitStage.FOR_MEMBERS:
                 if self._member_wait_deadline is None:

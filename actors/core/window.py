@@ -13,7 +13,7 @@ from raylite.policies.bookmark import Bookmark
 
 
 class ChunkWindow:
-    """The chunks with ordinals `first` to `end - 1`.
+    """The recent log chunks that a leader keeps in memory, numbered by the ordinals `first` to `end - 1`.
 
     Attributes:
         start: The position before the first chunk. It is always the end of an entry.

@@ -35,7 +35,10 @@ _EXTRA_RESERVED_BYTES = 64 << 10
 
 
 class ReplayStartRecord(enum.IntEnum):
-    """The record at which a database's replay resumes: its first, its JOINED, or the one that ends at its base."""
+    """The journal record at which the replay of a database's log resumes after a checkpoint.
+
+    It is the first remaining record, the record of the follower's join, or the record that ends at the log's base.
+    """
 
     NOTHING = 0
     JOINED = 1
@@ -43,7 +46,10 @@ class ReplayStartRecord(enum.IntEnum):
 
 
 class CheckpointEntry(msgspec.Struct, frozen=True, array_like=True):
-    """One database's state in a checkpoint. Before the bootstrap, `members` is None and `position` is the origin."""
+    """One database's state in a journal checkpoint.
+
+    Until the log has an initial membership, `members` is None and `position` is the start of an empty log.
+    """
 
     database: str
     incarnation: str
@@ -58,7 +64,10 @@ class CheckpointEntry(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def base(self) -> LogBase | None:
-        """The base of the log, or None if the log has not been bootstrapped and so starts at its origin."""
+        """The entry after which the log starts, or None if the log has no membership yet.
+
+        Such a log starts at the beginning.
+        """
         return LogBase(self.position, self.members, self.epochs, self.time_us) if self.members else None
 
 
@@ -78,7 +87,10 @@ class LogState(Protocol):
 
 
 def make_checkpoint_entry(state: LogState, first: int) -> CheckpointEntry:
-    """Return a log's entry for a checkpoint whose oldest segment is `first`. No chunk of the log may be older."""
+    """Return the checkpoint entry for one database's log. `first` is the oldest journal segment that is kept.
+
+    No chunk of the log may be in an older segment.
+    """
     stored, awaited = state.stored, ReplayStartRecord.NOTHING
     if stored.join_segment >= first:
         awaited = ReplayStartRecord.JOINED
@@ -115,7 +127,7 @@ class EncodedCheckpoint(msgspec.Struct, frozen=True, array_like=True):
 
 
 class CheckpointBuilder:
-    """The encoded entries of the next checkpoint. Only the entries of changed logs are encoded again."""
+    """Builds journal checkpoints incrementally, encoding again only the entries of logs that have changed."""
 
     def __init__(self) -> None:
         self._encoded_entries: dict[str, msgspec.Raw] = {}
@@ -131,7 +143,7 @@ class CheckpointBuilder:
         self._encode(make_tombstone(database))
 
     def build(self, first: int) -> EncodedCheckpoint:
-        """Return the checkpoint whose oldest segment is `first`, which must never decrease."""
+        """Return a checkpoint that replaces the journal segments before number `first`, which must never decrease."""
         changed, self._changed = self._changed, {}
         for state in changed.values():
             entry = make_checkpoint_entry(state, first)
@@ -180,7 +192,7 @@ def reserve_space(files: FileSystem, directory: Path) -> None:
 def read(files: FileSystem, directory: Path) -> Checkpoint | None:
     """Return the checkpoint, or None if it is missing or corrupt.
 
-    In that case, the follower behaves as if it had never joined the databases that only the checkpoint listed.
+    Without a checkpoint, the follower behaves as if it had never joined the databases that only the checkpoint listed.
     """
     if NAME not in files.names(directory):
         return None

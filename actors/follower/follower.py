@@ -46,7 +46,10 @@ from raylite.policies.system import Settings, primary_or_replica_directory
 
 _FREE_SPACE_ADVICE = "Free space on that disk. The follower then resumes automatically"
 _MEMBERSHIP_CHECK_PAUSE_SECONDS = 0.25
-"""The pause between two requests about leaderless logs, so that many such logs do not overload the registry."""
+"""The pause between two requests that ask the registry whether this follower still belongs to leaderless databases.
+
+It keeps many such databases from overloading the registry.
+"""
 TICK_SECONDS = m.MIN_LEASE_SECONDS / 20
 
 
@@ -90,7 +93,7 @@ class Follower(Service):
         )
 
     async def observe(self, pid: int) -> progress.Progress:
-        """Return the progress of the event loop of an actor's process on this node."""
+        """Return whether the event loop of the process `pid` on this node is stalled, and its CPU time."""
         return await progress.observe_event_loop(pid)
 
     # Requests
@@ -226,9 +229,10 @@ class Follower(Service):
         ]
 
     async def _report_silent_primaries(self, logs: LogStore) -> None:
-        """Report primaries that were active since this start and have been silent for two leases.
+        """Periodically report to the registry each primary that has sent no heartbeat for two lease periods.
 
-        If the registry's own primary is silent, `Surroundings.report_silent` replaces it.
+        Only primaries that were active since this follower started are reported. If the registry's own primary is
+        silent, `Surroundings.report_silent` replaces it.
         """
         gone: set[str] = set()
         lease_seconds = self.settings.config.lease_seconds

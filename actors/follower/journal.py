@@ -56,7 +56,7 @@ from raylite.policies.limits import DIRECTORY_LOCK_SECONDS, SEGMENT_BYTES
 SEGMENT_RESERVE_DIVISOR = 64
 """Reserves the last 1/64 of a segment for small batches and compaction, in case the disk fills up."""
 SMALL_BATCH_BYTES = 1024
-"""The size of the largest batch of records that may use the reserved end of a segment."""
+"""The largest batch of records that may use the space which each segment reserves for a full disk."""
 
 
 def new_salt() -> bytes:
@@ -65,7 +65,7 @@ def new_salt() -> bytes:
 
 
 class Journal:
-    """An open journal.
+    """A follower's append-only log on disk, stored in segment files and shared by all of its databases.
 
     Attributes:
         recovered: The state of each database when the journal was opened, by id. All of it is durable.
@@ -149,7 +149,10 @@ class Journal:
 
     @property
     def needs_sync_mark(self) -> bool:
-        """Whether corruption of the most recently fsynced records could still be mistaken for a torn tail."""
+        """Whether the latest fsynced records lack a sync mark, a later record which proves that they were durable.
+
+        Without one, recovery would mistake their corruption for a torn write.
+        """
         return self._current.needs_sync_mark
 
     def reserve(self, size: int, *, for_compaction: bool = False) -> None:
@@ -198,7 +201,7 @@ class Journal:
         self.sync_seconds += boottime() - began
 
     def write_sync_mark(self) -> None:
-        """Fsync the records that need it, and follow them with a durable sync mark.
+        """Fsync the pending records, then durably append a sync mark: a record which proves that they were fsynced.
 
         Recovery can then tell corruption of those records from a torn tail. Commit positions need no fsync.
         """
@@ -238,10 +241,10 @@ class Journal:
     def read_unindexed_chunks(
         self, database: str, part: UnindexedRange, after: Bookmark, limit: int
     ) -> list[bytes] | None:
-        """Return about `limit` bytes of chunks after `after` in an unindexed range, or None if it lacks `after`.
+        """Read about `limit` bytes of chunks after position `after`, from a log range that is not indexed in memory.
 
-        This scans all segments of the range, unless the previous call used the same range. Only one thread may call it
-        at a time. It raises `Corrupt` like `read_chunks`.
+        Returns None if the range does not contain `after`. This scans all segments of the range, unless the previous
+        call used the same range. Only one thread may call it at a time. It raises `Corrupt` like `read_chunks`.
         """
         if self._last_scanned_range is None or self._last_scanned_range[0] is not part:
             self._last_scanned_range = None
@@ -287,7 +290,7 @@ class Journal:
         return state.stored
 
     def delete_segments(self, checkpoint: Checkpoint | EncodedCheckpoint) -> None:
-        """Write the checkpoint and delete the segments before its first one. This is cheap if there are none.
+        """Write the checkpoint file and delete the segments that it replaces. This is cheap if there are none.
 
         The checkpoint needs space too. If `StorageFull` is raised, nothing has changed.
         """
@@ -366,7 +369,10 @@ class Journal:
             raise self._mark_broken(what, error) from error
 
     def _mark_broken(self, what: str, error: OSError) -> StorageFailed:
-        """Mark the journal as broken and return the error. Only the next start can tell what the disk holds."""
+        """Mark the journal as unusable after an I/O error, and return the `StorageFailed` to raise.
+
+        Only recovery at the next start can tell which writes reached the disk.
+        """
         self._failure_reason = f"{what}: {describe_cause(error)}"
         return StorageFailed(str(self._directory), self._failure_reason)
 

@@ -48,14 +48,14 @@ from raylite.policies.errors import (
 from raylite.policies.query import to_failure
 
 CrashCallback = Callable[[BaseException], None]
-"""A function that ends the process after a disk failure. Only the next start can tell what the disk holds."""
+"""A function that ends the process after a disk failure, so that recovery can find out which writes were stored."""
 _REPLY_EFFECT_TYPES = (core.SendReply, core.ReadIndexed, core.ReadUnindexed)
 _MAX_EXTRA_RECORDS = 4
 """The maximum number of records that a request writes in addition to its chunks."""
 
 
 class LogStore:
-    """All logs in one journal.
+    """The logs of all databases on one follower. It handles their replication messages and writes them to one journal.
 
     Space is reserved before a log sees a request, so the in-memory state never gets ahead of the journal. `_waiting`
     lists the databases with a deferred promise, so that a tick skips all others. `_deleted_databases` lists deleted
@@ -79,7 +79,7 @@ class LogStore:
         *,
         lease_seconds: float = DEFAULT_CONFIG.lease_seconds,
     ) -> None:
-        """Take over the logs that the journal has recovered, all of which are durable."""
+        """Start with the logs that the journal recovered from disk, all of which are durable."""
         self.full: Error | None = None
         self.journal, self._spawn, self._on_failure, self._cork = journal, spawn, crash, cork
         self._fatal_error: Error | None = None
@@ -147,7 +147,7 @@ class LogStore:
         ]
 
     def leaderless_databases(self, now: float, seconds: float) -> list[str]:
-        """Return the ids of databases that pin old segments and have had no leader for `seconds`.
+        """Return the ids of databases that have had no leader for `seconds` and keep old segments from being deleted.
 
         Discarded logs come first, then the others from oldest to newest.
         """
@@ -160,7 +160,7 @@ class LogStore:
         ]
 
     def drop_obsolete_log(self, database: str, history: LogHistory | None = None) -> None:
-        """Drop an obsolete log by replacing it with the empty log of a new incarnation.
+        """Replace the log of a database that has moved to other followers with an empty log under a new incarnation id.
 
         A log with committed entries that the database's `history` lacks is kept instead.
         """
@@ -172,7 +172,10 @@ class LogStore:
         self._join(database)
 
     def check(self, payload: m.CheckLogs) -> m.MissingLogs:
-        """Report which of the listed logs are missing or differ from the request. This does no disk I/O."""
+        """Report which of the logs in a `CheckLogs` request this follower lacks, or has in another state.
+
+        Does no I/O.
+        """
         positions = chain(payload.committed, repeat(None))
         lacking = (
             name
@@ -291,7 +294,7 @@ class LogStore:
         self.journal.close()
 
     def _join(self, database: str) -> m.Joined:
-        """Create a new incarnation with an empty log. It replaces any earlier incarnation."""
+        """Create an empty log for the database under a new random incarnation id. It replaces any earlier log."""
         incarnation = token_hex(8)
         self.conflicts.pop(database, None)
         (location,) = self.journal.write([JournalRecord(database, StoreJoined(incarnation))])
@@ -391,7 +394,10 @@ class LogStore:
         await self._read(log, effect, partial(self.journal.read_chunks, effect.locations))
 
     async def _read_unindexed(self, log: core.FollowerLog, effect: core.ReadUnindexed) -> None:
-        """Answer a read from an unindexed range. Reads run one at a time, as each loads a segment into memory."""
+        """Answer a request for old chunks that are no longer indexed in memory, by scanning their journal segments.
+
+        Such reads run one at a time, because each loads a segment into memory.
+        """
         async with self._scan_lock:
             part = log.stored.unindexed_range_after(effect.after)
             if part is None:

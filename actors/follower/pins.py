@@ -6,14 +6,17 @@ from collections.abc import Iterator
 
 
 class SegmentPins:
-    """The oldest segment of each log that has chunks. That segment and all later ones must stay."""
+    """Tracks the oldest journal segment that each database's log needs.
+
+    It and all later segments must not be deleted.
+    """
 
     def __init__(self) -> None:
         self._segment_by_database: dict[str, int] = {}
         self._databases: dict[int, dict[str, None]] = {}
 
     def move(self, database: str, segment: int | None) -> None:
-        """Record a log's oldest segment, or None if the log has no chunks."""
+        """Record the oldest journal segment that a database's log needs. Pass None if the log has no chunks."""
         if self._segment_by_database.get(database) == segment:
             return
         if (before := self._segment_by_database.pop(database, None)) is not None:
@@ -25,11 +28,11 @@ class SegmentPins:
             self._databases.setdefault(segment, {})[database] = None
 
     def oldest_needed_segment(self, newest: int) -> int:
-        """Return the oldest segment that a log needs, or the given newest one if no log needs any."""
+        """Return the number of the oldest segment that any log needs, or `newest` if no log needs a segment."""
         return min(self._databases, default=newest)
 
     def before(self, segment: int) -> Iterator[str]:
-        """Yield the databases that need an older segment, ordered by segment and then by id."""
+        """Yield the databases that need a segment older than `segment`, ordered by segment and then by id."""
         for number in sorted(self._databases):
             if number < segment:
                 yield from sorted(self._databases[number])

@@ -50,7 +50,7 @@ MAX_DATABASE_ID_BYTES = 255
 
 
 class StoreJoined(msgspec.Struct, frozen=True):
-    """Record that this follower joined the database as `incarnation`, with an empty log."""
+    """A journal change: this follower joined the database with an empty log, whose random id is `incarnation`."""
 
     incarnation: str
 
@@ -96,7 +96,10 @@ NO_FSYNC_KINDS = frozenset((RecordKind.COMMITTED, RecordKind.SYNCED))
 
 
 class RecordFields(msgspec.Struct, frozen=True, gc=False):
-    """The fields of a record that do not depend on its position. The payload is `head` followed by `body`."""
+    """The fields of a journal record that do not depend on its file offset.
+
+    The payload is `head` followed by `body`.
+    """
 
     kind: RecordKind
     database: bytes
@@ -209,8 +212,8 @@ def _decode_position_payload(payload: memoryview) -> Bookmark:
 class RecordEncoder:
     """Encodes consecutive records of one segment.
 
-    Each record's database is added to `databases`, even if the bytes are never written. The count can therefore be
-    too high, but never too low.
+    Each record's database is added to the segment's set `databases`, even if the bytes are never written. The database
+    count in the record headers can therefore be too high, but never too low.
     """
 
     def __init__(self, segment: int, salt: bytes, offset: int, synced: int, databases: set[bytes]) -> None:

@@ -59,8 +59,8 @@ class RecoveredLog:
     def from_checkpoint(cls, entry: CheckpointEntry) -> RecoveredLog:
         """Create a log from a checkpoint entry. Records replayed before `finish_replay` may be older than the entry.
 
-        At first those records may therefore belong to a branch of the log that does not lead to the base, and that a
-        later record truncates.
+        The earliest of those records may therefore belong to a branch of the log that does not lead to the base, and
+        that a later record truncates.
         """
         state = cls(entry.database)
         state.incarnation, state.promised = entry.incarnation, entry.promised
@@ -76,7 +76,10 @@ class RecoveredLog:
         return state
 
     def finish_replay(self) -> None:
-        """End the replay. Discard the log if the record at which its replay should resume never appeared."""
+        """End the journal replay.
+
+        Discard the log as corrupt if a record that its checkpoint entry relies on never appeared.
+        """
         if self._awaited_record is not ReplayStartRecord.NOTHING:
             self.discard()
         self._is_detached_from_base, self._is_replay_finished = False, True
@@ -92,12 +95,18 @@ class RecoveredLog:
         return self.index.position(len(self.index.chunks))
 
     def unindex_before_segment(self, segment: int) -> None:
-        """Drop the committed chunks before this segment from the index, once the replay has reached the base."""
+        """Drop the committed chunks before this segment from the in-memory index.
+
+        Does nothing until the replay has reached the position at which the checkpoint says that the log starts.
+        """
         if not self._is_detached_from_base:
             self.stored.unindex_before_segment(segment)
 
     def apply(self, change: Change, location: RecordLocation) -> None:
-        """Apply the change stored at `location`. If it is invalid here, raise `Corrupt` and change nothing."""
+        """Apply the journal change stored at `location`.
+
+        If it cannot follow the log's state, raise `Corrupt` and change nothing.
+        """
         if isinstance(change, StoreDropped):
             self._begin(self.incarnation, self.stored.join_segment)
             self.dropped = True
@@ -140,7 +149,10 @@ class RecoveredLog:
         self.stored = StoredLog(LogIndex(origin(self.database), None), join_segment=self.stored.join_segment)
 
     def _follows_base(self, payload: memoryview, location: RecordLocation) -> bool:
-        """Return whether a chunk directly follows the base, which proves that the log ended there at that time."""
+        """Return whether a replayed chunk directly follows the start position that the checkpoint gives for the log.
+
+        If so, the log ended at that position when the chunk was written, and the replay can continue from there.
+        """
         position = decode_position(payload)
         if position == self.stored.base:
             self._is_detached_from_base, self._awaited_record, self.stored.base_segment = (

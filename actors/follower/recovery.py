@@ -79,9 +79,10 @@ class JournalRecovery:
         self.found_corruption = False
 
     def run(self, files: FileSystem, directory: Path, numbers: Sequence[int], salt: bytes) -> NewSegment:
-        """Read the checkpoint and all segments. The returned segment must be durable before `states` is used.
+        """Replay the checkpoint and all segments, and return the new segment that the caller must create.
 
-        Raises `UnsupportedVersion` for anything that is intact but has an unknown version.
+        That segment must be durable before `states` is used. Raises `UnsupportedVersion` for anything that is intact
+        but has an unknown version.
         """
         checkpoint = log_checkpoint.read(files, directory)
         if checkpoint is not None:
@@ -204,7 +205,10 @@ class JournalRecovery:
 
 
 def _next_segment_header(scanned: SegmentScan, salt: bytes) -> SegmentHeader:
-    """Return the header of the segment after `scanned`, or of its replacement if none of its records was fsynced."""
+    """Return the header for the segment that recovery creates after the newest one, `scanned`.
+
+    If no record of `scanned` was fsynced, the new segment takes its number and replaces it.
+    """
     old = scanned.header
     if old is not None and scanned.synced == FIRST_RECORD_OFFSET:
         return msgspec.structs.replace(old, salt=salt, synced=FIRST_RECORD_OFFSET, databases=0)
@@ -261,7 +265,10 @@ class SegmentScan(msgspec.Struct, frozen=True):
 
     @property
     def end(self) -> int:
-        """The offset at which the `unsynced_tail` ends."""
+        """The offset at which the segment's usable records end.
+
+        They are the fsynced records, and those after them up to the first invalid one.
+        """
         unsynced_tail = self.unsynced_tail
         return unsynced_tail[-1].head.end if unsynced_tail else self.synced
 

@@ -115,7 +115,7 @@ class OpenSegment:
 
     @property
     def needs_sync_mark(self) -> bool:
-        """Whether there are fsynced records that no durable sync mark covers yet."""
+        """Whether some fsynced records lack a durable sync mark, a later record which proves that they were fsynced."""
         return min(self.required_sync_offset, self.synced) > self._durable_sync_mark_offset
 
     @property
@@ -124,7 +124,7 @@ class OpenSegment:
         return len(self._databases)
 
     def has_space_for(self, size: int) -> bool:
-        """Return whether there is space for `size` bytes of records, followed by a sync mark."""
+        """Return whether `size` bytes of records fit, together with the record that later marks them as fsynced."""
         return self.end + size + SYNCED.size <= self.capacity
 
     def append(self, records: Sequence[RecordFields]) -> list[RecordLocation]:
@@ -154,10 +154,10 @@ class OpenSegment:
 def create(
     files: FileSystem, directory: Path, header: SegmentHeader, body: bytes, sizes: Sequence[int]
 ) -> int:
-    """Durably create a segment with `body`, atomically replacing any of the same number. Return its descriptor.
+    """Durably create a segment file that starts with the encoded records `body`, and return its descriptor.
 
-    `sizes` lists the sizes to preallocate, which are tried in order until one fits on the disk. If none does, this
-    raises `StorageFull` and changes nothing.
+    It atomically replaces any segment with the same number. `sizes` lists the sizes to preallocate, which are tried in
+    order until one fits on the disk. If none does, this raises `StorageFull` and changes nothing.
     """
     with translate_disk_full(directory):
         descriptor = files.open(directory / _SPARE_FILE_NAME, create=True)

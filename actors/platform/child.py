@@ -29,13 +29,13 @@ from raylite.policies.errors import LimitExceeded
 M = TypeVar("M")
 
 POLL_SECONDS: Final = 0.02
-"""The longest time for which the parent blocks in one send or receive, before it checks its limits."""
+"""The longest time for which the parent blocks in one send or receive, before it can check for a timeout."""
 PARENT_WATCH_THREAD_NAME: Final = "raylite"
 """The name of the thread with which a child watches its parent."""
 _PARENT_CHECK_SECONDS: Final = 0.25
 """The interval at which a child checks that its parent is alive. A thread that holds the GIL can delay the check."""
 _ALARM_GRACE_SECONDS: Final = 2.0
-"""Time after a deadline at which the kernel ends a child, in case the parent is paused or gone."""
+"""How long after its deadline SIGALRM kills a child process, in case the parent is paused or gone."""
 _REAP_TIMEOUT_SECONDS: Final = 1.0
 """Maximum wait for a killed child. A process that is blocked on a disk cannot exit until the disk responds."""
 _RECEIVE_BYTES: Final = 64 << 10
@@ -61,9 +61,10 @@ _PACKAGE_DIRECTORY: Final = str(Path(__file__).absolute().parents[2])
 
 
 class Pipe(Protocol):
-    """One end of a byte stream. Both methods block, at the parent's end for at most `POLL_SECONDS`.
+    """One end of the byte stream between a parent process and its child.
 
-    Both raise `EOFError` or `OSError` if the other process has exited.
+    `send` and `receive` block, in the parent for at most `POLL_SECONDS`. Both raise `EOFError` or `OSError` if the
+    other process has exited.
     """
 
     def send(self, data: bytes | bytearray | memoryview) -> int:
@@ -210,7 +211,7 @@ class ChildProcess:
         return self._process.poll() is None
 
     def resident_bytes(self) -> int:
-        """Return the child's physical memory."""
+        """Return the resident set size of the child process in bytes."""
         return machine.here.resident_bytes(self.pid)
 
     def kill(self) -> int | None:
@@ -231,7 +232,7 @@ class ChildProcess:
 
 
 class Parent:
-    """A child's end of its `Pipe`. Once this object exists, the child exits if its parent is gone."""
+    """A child process's end of the pipe to its parent. Once this object exists, the child exits if its parent dies."""
 
     def __init__(self, descriptor: int, pid: int) -> None:
         self._socket = socket.socket(fileno=descriptor)
@@ -260,12 +261,12 @@ class Parent:
 
 
 def set_kill_alarm(seconds: float) -> None:
-    """Have the kernel end this child shortly after `seconds`, unless `clear_kill_alarm` is called first."""
+    """Set a SIGALRM timer that kills this child process shortly after `seconds`. `clear_kill_alarm` cancels it."""
     signal.setitimer(signal.ITIMER_REAL, max(0.0, seconds) + _ALARM_GRACE_SECONDS)
 
 
 def clear_kill_alarm() -> None:
-    """Cancel the timer with which `set_kill_alarm` would have the kernel end this child."""
+    """Cancel the SIGALRM timer that `set_kill_alarm` started."""
     signal.setitimer(signal.ITIMER_REAL, 0)
 
 

@@ -1,4 +1,4 @@
-"""A thread pool that keeps working after the main thread has returned, and lanes through which tenants share it.
+"""A thread pool that keeps working after the main thread has returned, and executors that share it fairly.
 
 `ThreadPoolExecutor` rejects work from that moment, although the program's non-daemon threads may still use raylite,
 and `raylite.shutdown` runs later still. Code that can run in a user's process uses this pool instead.
@@ -99,8 +99,8 @@ class DaemonExecutor(Executor):
 class ExecutorLane(Executor):
     """Runs calls in order on a shared pool, at most `limit` at a time. It has no thread of its own.
 
-    Each call joins the back of the pool's queue only when the lane is below its limit, so busy lanes take turns.
-    The owner must bound the number of calls that it submits.
+    Each call joins the back of the pool's queue only when this executor is below its limit, so busy executors take
+    turns. The owner must bound the number of calls that it submits.
     """
 
     def __init__(self, pool: Executor, limit: int = 1) -> None:
@@ -110,7 +110,7 @@ class ExecutorLane(Executor):
         self._running = 0
 
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
-        """Schedule a call."""
+        """Submit a call to the shared pool, or queue it here if the concurrency limit is reached. Return its future."""
         future: Future[T] = Future()
         work = partial(fn, *args, **kwargs)
         with self._lock:

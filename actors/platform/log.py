@@ -35,7 +35,7 @@ _AUDIT_LOGGER: Final = logging.getLogger("raylite.audit")
 _EVENT_LOGGER: Final = logging.getLogger("raylite.events")
 _ROOT_LOGGER.addHandler(logging.NullHandler())
 _queue_listeners: Final[list[QueueListener]] = []
-"""The listener whose thread writes this process's log. The list is empty until logging starts."""
+"""The `QueueListener` whose thread writes this process's log file. The list is empty until logging starts."""
 
 
 class AuditRecord(msgspec.Struct, frozen=True):
@@ -55,7 +55,7 @@ class AuditRecord(msgspec.Struct, frozen=True):
 
 
 class Event(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A change in an actor's condition.
+    """An event log record, which reports a change in an actor's state or problems.
 
     Attributes:
         event: The kind of change, such as "state", "problem", "solved" or "end".
@@ -77,13 +77,16 @@ def audit(record: AuditRecord) -> None:
 
 
 def write_event(event: Event) -> None:
-    """Log an event. A change of state or a solved problem is information, and any other event is a warning."""
+    """Log an event, at INFO level for a change of state or a solved problem, and at WARNING level otherwise."""
     level = logging.INFO if event.event in ("state", "solved") else logging.WARNING
     _EVENT_LOGGER.log(level, msgspec.json.encode(event).decode())
 
 
 def write_failure(actor: str, error: BaseException) -> None:
-    """Log the exception that ends a hosted primary or replica, with a traceback unless it is a raylite error."""
+    """Log the exception that stopped a primary or replica inside a shared host process.
+
+    The traceback is included unless the exception is a raylite error.
+    """
     event = Event(
         "end", f"{type(error).__name__}: {error}", actor.partition(":")[0], database=database_of(actor)
     )
@@ -93,7 +96,10 @@ def write_failure(actor: str, error: BaseException) -> None:
 
 
 def changes(before: ActorStatus, now: ActorStatus) -> Iterator[Event]:
-    """Yield the events that lead from one status of an actor to a later one."""
+    """Yield a log event for each difference between two statuses of an actor.
+
+    A difference is a new state, a new problem or a solved problem.
+    """
     if (before.state, before.epoch) != (now.state, now.epoch):
         yield _make_event("state", now.state, now)
     for problem in _problems_not_in(now.problems, before.problems):
@@ -109,7 +115,7 @@ def _problems_not_in(problems: tuple[str, ...], others: tuple[str, ...]) -> list
 
 
 def _without_numbers(problem: str) -> str:
-    """Return the problem without its numbers, except for those that are part of a name."""
+    """Return a problem's message with its numbers removed, except for numbers that are part of a name."""
     return _NUMBER_PATTERN.sub("", problem)
 
 

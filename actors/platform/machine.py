@@ -63,7 +63,10 @@ class Machine:
         return threading.Event()
 
     def signal(self) -> threading.Lock:
-        """Return a held lock, which one thread releases to wake another. It costs less than an event."""
+        """Return a lock that is already acquired, which one thread releases to wake another.
+
+        It is cheaper than an event.
+        """
         lock = threading.Lock()
         lock.acquire()
         return lock
@@ -123,7 +126,7 @@ class Machine:
             lock.acquire()
 
     def listen_locally(self, host: str, port: int) -> socket.socket | None:
-        """Return a Unix socket that stands in for this TCP address on this machine, at half the cost of TCP.
+        """Return a Unix socket on which local clients can reach this TCP address, at half the cost of TCP.
 
         Return None if the operating system has no such sockets, or if the name is taken.
         """
@@ -165,10 +168,10 @@ class Machine:
         _kernel.name_thread(name)
 
     def thread_usage(self, pid: int, name: str) -> tuple[int | None, float]:
-        """Return a count that changes whenever the named thread of a process has run, and its CPU time in seconds.
+        """Return an activity counter and the CPU seconds of the named thread of a process.
 
-        The count is None if the thread runs or waits for a CPU now. The result is (None, 0) if the operating system
-        does not say.
+        The counter changes whenever the thread has run. The counter is None if the thread runs or waits for a CPU now.
+        The result is (None, 0) if the operating system does not say.
         """
         return _kernel.thread_usage(pid, name)
 
@@ -196,7 +199,7 @@ def _local_socket_name(host: str, port: int) -> str:
 
 
 here = Machine()
-"""The machine that this process runs on."""
+"""The `Machine` through which this process uses clocks, threads, locks and randomness. The simulator replaces it."""
 
 
 def boottime() -> float:
@@ -220,7 +223,7 @@ def token_hex(size: int) -> str:
 
 
 def socket_temp_directory(path_bytes: int) -> str:
-    """Return a directory for temporary files in which a Unix socket can have a relative path of this length.
+    """Return a temporary directory whose path is short enough for a Unix socket's path of `path_bytes` more bytes.
 
     The default directory of macOS is too long for the sockets of a Ray node.
     """

@@ -10,7 +10,7 @@ from pathlib import Path
 def node_data_directory(data_dir: str, virtual: Sequence[str] = ()) -> Path:
     """Return this node's data directory: `RAYLITE_DATA` if it is set, otherwise `data_dir`.
 
-    A system with virtual regions has one node and one directory, so it ignores the variable.
+    The variable is ignored if regions are simulated on one node (`virtual`), because they share one directory.
     """
     override = "" if virtual else os.environ.get("RAYLITE_DATA", "")
     return Path(override or data_dir).expanduser()

@@ -12,21 +12,24 @@ from typing import Final, NamedTuple
 from raylite.actors.platform import machine
 
 STALL_SECONDS: Final = 1.5
-"""Time for which an event loop must stand still to count as hung."""
+"""How long an event loop must go without running to count as hung."""
 _TICK_SECONDS: Final = 0.5
 _SAMPLE_COUNT: Final = 15
 _THREAD_NAME: Final = "loop"
 
 
 class Progress(NamedTuple):
-    """Whether an event loop has stood still for `STALL_SECONDS`, and the CPU time that it has used in all."""
+    """Whether an event loop has not run for `STALL_SECONDS`, and the total CPU time that its thread has used."""
 
     is_stalled: bool
     cpu_seconds: float = 0.0
 
 
 def make_loop_observable() -> None:
-    """Make the running event loop visible to `observe_event_loop`, for as long as the loop lives."""
+    """Let other processes detect with `observe_event_loop` whether the running event loop hangs.
+
+    This names the loop's thread and wakes it periodically, for as long as the loop lives.
+    """
     loop = asyncio.get_running_loop()
     machine.here.name_thread(_THREAD_NAME)
 

@@ -8,7 +8,10 @@ from raylite.policies.errors import Interrupted
 
 
 class Stop:
-    """Tells work on other threads to stop, after a cancellation or `seconds` from now. Create it on an event loop."""
+    """A cancellation token for work on other threads, which also expires after `seconds`.
+
+    Create it on an event loop.
+    """
 
     def __init__(self, seconds: float) -> None:
         self._loop = asyncio.get_running_loop()
@@ -21,7 +24,7 @@ class Stop:
 
     @property
     def seconds_left(self) -> float:
-        """Seconds until the deadline. Unlike `deadline - now`, this cannot round to more than the timeout."""
+        """The seconds until the deadline. Floating-point rounding never makes this exceed the original timeout."""
         return self._seconds - (self._loop.time() - self._began)
 
     @property

@@ -1,1 +1,1 @@
-"""Local files: the directory of a primary or replica, SQLite's WAL format, and the ports to the disk."""
+"""Local files: the directory of a primary or replica, SQLite's WAL format, and interfaces for disk access."""

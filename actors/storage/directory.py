@@ -1,4 +1,4 @@
-"""The directory of a primary or replica: its lock, and the record of what its database file contains.
+"""The directory of a primary or replica: its lock, and the metadata that says what its database file contains.
 
 See `generation` for the layout.
 """
@@ -45,7 +45,7 @@ _LOCK_POLL_SECONDS: Final = 0.02
 
 
 class DatabaseFileRecord(msgspec.Struct, frozen=True):
-    """States which log entries a database file contains.
+    """The metadata, stored beside a database file, that says which log entries the file contains.
 
     The stored form has a checksum, because a flipped bit could yield a valid bookmark of another epoch.
 
@@ -143,7 +143,7 @@ class DatabaseDirectory:
 
     @classmethod
     async def acquire(cls, path: Path, seconds: float) -> Self:
-        """Lock the directory, or a new one beside it if `path` stays locked for `seconds`.
+        """Lock the directory `path`. If it stays locked for `seconds`, create and lock a sibling directory instead.
 
         The wait holds no thread and can be cancelled. Temporary files of earlier owners are removed.
         """
@@ -156,7 +156,7 @@ class DatabaseDirectory:
 
     @classmethod
     def lock_or_create_substitute(cls, path: Path, seconds: float) -> Self:
-        """Lock the directory or a new one beside it, like `acquire`, but block the calling thread."""
+        """Lock the directory `path`, or else a new sibling directory. This is the blocking form of `acquire`."""
         try:
             return cls._lock_and_clean_up(path, seconds)
         except Unreachable:
@@ -164,7 +164,10 @@ class DatabaseDirectory:
 
     @classmethod
     def _lock_and_clean_up(cls, path: Path, seconds: float) -> Self:
-        """Claim the directory, then remove its temporary folders and the unused substitutes beside it."""
+        """Lock the directory.
+
+        Remove its temporary folders, and unused siblings that were created while it was locked.
+        """
         directory = cls.claim(path, seconds)
         with contextlib.ExitStack() as undo:
             undo.callback(directory.release)
@@ -185,17 +188,21 @@ class DatabaseDirectory:
             os.close(lock)
 
     def read_record(self) -> DatabaseFileRecord | None:
-        """Return the record of the database file, or None if there is none. Raise `Corrupt` if it is invalid."""
+        """Return the metadata that says which log entries the database file contains, or None if there is none.
+
+        Raises `Corrupt` if the metadata is invalid.
+        """
         try:
             return DatabaseFileRecord.decode((self.path / _RECORD_FILE).read_bytes())
         except FileNotFoundError:
             return None
 
     def write_record(self, record: DatabaseFileRecord) -> None:
-        """Replace the record in one step. Raise `StorageFull` or OSError, and leave the old record, if that fails.
+        """Atomically replace the metadata that says which log entries the database file contains.
 
-        An existing record is overwritten, because ext4 takes a millisecond to flush a file that a rename replaces.
-        Killing a process cannot split a write within one page, and a reboot invalidates the record anyway.
+        On failure, this raises `StorageFull` or OSError and leaves the old metadata. An existing metadata file is
+        overwritten, because ext4 takes a millisecond to flush a file that a rename replaces. Killing a process cannot
+        split a write within one page, and a reboot invalidates the metadata anyway.
         """
         encoded = record.encode()
         try:
@@ -210,7 +217,10 @@ class DatabaseDirectory:
             raise as_storage_full(error, str(self.path)) from error
 
     def read_idempotency_keys(self, applied: Bookmark) -> IdempotencyKeys:
-        """Return the idempotency keys saved at entry `applied`. Without them, all keys up to it count as evicted."""
+        """Return the idempotency keys that were saved at log position `applied`.
+
+        If none were saved there, the result is an empty table in which all keys up to that position count as evicted.
+        """
         try:
             return decode_keys_file(applied, (self.path / _KEYS_FILE).read_bytes())
         except (FileNotFoundError, Corrupt):
@@ -234,19 +244,22 @@ class DatabaseDirectory:
         return self.path / _SPOOL_FOLDER
 
     def invalidate(self) -> None:
-        """Delete the record, so that no later generation reuses the database file in this directory."""
+        """Delete the database file's metadata, so that the directory's next owner does not reuse the file."""
         (self.path / _RECORD_FILE).unlink(missing_ok=True)
 
     def is_invalidated(self) -> bool:
-        """Return whether a generation exists but has no record, as after its owner found the database file corrupt."""
+        """Return whether a database file was created here but has no metadata, as after its owner found it corrupt."""
         return not (self.path / _RECORD_FILE).exists() and bool(self.folders())
 
     def folders(self) -> list[Path]:
-        """Return the generation folders, oldest first."""
+        """Return the generation folders, oldest first.
+
+        Each owner of the directory creates one for the database file.
+        """
         return sorted(self.path.glob(f"{_GENERATION_PREFIX}{'[0-9]' * _GENERATION_DIGITS}"))
 
     def create_generation_folder(self) -> Path:
-        """Create and return the folder of the next generation. Raises `StorageFull` or OSError."""
+        """Create and return the next numbered folder for the database file. Raises `StorageFull` or OSError."""
         folders = self.folders()
         number = int(folders[-1].name.removeprefix(_GENERATION_PREFIX)) + 1 if folders else 1
         folder = self.folder(number)
@@ -257,7 +270,7 @@ class DatabaseDirectory:
         return folder
 
     def folder(self, number: int) -> Path:
-        """Return the path of a generation's folder. Generations are numbered from 1."""
+        """Return the path of the folder that holds generation `number` of the database file. Numbers start at 1."""
         return self.path / f"{_GENERATION_PREFIX}{number:0{_GENERATION_DIGITS}}"
 
     def _read_or_create_id(self) -> str:
@@ -276,7 +289,10 @@ def new_scratch_folder_path(directory: Path) -> Path:
 
 
 def list_generation_folders(path: Path) -> list[Path]:
-    """Return the generation folders in a database directory and in the substitute directories beside it."""
+    """Return the numbered folders for database files in the directory `path`, and in its substitute directories.
+
+    A substitute is a sibling directory that a process created because `path` was locked.
+    """
     paths = [path, *path.parent.glob(f"{path.name}{_SUBSTITUTE_DIRECTORY_INFIX}*")]
     return [folder for one in paths for folder in one.glob(f"{_GENERATION_PREFIX}*")]
 
@@ -314,7 +330,7 @@ def _is_same_file(path: Path, descriptor: int) -> bool:
 
 
 def stop_readers(folder: Path) -> None:
-    """Stop in-process reads of the database in this folder, and wait for the running ones to end.
+    """Stop client processes from reading the database file in this folder directly, and wait for running reads to end.
 
     Readers hold a shared lock on the `marks` file. Raises `Corrupt` if one of them does not finish in time.
     """
@@ -334,7 +350,10 @@ def stop_readers(folder: Path) -> None:
 
 
 def remove_generation(folder: Path) -> None:
-    """Delete a generation's folder. Its readers are stopped first, or they could mistake old data for current."""
+    """Delete a folder with a database file.
+
+    Its readers are stopped first, or they could mistake old data for current.
+    """
     with contextlib.suppress(Corrupt):  # a reader that does not finish already has its files open
         stop_readers(folder)
     shutil.rmtree(folder)
@@ -352,7 +371,7 @@ def remove_database_directories(folder: Path) -> None:
 
 
 def remove_restored_files(cache: Path, database_id: str) -> None:
-    """Remove a deleted database's files from a node's cache of past states. Blocks."""
+    """Remove a deleted database's files from a node's cache of point-in-time restores. This blocks."""
     for path in cache.glob(f"{database_id}.*"):
         path.unlink(missing_ok=True)
 
@@ -370,7 +389,7 @@ def _remove_directory(path: Path) -> None:
 
 
 class UnusedDirectoryCleaner:
-    """Deletes the unused database directories on a node, such as those of a database that woke on another node.
+    """Deletes a node's unused database directories, such as those left by a primary that now runs on another node.
 
     Every new owner of a directory creates a generation. `_since` holds the `boottime` at which each directory's newest
     generation was first seen.
@@ -381,7 +400,7 @@ class UnusedDirectoryCleaner:
         self._since: dict[str, float] = {}
 
     def remove(self, now: float, seconds: float) -> None:
-        """Delete the unlocked directories that have had no new generation for `seconds`. This blocks."""
+        """Delete the unlocked database directories that have had no new owner for `seconds`. This blocks."""
         self._since = {one: self._since.get(one, now) for one in self._newest_generations()}
         for generation in [one for one, since in self._since.items() if now - since >= seconds]:
             self._since[generation] = now  # if it is still in use, wait a full period before the next attempt
@@ -391,7 +410,10 @@ class UnusedDirectoryCleaner:
                 copy.parent.rmdir()
 
     def _newest_generations(self) -> Iterator[str]:
-        """Yield each directory's newest generation as a relative path. `Path` is too costly for 50,000 databases."""
+        """Yield the relative path of the newest generation folder in each database directory.
+
+        The paths are strings, because `Path` objects are too costly for 50,000 databases.
+        """
         for database in _list_names_or_empty(str(self._databases)):
             for copy in _list_names_or_empty(f"{self._databases}/{database}"):
                 names = _list_names_or_empty(f"{self._databases}/{database}/{copy}")

@@ -1,4 +1,7 @@
-"""Ports to the disk, so that tests can count and fail each call: `FileSystem` for a journal, `WalIo` for a replica."""
+"""Interfaces for disk access, so that tests can count each call and make it fail.
+
+A follower's journal uses `FileSystem`, and a replica uses `WalIo`.
+"""
 
 from __future__ import annotations
 
@@ -175,7 +178,10 @@ class RealFileSystem:
         os.unlink(path)
 
     def lock(self, path: Path, seconds: float) -> int:
-        """Lock a file within `seconds` and return its descriptor. `flock` also excludes this process's other opens."""
+        """Lock a file with `flock`, waiting up to `seconds`, and return the descriptor that holds the lock.
+
+        The lock also excludes other descriptors of this process.
+        """
         deadline = machine.boottime() + seconds
         with ExitStack() as undo:
             descriptor = self.open(path, create=True)
@@ -207,7 +213,7 @@ class WalIo(Protocol):
         """Write all of `data` to a file. After `StorageFull` or OSError, any part of it may have been written."""
 
     def put(self, cells: memoryview, index: int, value: int) -> None:
-        """Atomically store one aligned 16-bit or 32-bit cell of mapped memory."""
+        """Atomically store an aligned 16-bit or 32-bit integer in the memory-mapped `-shm` file."""
 
     def copy(self, target: memoryview, offset: int, data: bytes) -> None:
         """Copy bytes into mapped memory."""
@@ -224,7 +230,7 @@ class RealWalIo:
         write_all(fd, data, offset, "a replica's WAL")
 
     def put(self, cells: memoryview, index: int, value: int) -> None:
-        """Atomically store one aligned cell of mapped memory."""
+        """Atomically store an aligned integer in the memory-mapped `-shm` file."""
         cells[index] = value
 
     def copy(self, target: memoryview, offset: int, data: bytes) -> None:

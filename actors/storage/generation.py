@@ -42,7 +42,9 @@ _PAGE_COUNT_OFFSET: Final = 28
 
 
 class DatabaseGeneration:
-    """One process's folder with the database file. When it is created, no other process has that file open.
+    """A database file in a folder that belongs to one process. Each new owner moves the file into a new folder.
+
+    When that folder is created, no other process has the file open.
 
     Attributes:
         reset_reason: Why the previous file was replaced by an empty one. Empty if it was reused, or if there was none.
@@ -67,9 +69,11 @@ class DatabaseGeneration:
 
     @classmethod
     def begin(cls, directory: DatabaseDirectory, database_id: str) -> DatabaseGeneration:
-        """Start a generation with the previous one's file if its record is valid, and otherwise with an empty file.
+        """Move the previous owner's database file into a new folder.
 
-        If the record has a goal, the file may contain partly applied entries (see `DatabaseFileRecord`).
+        Start with an empty file if its metadata is invalid.
+
+        If the metadata has a replay target, the file may contain partly applied entries (see `DatabaseFileRecord`).
         """
         try:
             record, database = _find_database_file(directory, database_id)
@@ -95,7 +99,7 @@ class DatabaseGeneration:
     def create_empty(
         cls, directory: DatabaseDirectory, database_id: str, reset_reason: str
     ) -> DatabaseGeneration:
-        """Start a generation with an empty database at the origin of the log, and delete all earlier generations."""
+        """Create a new folder with an empty database at the start of the log, and delete the earlier folders."""
 
         def write(path: Path) -> None:
             try:
@@ -112,9 +116,10 @@ class DatabaseGeneration:
 
     @classmethod
     def seed(cls, path: Path, database_id: str, applied: Bookmark, write: Callable[[Path], None]) -> None:
-        """Prepare the directory `path` for its next owner with a database file at `applied`, which `write` creates.
+        """Put a database file at log position `applied` into the directory `path`, for the next process that locks it.
 
-        Raises `Unreachable` if a process uses the directory. If `write` raises, the directory has no usable file.
+        The callback `write` creates the file. Raises `Unreachable` if a process uses the directory. If `write` raises,
+        the directory has no usable file.
         """
         directory = DatabaseDirectory.claim(path, 0)
         try:
@@ -177,7 +182,7 @@ class DatabaseGeneration:
             self._replace_record(msgspec.structs.replace(self.record, goal=goal))
 
     def set_applied_position(self, applied: Bookmark, keys: IdempotencyKeys | None = None) -> None:
-        """Record that the file contains every entry up to `applied`. Later entries up to the goal may be partial.
+        """Record that the file contains every entry up to `applied`. Later entries may be partly applied.
 
         `keys` are the idempotency keys as of that entry, if they are known.
         """
@@ -192,7 +197,10 @@ class DatabaseGeneration:
             self._replace_record(msgspec.structs.replace(self.record, applied=applied, goal=None))
 
     def invalidate(self) -> None:
-        """Make the next generation start with an empty file. Any thread may call this."""
+        """Mark the database file as unusable, so that its next owner starts with an empty file.
+
+        Any thread may call this.
+        """
         self._is_invalidated = True
         self.directory.invalidate()
 
@@ -214,7 +222,10 @@ class DatabaseGeneration:
 def _find_database_file(
     directory: DatabaseDirectory, database_id: str
 ) -> tuple[DatabaseFileRecord | None, Path]:
-    """Return the record and its database file, or raise `Corrupt`. Without a record, the path is meaningless."""
+    """Return the directory's stored metadata and the path of its database file, or raise `Corrupt`.
+
+    If there is no metadata, the result is None and a meaningless path.
+    """
     record = directory.read_record()
     if record is None:
         return None, directory.path
@@ -250,9 +261,9 @@ def _remove_other_generations(directory: DatabaseDirectory, kept: Path) -> None:
 class DatabaseFileReplay:
     """Applies log chunks directly to a database file, without a WAL, to bring a new primary's file up to date.
 
-    SQLite must not have the file open. Entering this context sets the record's goal to the committed entry `position`.
-    Leaving it records `position` as applied, if it was reached without an error. An older goal beyond `position` is
-    kept.
+    SQLite must not have the file open. Entering this context stores the committed entry `position` as the replay target
+    in the file's metadata. Leaving it records `position` as applied, if it was reached without an error. An earlier
+    replay's target beyond `position` is kept.
     """
 
     def __init__(self, generation: DatabaseGeneration, position: Bookmark) -> None:

@@ -15,10 +15,16 @@ from raylite.policies.errors import StorageFull
 
 
 class Spool:
-    """A folder of temporary files. Only this process uses its parent, so any files found at startup are leftovers."""
+    """A folder for the temporary files of imports and exports.
+
+    Only this process uses the parent directory, so any files found at startup are leftovers.
+    """
 
     def __init__(self, folder: Path, *, clear: bool = True) -> None:
-        """Empty the folder, unless `clear` is false. `DatabaseDirectory.acquire` empties its own spool."""
+        """Use `folder` for temporary files, and empty it unless `clear` is false.
+
+        A folder inside a `DatabaseDirectory` was already emptied when that directory was locked.
+        """
         self.folder = folder
         if clear:
             shutil.rmtree(folder, ignore_errors=True)

@@ -167,7 +167,10 @@ def fill_frame_checksums(frames: bytearray, salts: bytes, start: Checksum, order
 
 
 def _checksum_weights(pairs: int) -> tuple[list[Checksum], list[Checksum], tuple[Checksum, Checksum]]:
-    """Return the weight of each word in s1 and in s2, grouped in `pairs` pairs, and the matrix of those pairs."""
+    """Return the coefficients that express the WAL checksum of `pairs` pairs of words as a linear function.
+
+    They are the weights of each pair in the sums s1 and s2, and the 2x2 matrix that multiplies the initial checksum.
+    """
     first: list[Checksum] = []
     second: list[Checksum] = []
     (a, b), (c, d) = (1, 0), (0, 1)
@@ -184,7 +187,10 @@ def _checksum_weights(pairs: int) -> tuple[list[Checksum], list[Checksum], tuple
 
 
 def _frame_checksum_weights() -> tuple[tuple[WordArray, WordArray], tuple[Checksum, Checksum]]:
-    """Return the checksum weights and matrix of a frame. Its salts and its checksum field have weight zero."""
+    """Return the word weights and the 2x2 matrix that compute a WAL frame's checksum with two dot products.
+
+    The frame's salts and its checksum field have weight zero.
+    """
     first, second, step = _checksum_weights(1 + PAGE_SIZE // 8)
     for weights in (first, second):
         weights[1:1] = [(0, 0), (0, 0)]

@@ -58,7 +58,10 @@ class Kernel(Protocol):
         """Name the calling thread, so that `thread_usage` can find it."""
 
     def thread_usage(self, pid: int, name: str) -> tuple[int | None, float]:
-        """Return a counter that changes when the named thread runs (None if runnable or unknown), and CPU seconds."""
+        """Return an activity counter and the CPU seconds of the named thread of a process.
+
+        The counter changes whenever the thread runs. It is None if the thread is runnable, or if it is unknown.
+        """
 
 
 def load() -> Kernel:

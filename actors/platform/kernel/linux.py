@@ -30,12 +30,12 @@ def boot_id() -> str:
 
 
 def sync_data(descriptor: int) -> None:
-    """Flush a file without its timestamps."""
+    """Call `fdatasync`, which makes a file's contents and size durable but not its timestamps."""
     os.fdatasync(descriptor)
 
 
 def sync(descriptor: int) -> None:
-    """Flush a file or a directory."""
+    """Call `fsync` on a file or a directory."""
     os.fsync(descriptor)
 
 
@@ -63,7 +63,10 @@ def listen_locally(name: str) -> socket.socket | None:
 
 
 def connect_locally(name: str) -> socket.socket | None:
-    """Connect to an abstract Unix socket of this user. Such a socket has no permissions, so any user can bind it."""
+    """Connect to an abstract Unix socket, if a process of this user listens on it.
+
+    The listener's user is checked because such a socket has no permissions, so any user can bind it.
+    """
     connected = socket.socket(socket.AF_UNIX)
     try:
         connected.setblocking(False)

@@ -18,7 +18,10 @@ from contextlib import suppress
 from typing import Final
 
 BOOT_CLOCK: int = time.CLOCK_MONOTONIC_RAW
-"""A monotonic clock that keeps counting during sleep, unlike `time.monotonic` and Linux's clock of this name."""
+"""The id of a monotonic clock that keeps counting while the machine sleeps.
+
+On macOS, `CLOCK_MONOTONIC_RAW` does that, unlike `time.monotonic` and Linux's `CLOCK_MONOTONIC_RAW`.
+"""
 KEEPS_MEMORY_ORDER = False
 
 _F_PREALLOCATE: Final = 42
@@ -42,7 +45,7 @@ _ZERO_FILL_BLOCK_BYTES: Final = 1 << 20
 
 
 def prepare_process() -> None:
-    """Raise the limit on open files. The default of 256 leaves a host none for its primaries and replicas."""
+    """Raise the limit on open files. The default of 256 is too low for a process that runs many databases."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = _OPEN_MAX if hard == resource.RLIM_INFINITY else min(_OPEN_MAX, hard)
     if soft != resource.RLIM_INFINITY and soft < wanted:
@@ -156,11 +159,14 @@ def release_memory() -> None:
 
 
 def name_thread(name: str) -> None:
-    """Do nothing. Only root can inspect the threads of another process."""
+    """Leave the thread unnamed, because on macOS only root can inspect the threads of another process."""
 
 
 def thread_usage(pid: int, name: str) -> tuple[int | None, float]:
-    """Return (0, 0) for a stopped process. For any other, return (None, 0), which means that it may be running."""
+    """Return an activity counter and CPU seconds for a process, because macOS does not expose its threads.
+
+    A stopped process gives (0, 0). Any other gives (None, 0), which means that it may be running.
+    """
     import psutil  # noqa: PLC0415 - child processes import this module, and must start quickly
 
     try:
