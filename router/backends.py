@@ -1,4 +1,4 @@
-"""Chooses the implementations of the client's ports, and imports each of them on first use.
+"""Chooses between the Ray backend and the in-process backend, and imports each on first use.
 
 No other module of the client imports Ray or the server's code.
 """
@@ -31,7 +31,10 @@ def ray() -> RayBackend:
 
 
 def local(path: Path, run: Callable[[Coroutine[Any, Any, Any], float], Any]) -> LocalBackend:
-    """Return a backend for a system inside this process. `run` runs a coroutine on the actors' loop, with a timeout."""
+    """Return the backend that runs all of raylite's actors inside this process, without Ray.
+
+    `run` runs a coroutine on the actors' loop, with a timeout.
+    """
     from raylite.actors.local.backend import InProcessBackend
 
     return InProcessBackend(path, run)
@@ -47,7 +50,10 @@ def node_region() -> str:
 
 
 def find_replica(directory: Path, config: Config) -> ReplicaReader | None:
-    """Open the live replica that has this directory on this node. Return None if there is none."""
+    """Open a running replica's files in `directory` on this node, for in-process reads.
+
+    Return None if there is none.
+    """
     if _READER_MODULE not in sys.modules and not any(directory.parent.glob(f"{directory.name}*")):
         return None  # a client without a replica on its node never loads the SQL engine
     from raylite.actors.replica.in_process import InProcessReplica

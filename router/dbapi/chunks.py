@@ -55,7 +55,7 @@ def chunks(sql: str, rows: Iterable[Parameters], is_waited_for: Callable[[], boo
 def read_ahead(
     statements: Iterator[Statement], *, to_end: bool
 ) -> Generator[tuple[Iterator[Statement], bool]]:
-    """Read ahead in the chunks, and yield an iterator over all of them and whether there are several.
+    """Prefetch `executemany` chunks. Yield an iterator over all chunks, and whether there is more than one.
 
     With `to_end`, all chunks are produced first and kept in a temporary file. A slow iterator then does not run
     inside the transaction that the chunks need, where it would block other writers and reach the time limit.
@@ -87,7 +87,7 @@ def read_ahead(
 
 @contextmanager
 def offset_row_numbers(done: int) -> Generator[None]:
-    """Add `done` to the row number in an error of the block, so that it counts from the first row of all chunks."""
+    """Add `done`, the number of rows in earlier chunks, to the row number of an error raised in the `with` block."""
     try:
         yield
     except errors.Error as error:
@@ -97,7 +97,10 @@ def offset_row_numbers(done: int) -> Generator[None]:
 
 
 def report_applied_rows(error: errors.Error, done: int) -> None:
-    """Make an error say that the first `done` rows remain in the transaction, unless the transaction was lost."""
+    """Add to an `executemany` error that the changes of the first `done` rows remain in the open transaction.
+
+    The error is left unchanged if the transaction was rolled back.
+    """
     if isinstance(error.__cause__, own.TransactionLost):
         return
     error.may_have_applied = True

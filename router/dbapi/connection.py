@@ -44,7 +44,10 @@ from raylite.router.query.router import Router
 LEGACY_TRANSACTION_CONTROL: Final = -1
 """The default value of `Connection.autocommit`, with which `isolation_level` controls transactions."""
 DEFAULT_TIMEOUT = float(f"{DEFAULT_CONFIG.query_seconds}")
-"""The default timeout, meaning "use the `query_seconds` setting". `is` tells it from an explicit `timeout=30.0`."""
+"""The default of `timeout`, which means "use the `query_seconds` setting".
+
+It is compared by identity, to distinguish it from an explicit `timeout=30.0`.
+"""
 _MIN_TIMEOUT_SECONDS: Final = 1.0
 _COMMIT_FAILED_MESSAGE: Final = (
     "the previous commit raised an error, so this call was not run. Call rollback() to continue"
@@ -52,7 +55,7 @@ _COMMIT_FAILED_MESSAGE: Final = (
 _BUILT_IN_FUNCTIONS: Final = frozenset(("regexp", "percentile", "uuid4"))
 """SQL functions that raylite provides, and that programs often register because many SQLite builds lack them."""
 _WRITE_KEYWORDS: Final = frozenset(("INSERT", "UPDATE", "DELETE", "REPLACE"))
-"""The statements that begin a transaction, as in `sqlite3`."""
+"""The first keywords of the statements that implicitly begin a transaction, as in `sqlite3`."""
 
 
 Column = tuple[str, None, None, None, None, None, None]
@@ -631,7 +634,10 @@ class Connection:
     # For cursors
 
     def run_one(self, sql: str, parameters: Parameters) -> tuple[Rows, bool, RemainingBatches | None]:
-        """Internal: run one statement. Return its first rows, whether it is a write, and its other rows, if any."""
+        """Internal: run one statement.
+
+        Return its first batch of rows, whether it wrote, and a reader for any further batches.
+        """
         self.check_open()
         with errors.translating_errors():
             text = checked_statement(Mode.RUN, sql, bound(sql, parameters))
@@ -676,7 +682,10 @@ class Connection:
             return self._commit_chunks(texts, word)
 
     def _commit_chunks(self, texts: Iterator[Statement], word: str) -> int:
-        """Run all chunks in one transaction. Other threads do not share it, or its rollback would undo their writes."""
+        """Run all chunks of an `executemany` in a private transaction, and commit it.
+
+        Other threads do not share that transaction, because its rollback would undo their writes.
+        """
         private = Connection(self._session, self.timeout, self._seen)
         private._pragma_settings = self._pragma_settings
         with private:
@@ -756,10 +765,11 @@ class Connection:
         self._end(lambda transaction: transaction.commit(timeout=self.timeout))
 
     def _end(self, end: Callable[[Transaction], object], since: object = None) -> None:
-        """End the open transaction. With `since`, do so only if no other thread has sent a later request in it.
+        """Commit or roll back the open transaction by calling `end` on it.
 
-        A failed commit ends the transaction too. After an `IntegrityError`, no statement runs before a rollback,
-        because in `sqlite3` the transaction would still be open.
+        With `since`, the marker of a request, roll back only if no other thread has sent a later request in the
+        transaction. A failed commit ends the transaction too. After an `IntegrityError`, no statement runs before a
+        rollback, because in `sqlite3` the transaction would still be open.
         """
         if end is not Transaction.rollback:
             with self._commit_lock:
@@ -799,7 +809,10 @@ class Connection:
 
     @contextmanager
     def _sharing_outcome(self) -> Generator[None]:
-        """Translate the block's errors, and record its bookmark and any unknown outcome in the shared `Seen` object."""
+        """Translate errors in the `with` block to DB-API errors, and update the `Seen` object that connections share.
+
+        `Seen` receives the connection's bookmark, and counts each write that raised `OutcomeUnknown`.
+        """
         try:
             with errors.translating_errors():
                 yield
@@ -931,7 +944,10 @@ def resolve_timeout(session: Session, timeout: float) -> float:
 
 
 def _apply_text_factory(rows: Batch, factory: Callable[[bytes], Any], encoding: str) -> Batch:
-    """Apply a `text_factory`. `encoding` turns a value as it arrived into the bytes that the database holds."""
+    """Return the rows with a `text_factory` applied to each text value.
+
+    `encoding` converts a received string back to the bytes that the database holds.
+    """
     convert = bytes.decode if factory is str else factory
     try:
         return [

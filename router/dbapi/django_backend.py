@@ -109,7 +109,7 @@ class Introspection(DatabaseIntrospection):
 
 
 class Creation(BaseDatabaseCreation):
-    """Creates and destroys Django's test databases, in the same system as the real ones."""
+    """Creates and destroys Django's test databases, in the same raylite system as the application's databases."""
 
     def _create_test_db(self, verbosity: int, autoclobber: bool, keepdb: bool = False) -> str:
         name: str = self._get_test_db_name()  # type: ignore[attr-defined]  # its stubs lack it
@@ -198,7 +198,11 @@ class DatabaseWrapper(sqlite.DatabaseWrapper):
         return Cursor(self.connection)
 
     def _close(self) -> None:
-        """Close the connection. In an `atomic` block, Django defines that as a rollback, so it needs no warning."""
+        """Close the connection.
+
+        Inside an `atomic` block, Django defines closing as a rollback, so no warning about uncommitted writes is
+        emitted.
+        """
         if self.connection is not None and self.in_atomic_block:
             with suppress(dbapi.Error):  # closing ends the transaction anyway
                 self.connection.rollback()

@@ -13,7 +13,10 @@ from raylite.router.dbapi import errors
 
 _GLOB_WILDCARDS: Final = {"%": "*", "_": "?"}
 _LOOKAHEAD_TOKENS: Final = 8
-"""The longest supported operand is `lower ( ? ) ESCAPE 'x'`. Two more tokens show whether `||` follows it."""
+"""The number of tokens to examine after LIKE.
+
+The longest supported operand is `lower ( ? ) ESCAPE 'x'`. Two more tokens show whether `||` follows it.
+"""
 
 
 def rewrite_like_to_glob(statement: Statement) -> Statement:
@@ -51,7 +54,10 @@ def rewrite_like_to_glob(statement: Statement) -> Statement:
 
 
 def _parse_like_operand(following: Sequence[Token]) -> tuple[Token, str | None, int, int]:
-    """Parse the tokens after LIKE. Return the pattern, the escape character, and the end without and with ESCAPE."""
+    """Parse the tokens after LIKE.
+
+    Return the pattern, the escape character, and two end offsets: that of the pattern, and that of any ESCAPE clause.
+    """
     words = [token.text.upper() for token in following]
     is_call = words[:2] in (["LOWER", "("], ["UPPER", "("]) and words[3:4] == [")"]
     length = 4 if is_call else 1

@@ -95,18 +95,21 @@ class Settings:
         self.changed.pop(DEFER_FOREIGN_KEYS, None)
 
     def _set_override(self, name: str, sql: str) -> None:
-        """Set the statement that applies a PRAGMA at the start of each transaction. An empty `sql` removes it."""
+        """Store the SQL that applies a changed PRAGMA at the start of each transaction. An empty `sql` removes it."""
         changed = {**self.changed, name: sql}
         names = sorted(changed, key=lambda one: one != FOREIGN_KEYS)
         self.changed = {one: changed[one] for one in names if changed[one]}
 
 
 def pragma_of(sql: str) -> Pragma | None:
-    """Parse a PRAGMA. Return None for any other statement. SQLite applies a setting even under EXPLAIN."""
+    """Parse a PRAGMA statement, or return None for any other statement.
+
+    `EXPLAIN PRAGMA` is parsed too, because SQLite applies the setting even then.
+    """
     return parse_pragma(sql) if first_word(sql) in ("PRAGMA", "EXPLAIN") else None
 
 
 def local_result(name: str = "", value: Value = None) -> Rows:
-    """Return the result of a statement that sent no request: one named value, or no rows."""
+    """Build the result of a statement that the client handles without a request: one named value, or no rows."""
     rows: list[tuple[Value, ...]] = [(value,)] if name else []
     return Rows((name,) if name else (), rows, _EMPTY_META)

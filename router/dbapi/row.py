@@ -12,7 +12,7 @@ RowFactory = Callable[[Any, tuple[Value, ...]], Any]
 
 
 class _DescribedCursor(Protocol):
-    """The part of a cursor that a row needs."""
+    """The interface that `Row` needs from a cursor: its column descriptions."""
 
     @property
     def description(self) -> Sequence[Sequence[Any]] | None: ...
@@ -67,5 +67,8 @@ class Row(Sequence[Value]):
 
 
 def row_factory(wanted: Any) -> RowFactory | None:
-    """Return the factory, or `Row` in place of `sqlite3.Row`, which accepts only the cursors of `sqlite3`."""
+    """Return the given row factory, but replace `sqlite3.Row` with raylite's `Row`.
+
+    `sqlite3.Row` accepts only the cursors of `sqlite3`.
+    """
     return Row if wanted is sqlite3.Row else wanted

@@ -41,7 +41,10 @@ _URL_OPTION_PARSERS: Final[dict[str, Callable[[Any], object]]] = {
 
 
 class RayliteDialect(SQLiteDialect):
-    """SQLAlchemy's SQLite dialect for raylite. Each connection of an engine sees what the others have seen."""
+    """SQLAlchemy's SQLite dialect for raylite.
+
+    An engine's connections share a bookmark, so each sees the data that the others have read or written.
+    """
 
     driver = "raylite"
     supports_statement_cache = True
@@ -110,7 +113,10 @@ class RayliteDialect(SQLiteDialect):
         return cast("dbapi.Connection", dbapi_conn).isolation_level is None
 
     def do_begin(self, dbapi_connection: PoolProxiedConnection) -> None:
-        """Make the transaction's first read see the newest state, because programs update what they have read."""
+        """Begin a transaction so that its first read sees the newest committed state.
+
+        Programs update the rows that they have read, so that read must not be stale.
+        """
         mine = cast("dbapi.Connection", dbapi_connection.dbapi_connection)
         if mine.isolation_level is not None:
             mine.catch_up()
@@ -124,7 +130,10 @@ class RayliteDialect(SQLiteDialect):
             raise
 
     def do_close(self, dbapi_connection: DBAPIConnection) -> None:
-        """Close without a warning: SQLAlchemy discards writes on purpose when, for example, a task is cancelled."""
+        """Close the connection without warning about uncommitted writes.
+
+        SQLAlchemy discards writes on purpose when, for example, a task is cancelled.
+        """
         with suppress(dbapi.ProgrammingError):  # already closed
             dbapi_connection.rollback()
         dbapi_connection.close()
@@ -200,9 +209,9 @@ class _AsyncCursor(dbapi.Cursor):
 
 
 class _AsyncConnection(dbapi.Connection):
-    """A connection that waits without blocking the event loop.
+    """A DB-API connection for SQLAlchemy's asyncio mode, which waits without blocking the event loop.
 
-    Each connection has its own thread, so the holder of a transaction never waits for a free thread.
+    Each connection has its own thread, so a connection with an open transaction never waits for a free thread.
     """
 
     __slots__ = ("_thread",)

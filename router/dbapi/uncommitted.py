@@ -26,7 +26,7 @@ class UncommittedWrites:
         return self._finalizer is not None and self._finalizer.alive
 
     def mark(self) -> None:
-        """Record an uncommitted write. Until `clear`, garbage collection or interpreter exit then emits a warning."""
+        """Record an uncommitted write, so that garbage collection or interpreter exit emits a warning until `clear`."""
         if not self:
             self._finalizer = weakref.finalize(self, _warn_discarded_writes, self._opened_at, os.getpid())
 

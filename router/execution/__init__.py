@@ -1,1 +1,1 @@
-"""Runs the statements of a handle: binds values, orders a session's queries and builds results."""
+"""Runs the statements of a database handle: binds values, orders a session's queries and builds results."""

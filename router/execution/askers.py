@@ -16,11 +16,11 @@ from raylite.router.query.write import WritePermit
 
 
 class Asker(Protocol):
-    """Runs the queries of one handle: on the primary, in a session, or in a transaction."""
+    """The interface through which a handle runs its queries: on the primary, in a session, or in a transaction."""
 
     @property
     def router(self) -> Router:
-        """The database's router."""
+        """The `Router` that sends this database's queries to its primary or replicas."""
         ...
 
     @property
@@ -34,7 +34,9 @@ class Asker(Protocol):
         ...
 
     def read(self, mode: Mode, statements: tuple[Statement, ...], seconds: float) -> TimedAnswer | None:
-        """Try to run a read on the calling thread. Return None if it must be sent from the event loop instead.
+        """Try to run a read-only query on the calling thread.
+
+        Return None if it must be sent from the event loop instead.
 
         `seconds` is 0 if the thread must not block.
         """
@@ -57,13 +59,13 @@ class Asker(Protocol):
 async def select(
     asker: Asker, sql: str, params: tuple[Value, ...], seconds: float | None
 ) -> list[tuple[Any, ...]]:
-    """Run one of raylite's internal SELECT statements, and return its rows. See `OwnSql`."""
+    """Run a SELECT that raylite itself issues, not the application, and return its rows. See `OwnSql`."""
     asked = await asker.ask(Mode.RUN, (checked_statement(Mode.RUN, OwnSql(sql), params),), seconds)
     return asked.answer.results[0].rows
 
 
 class PrimaryAsker:
-    """Runs queries outside a session, any number at a time.
+    """Runs the queries of a handle that has no session, concurrently and in no particular order.
 
     Queries run on the primary. If `at` is a bookmark, they read that past state. With `anywhere`, the nearest
     replica serves the past state.
@@ -78,7 +80,7 @@ class PrimaryAsker:
 
     @property
     def is_past(self) -> bool:
-        """Whether the queries read a past state."""
+        """Whether the queries read the database as it was at an earlier bookmark."""
         return bool(self._at)
 
     def read(self, mode: Mode, statements: tuple[Statement, ...], seconds: float) -> TimedAnswer | None:

@@ -20,9 +20,9 @@ import uvloop  # isort: skip - on Windows, which lacks it, the error of `raylite
 
 T = TypeVar("T")
 _WAIT_SLICE_SECONDS = 0.5
-"""The longest single wait for a result. Between two waits, the thread can notice Ctrl-C."""
+"""The longest time that a thread blocks on a future before it wakes up, so that it can notice Ctrl-C."""
 _EXECUTOR_THREADS = min(32, (os.cpu_count() or 1) + 4)
-"""The size of asyncio's own default executor."""
+"""The number of threads in the background loop's executor, which is the same as asyncio's default."""
 
 
 class BackgroundLoop:
@@ -99,7 +99,7 @@ class BackgroundLoop:
 
 
 def _start_task(work: Coroutine[object, object, T], answer: Future[T]) -> None:
-    """Start a coroutine on the current loop, and connect it to `answer`, which the caller may cancel at any time.
+    """Run a coroutine as a task that resolves the future `answer`, which the caller may cancel at any time.
 
     `asyncio.run_coroutine_threadsafe` creates the future itself, so an interrupt that arrives before the caller has
     that future would not cancel the coroutine.
@@ -165,7 +165,10 @@ background = BackgroundLoop()
 
 
 def run_read_only(work: Coroutine[object, object, T], seconds: float | None = None) -> T:
-    """Run a read-only coroutine on the background loop. Raise `Unreachable` in place of `OutcomeUnknown`."""
+    """Run a coroutine that writes no data on the background loop, and return its result.
+
+    Because nothing can have been written, `OutcomeUnknown` is converted to `Unreachable`.
+    """
     try:
         return background.run(work, seconds)
     except OutcomeUnknown as error:

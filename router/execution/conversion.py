@@ -32,7 +32,7 @@ _NUMERIC_KINDS: Final = "biufc"
 
 
 def to_sqlite_value(value: object, position: int) -> Value:
-    """Convert the value of the parameter at `position`. Raise `ParameterError` for an unsupported type."""
+    """Convert the parameter at `position` to a SQLite value. Raise `ParameterError` for an unsupported type."""
     match value:
         case None:
             return None
@@ -85,7 +85,7 @@ def _convert_numpy_scalar(value: Any, position: int) -> Value:
 
 
 def _convert_numpy_time(value: Any, position: int) -> Value:
-    """Convert a `datetime64` as the equal `date` or `datetime`, and keep any nanoseconds."""
+    """Convert a NumPy `datetime64` in the same way as a Python `date` or `datetime`, but keep any nanoseconds."""
     item = value.item()  # an int if no `datetime` has this precision or range
     if isinstance(item, int) and (microseconds := value.astype("datetime64[us]")) == value:
         item = microseconds.item()

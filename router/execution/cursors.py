@@ -27,12 +27,14 @@ _BATCH_DECODER: Final = msgspec.msgpack.Decoder(Batch)
 
 
 def with_cursor_request(statement: Statement) -> Statement:
-    """Return the statement with a request for a cursor if its result is large."""
+    """Return a copy of the statement that asks the server to open a cursor if the result is large."""
     return msgspec.structs.replace(statement, batch_bytes=limits.CURSOR_BATCH_BYTES)
 
 
 class RemainingBatches:
-    """The batches of rows that a server-side cursor holds after the first. Garbage collection closes the cursor.
+    """Reads the row batches that follow a query's first response from a server-side cursor.
+
+    Garbage collection closes the cursor.
 
     Any failure, even an interrupt, is final, because the batch that was in transit may be lost.
 
@@ -84,7 +86,7 @@ class RemainingBatches:
         self._call_soon(self._fetcher.close)
 
     async def release(self) -> None:
-        """Close the cursor, and wait briefly for the server."""
+        """Close the server-side cursor, and wait briefly for the server to acknowledge that."""
         await asyncio.shield(self._fetcher.close())
 
     def _check(self) -> None:

@@ -19,12 +19,15 @@ atexit.register(_exit_handlers.close)
 
 
 def at_exit(handler: Callable[[], object]) -> None:
-    """Run a handler at exit as if `import raylite` had registered it, and before Ray disconnects."""
+    """Register an exit handler that runs after those the program added since `import raylite`, before Ray's."""
     _exit_handlers.callback(handler)
 
 
 def postpone_ray_shutdown() -> None:
-    """Make Ray's exit handler run as if `import raylite` had registered it. Do nothing if Ray was imported earlier."""
+    """Make Ray's exit handler run after the handlers that the program registered since `import raylite`.
+
+    Do nothing if Ray was imported earlier.
+    """
     if not _was_ray_imported:
         shutdown = sys.modules["ray"].shutdown
         atexit.unregister(shutdown)

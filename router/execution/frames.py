@@ -18,7 +18,7 @@ _TYPE_NAMES: Final[dict[type, str]] = {int: "INTEGER", float: "REAL", str: "TEXT
 
 
 def to_pandas(names: Sequence[str], rows: Sequence[Sequence[Value]]) -> pandas.DataFrame:
-    """Return a data frame. See `Result.to_pandas`."""
+    """Convert a result's columns and rows to a pandas data frame. See `Result.to_pandas`."""
     library = _import_optional_library("pandas", extra="pandas")
     series = {}
     for position, values in enumerate(_transpose_to_columns(names, rows)):
@@ -30,7 +30,7 @@ def to_pandas(names: Sequence[str], rows: Sequence[Sequence[Value]]) -> pandas.D
 
 
 def to_arrow(names: Sequence[str], rows: Sequence[Sequence[Value]]) -> pyarrow.Table:
-    """Return an Arrow table. See `Result.to_arrow`."""
+    """Convert a result's columns and rows to an Arrow table. See `Result.to_arrow`."""
     library = _import_optional_library("pyarrow", extra="files")
     types = {
         int: library.int64(),

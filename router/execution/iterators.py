@@ -64,7 +64,7 @@ class SingleConsumerWait:
         self.is_closed = False
 
     async def wait(self, fetch: Callable[[], Coroutine[object, object, T]]) -> T | None:
-        """Return the result of `fetch`, or None if `close` is called before it is returned."""
+        """Await `fetch` and return its result, or return None if `close` is called first."""
         if self.is_closed:
             return None
         if self._task is not None:

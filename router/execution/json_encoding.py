@@ -15,12 +15,15 @@ _as_dataclass: Final = dataclasses.dataclass(init=False, repr=False, eq=False, m
 
 
 def encodes_as_object(cls: type[T]) -> type[T]:
-    """Make a `msgspec.Struct` encode as an object of its fields. Its methods stay unchanged."""
+    """Decorate a `msgspec.Struct` so that web frameworks encode it as a JSON object of its fields.
+
+    Its methods stay unchanged.
+    """
     return _as_dataclass(cls)
 
 
 class _UnreadableField:
-    """A dataclass field that raises when an encoder reads it."""
+    """A dataclass field that raises when it is read, so that JSON encoders reject the object that has it."""
 
     def __get__(self, instance: object, owner: type) -> NoReturn:
         raise _NotEncodableError(
@@ -30,12 +33,18 @@ class _UnreadableField:
 
 
 class _NotEncodableError(TypeError, AttributeError):
-    """The error for encoding an iterator. As an `AttributeError`, it lets `inspect` and debuggers skip the field."""
+    """Raised on an attempt to encode one of raylite's iterators as JSON.
+
+    As an `AttributeError`, it lets `inspect` and debuggers skip the field.
+    """
 
 
 @_as_dataclass
 class NotJsonEncodable:
-    """The base class of iterators. Encoding one raises `TypeError`, and consumes none of its items."""
+    """A base class that makes the JSON encoders of web frameworks reject an iterator.
+
+    They raise `TypeError`, and consume none of its items.
+    """
 
     __slots__ = ()
     _as_json: object = _UnreadableField()

@@ -21,7 +21,7 @@ Parameters = Sequence[Bindable] | Mapping[str, Bindable]
 """The values for a statement: a sequence for `?`, or a mapping for `:name`, `@name` and `$name`."""
 _SQLITE_TYPES: Final = frozenset({int, float, str, bytes, type(None)})
 _PARAMETER_NAME_CACHE_SIZE: Final = 16
-"""The number of statements whose parameter names are kept, so that `statement_with_rows` reads the SQL only once."""
+"""The number of statements whose parameter names are cached, so that `executemany` parses its SQL only once."""
 
 
 def sqlite_values(given: Iterable[object]) -> tuple[Value, ...]:
@@ -37,7 +37,10 @@ def bound_statement(sql: str, params: Parameters) -> Statement:
 
 
 def checked_statement(mode: Mode, sql: object, params: tuple[Value, ...] = ()) -> Statement:
-    """Validate a statement or script and return it. Raise the same errors as the server would."""
+    """Build and validate a `Statement` from one SQL statement or a script.
+
+    Raise the same errors as the server would.
+    """
     if not isinstance(sql, str):
         raise ParameterError(f"the SQL must be a str, not {type_name(sql)}")
     statement = (
@@ -79,7 +82,9 @@ def _parameter_names(sql: str) -> tuple[str, ...]:
 
 
 def statement_with_rows(sql: str, rows: Iterable[object]) -> Statement:
-    """Validate a statement with many rows of values and return it. Raise the same errors as the server would.
+    """Build and validate the statement for an `executemany`, with one row of values for each execution.
+
+    Raise the same errors as the server would.
 
     The statement has no rows if `rows` is empty. The server rejects such a statement.
     """
@@ -124,7 +129,10 @@ def timeout_seconds(timeout: object, default: float, config: Config) -> float:
 
 
 def checked_statement_iterable(statements: Iterable[T]) -> Iterable[T]:
-    """Return the statements of a batch. Raise `ParameterError` for a single statement that is not in a list."""
+    """Return `statements` if it is an iterable of statements, as a batch requires.
+
+    Raise `ParameterError` for anything else, such as a single statement.
+    """
     if isinstance(statements, str) or not isinstance(statements, Iterable):
         raise ParameterError(
             f"a batch must be a list of statements, not {type_name(statements)}",
@@ -134,7 +142,10 @@ def checked_statement_iterable(statements: Iterable[T]) -> Iterable[T]:
 
 
 def checked_batch(texts: Sequence[Statement]) -> tuple[Statement, ...]:
-    """Return the statements of a batch. Raise `ParameterError` for none, and `LimitExceeded` for too many."""
+    """Return the statements of a batch as a tuple.
+
+    Raise `ParameterError` if the batch is empty, and `LimitExceeded` if it has too many statements.
+    """
     if not texts:
         raise ParameterError("the batch contains no statements")
     if len(texts) > limits.BATCH_STATEMENTS:

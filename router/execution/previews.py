@@ -19,7 +19,7 @@ Table = Sequence[Sequence[Value]]
 
 
 def format_text_preview(columns: Sequence[str], rows: Table, changes: int) -> str:
-    """Return the size of a result, its first columns and its first rows, on one line."""
+    """Format a result's size, first columns and first rows as one line of text."""
     if not columns:
         return _describe_size(columns, rows, changes)
     shown = [_format_text_row(row) for row in rows[:_TEXT_PREVIEW_ROWS]] + ["..."] * (

@@ -9,7 +9,7 @@ from typing import Any, ClassVar, Final
 from raylite.policies.query import Value
 
 _CACHED_SHAPES: Final = 256
-"""The number of column lists whose `Record` subclass is kept."""
+"""The size of the cache of `Record` subclasses, which has one subclass for each list of column names."""
 
 
 class Record(tuple[Value, ...]):

@@ -200,7 +200,10 @@ class Result(msgspec.Struct, frozen=True, dict=True):
 
     @cached_property
     def _table(self) -> _Table:
-        """The columns and rows. `results_of` sets them. A result that was decoded from JSON has only its dicts."""
+        """The column names, and the rows as tuples.
+
+        `results_of` presets this value. For a result that was decoded from JSON, it is rebuilt from the row dicts.
+        """
         return tuple(self.results[0]) if self.results else (), [tuple(row.values()) for row in self.results]
 
     @cached_property
@@ -264,7 +267,10 @@ def first_row_or_value(rows: Rows, column: str | None) -> Row | Value:
 
 
 class TimedAnswer(msgspec.Struct, frozen=True):
-    """A successful response with the statistics of its `Reply`. `attempts` is 0 for an in-process read."""
+    """A successful query response, with its number of attempts and its round-trip time.
+
+    `attempts` is 0 for an in-process read.
+    """
 
     answer: Answer
     attempts: int
@@ -272,7 +278,7 @@ class TimedAnswer(msgspec.Struct, frozen=True):
 
 
 def answer_or_raise(reply: Reply) -> TimedAnswer:
-    """Return a successful response, or raise the error that the reply carries."""
+    """Return the successful response in a `Reply`, or raise the error that the `Reply` carries."""
     if isinstance(reply.answer, Answer):
         return TimedAnswer(reply.answer, reply.attempts, reply.round_trip_ms)
     raise from_failure(reply.answer)

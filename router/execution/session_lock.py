@@ -28,7 +28,7 @@ class SessionLock:
         return not self._waiting and self._lock.acquire(blocking=False)
 
     async def acquire(self, seconds: float) -> float:
-        """Wait at most `seconds` for the lock, and return the seconds that remain.
+        """Wait at most `seconds` for the lock, and return how much of that time is left.
 
         Raises:
             Unreachable: The wait timed out.

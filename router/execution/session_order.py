@@ -35,7 +35,7 @@ from raylite.router.query.router import Router
 from raylite.router.query.write import WritePermit
 
 _ROW_WRITES: Final = frozenset({"INSERT", "UPDATE", "DELETE", "REPLACE", "WITH"})
-"""The first words of the statements that set `changes()`."""
+"""The first keywords of the SQL statements that update the value of SQLite's `changes()` function."""
 
 
 class SessionAsker:
@@ -72,7 +72,7 @@ class SessionAsker:
         self._state_lock = threading.Lock()
 
     def __reduce__(self) -> tuple[Callable[..., SessionAsker], tuple[object, ...], dict[str, object]]:
-        """Pickle what a copy in another process needs to see everything that this session has seen.
+        """Pickle the session's state, so that a copy in another process sees everything that this session has seen.
 
         The in-doubt writes travel without their SQL, and the copy resolves them before its first query. They are read
         before the bookmark, because another thread advances the bookmark before it removes a resolved write.
@@ -89,7 +89,10 @@ class SessionAsker:
         return str(seen) if seen else ""
 
     def read(self, mode: Mode, statements: tuple[Statement, ...], seconds: float) -> TimedAnswer | None:
-        """Try to run a read on the calling thread. D1 queries come from remote users, so they never run there."""
+        """Try to run a read on the calling thread, or return None.
+
+        Queries of the D1-compatible API come from remote users, so they never run on the calling thread.
+        """
         if self._dialect is not Dialect.RAYLITE or self.doubts or not self._lock.try_acquire():
             return None
         try:
@@ -131,7 +134,11 @@ class SessionAsker:
         left: float,
         permit: WritePermit | None,
     ) -> Reply:
-        """Run a query in session order, and return even a failure as a reply. `build` takes the fields of `Query`."""
+        """Run a query after the session's earlier queries, and return its `Reply`.
+
+        An error that the server reports is returned in the reply, not raised. `build` creates the query from the
+        fields of `Query`.
+        """
         if not self._lock.try_acquire():
             left = await self._lock.acquire(left)
         if self.doubts:
@@ -164,19 +171,25 @@ class SessionAsker:
         return reply
 
     def read_query(self, statement: Statement, seconds: float) -> Query:
-        """Build a read query with the session's dialect, permissions and write counters, but without its bookmark."""
+        """Build a read-only `Query` for this session, but without the session's bookmark.
+
+        It has the session's dialect, permissions, and values of `last_insert_rowid()` and `changes()`.
+        """
         return Query(
             self.database_id, Mode.RUN, (statement,), "", seconds, dialect=self._dialect,
             only_reads=self._only_reads, recalls=self.recalls,
         )  # fmt: skip
 
     def see(self, bookmark: str) -> None:
-        """Make later queries see a bookmark, as `SessionState.see` describes. An empty bookmark has no effect."""
+        """Make the session's later queries see at least the state at `bookmark`.
+
+        An empty bookmark has no effect. See `SessionState.see`.
+        """
         with self._state_lock:
             self.state = self.state.see(bookmark)
 
     async def resolve_in_doubt(self, seconds: float) -> float:
-        """Have the primary resolve the in-doubt writes, and return the seconds that remain.
+        """Ask the primary to decide each write whose response was lost. Return the part of `seconds` that remains.
 
         Afterwards, each write has either been committed or can never run.
 
@@ -217,7 +230,7 @@ class SessionAsker:
             self.see(FIRST_PRIMARY)
 
     def _on_reply(self, request: QueryRequest, reply: asyncio.Future[Reply]) -> None:
-        """Record a query's outcome and release the session lock."""
+        """Update the session's bookmark and in-doubt writes from a query's reply, and release the session lock."""
         if not reply.cancelled():
             failed = reply.exception()
             if failed is None:
@@ -234,7 +247,7 @@ class SessionAsker:
         self._lock.release()
 
     def advance(self, bookmark: str) -> None:
-        """Advance the session to a response's bookmark."""
+        """Move the session's bookmark forward to the bookmark of a response."""
         try:
             with self._state_lock:
                 self.state = self.state.advance(bookmark)
@@ -243,7 +256,7 @@ class SessionAsker:
 
 
 def session_of(asker: PrimaryAsker, state: SessionState) -> SessionAsker:
-    """Return a new session on the same database, with the same default timeout."""
+    """Create a session with the same database and default timeout as `asker`."""
     return SessionAsker(asker.router, asker.database_id, asker.seconds, state)
 
 

@@ -62,7 +62,10 @@ class TransactionExecutor:
         )
 
     def read(self, mode: Mode, statements: tuple[Statement, ...], seconds: float) -> TimedAnswer | None:
-        """Return None, because a transaction's reads run on the writer's connection."""
+        """Return None, which tells the caller to send the read through `ask`.
+
+        A transaction's reads must run on the primary's write connection.
+        """
         return None
 
     async def ask(
@@ -95,7 +98,7 @@ class TransactionExecutor:
             self._lock_user_count -= 1
 
     async def _wait_for_lock(self, seconds: float) -> float:
-        """Wait for the transaction's earlier queries, and return the seconds that remain."""
+        """Wait for the transaction's earlier queries to finish, and return how much of `seconds` is left."""
         deadline = boottime() + seconds
         try:
             async with asyncio.timeout(seconds):
@@ -129,7 +132,7 @@ class TransactionExecutor:
             self.is_over = True
 
     def check_outcome(self, raised: BaseException | None) -> None:
-        """Replace an error that ends the `with` block if it would wrongly say that nothing was applied.
+        """Correct an error that leaves a transaction's `with` block and wrongly claims that nothing was applied.
 
         Raise `PartlyApplied` if the transaction has committed writes, and `OutcomeUnknown` if it may have.
         """
@@ -218,9 +221,10 @@ class TransactionExecutor:
 
 
 def not_applied_error_in(raised: BaseException | None) -> Error | None:
-    """Find a raylite error that claims nothing was applied, in an exception or exception group. Return None if none.
+    """Return the first raylite error whose `may_have_applied` is false in an exception or exception group, or None.
 
-    Such an error about one statement must not pass for the outcome of a transaction that has committed.
+    Such an error concerns one statement, and must not be mistaken for the outcome of a transaction that has
+    committed.
     """
     if isinstance(raised, BaseExceptionGroup):
         return next(

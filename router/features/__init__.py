@@ -1,1 +1,4 @@
-"""The client side of each feature. Features run queries through an `Asker`, and do not depend on database handles."""
+"""The client side of function calls, the change feed, file transfers, live queries and vector search.
+
+Each feature runs its queries through an `Asker`, and does not depend on database handles.
+"""

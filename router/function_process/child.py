@@ -34,7 +34,7 @@ _SPARE_ADDRESS_BYTES: Final = 4 << 30
 
 
 def main(config_json: str, parent: Parent) -> NoReturn:
-    """Run functions until the primary closes the socket or is gone."""
+    """Run the functions of `Database.call` that the primary sends, until the primary closes the socket or exits."""
     config, pid = msgspec.json.decode(config_json, type=Config), os.getpid()
     machine.here.limit_memory(config.function_memory_bytes + _SPARE_ADDRESS_BYTES)
     channel = MessageChannel(parent, TO_PROCESS_CODEC)

@@ -1,4 +1,4 @@
-"""Loads and runs one function after the other, in the function's process."""
+"""Loads and runs the functions of `Database.call`, one at a time, in a child process of the primary."""
 
 from __future__ import annotations
 
@@ -47,7 +47,10 @@ _INSTALL_MODULE_ADVICE: Final = (
 
 
 class FunctionTransaction(Transaction):
-    """The `tx` argument of a function. Its commit or rollback takes effect when the function ends."""
+    """The transaction that is passed as `tx` to a function that `Database.call` runs.
+
+    Its commit or rollback takes effect when the function ends.
+    """
 
     def __del__(self) -> None:
         """Do nothing, because the primary ends the transaction."""
@@ -72,7 +75,10 @@ class _FunctionPickleError(Exception):
 
 
 class FunctionRunner:
-    """Runs functions for the primary at the other end of a channel. A function's threads may share its transaction."""
+    """Runs the functions of `Database.call` in a child process, as the primary sends them over a channel.
+
+    A function's threads may share its transaction.
+    """
 
     def __init__(self, channel: MessageChannel[MessageToProcess], config: Config) -> None:
         self._channel, self._config = channel, config
@@ -82,7 +88,10 @@ class FunctionRunner:
         self._next_invoke: Invoke | None = None
 
     def serve(self, run: Callable[[Invoke], Finished]) -> None:
-        """Pass each call to `run`, which wraps `FunctionRunner.run`, until the channel fails."""
+        """Receive invocations from the primary and send back their results, until the channel fails.
+
+        The callback `run`, a wrapper of `FunctionRunner.run`, executes each invocation.
+        """
         while isinstance(invoke := self._next_invoke or self._channel.receive(), Invoke):
             self._next_invoke, began = None, boottime()
             finished = run(invoke)
@@ -97,7 +106,10 @@ class FunctionRunner:
             del invoke, finished  # they may be large, and the next call far off
 
     def run(self, invoke: Invoke) -> Finished:
-        """Run a function. Return the message that tells the primary how it ended."""
+        """Run one function invocation, and return the `Finished` message with its result or exception.
+
+        Return the message that tells the primary how it ended.
+        """
         asker = FunctionAsker(
             invoke.database, invoke.database_id, invoke.recalls, self._config, self._query_primary
         )
@@ -169,7 +181,7 @@ class FunctionRunner:
             ) from None
 
     def _load(self, invoke: Invoke) -> _LoadedFunction:
-        """Return the function as the caller sent it, even if an earlier call has changed the cached copy."""
+        """Return the unpickled function. Use the cached copy, unless an earlier call changed what it captures."""
         loaded = self._function_cache.get(invoke.digest)
         if loaded is not None and are_same_captures(loaded.captures, captures_of(loaded.function)):
             return loaded
@@ -186,7 +198,10 @@ class FunctionRunner:
 
 
 def _dump_exception(error: BaseException) -> bytes:
-    """Return the pickle of an exception that the caller can raise. `SystemExit` would end the caller's program."""
+    """Pickle an exception for the caller to raise again, or return `b""` if that is not possible.
+
+    Exceptions such as `SystemExit` are not sent, because they would end the caller's program.
+    """
     try:
         pickled = dump_response(error) if isinstance(error, Exception) else b""
     except Exception:  # noqa: BLE001 - the caller gets a `FunctionError` with the traceback

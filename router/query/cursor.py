@@ -20,7 +20,9 @@ _cursor_tasks: Final[set[asyncio.Task[None]]] = set()
 
 
 class BatchFetcher:
-    """The client's end of one cursor. All methods must be called on the router's event loop.
+    """Prefetches the row batches of one server-side cursor, and renews the cursor's lease.
+
+    All methods must be called on the router's event loop.
 
     Args:
         router: The database's router.
@@ -48,7 +50,7 @@ class BatchFetcher:
             self._fetch_task = _keep_referenced(asyncio.get_running_loop().create_task(self._run()))
 
     async def take(self, seconds: float) -> CursorBatch:
-        """Return the next batch. Do not call this after the last one.
+        """Wait for the next batch of rows, and return it. Do not call this after the last one.
 
         Raises:
             CursorLost: The cursor no longer exists.
@@ -71,7 +73,10 @@ class BatchFetcher:
         return batch
 
     def close(self) -> asyncio.Task[None]:
-        """Stop fetching. Return the task that tells the server, which never fails. Safe to repeat."""
+        """Stop fetching, and return the task that closes the cursor on the server.
+
+        The task never fails. Calling this method again is safe.
+        """
         self._batch = None
         self._fail(CursorLost(self._database, "the cursor was closed"))
         if self._fetch_task is not None:

@@ -15,7 +15,7 @@ from raylite.policies.routing import Candidate, RoutingPolicy
 
 
 class Route(msgspec.Struct, frozen=True):
-    """How to reach one database from one region.
+    """The actors that serve one database, ranked for clients in one region.
 
     Attributes:
         database_id: The database's id.
@@ -59,7 +59,10 @@ class Transport(Protocol):
     """Sends one query to one actor."""
 
     def start(self, actor: str, query: Query) -> asyncio.Future[Answer | Failure] | None:
-        """Send a query without a task or a timeout. Return the future response, or None if no connection is open."""
+        """Send a query on an open connection, without creating a task or setting a timeout.
+
+        Return a future for the response, or None if no connection is open.
+        """
         ...
 
     async def ask(self, actor: str, query: Query, seconds: float) -> Answer | Failure:
@@ -83,7 +86,10 @@ class Transport(Protocol):
         ...
 
     async def request(self, actor: str, request: TransferRequest, seconds: float) -> TransferReply | None:
-        """Send one step of an export or import. Raise the actor's error, or an error of `ask`."""
+        """Send one request of an export or import, and return the response.
+
+        Raise the actor's error, or an error of `ask`.
+        """
         ...
 
 
@@ -100,7 +106,7 @@ class ReplicaFile(Protocol):
     """The database file of a replica on this node, which the client reads in its own process."""
 
     def read(self, query: Query, seen: Bookmark | None) -> tuple[ReadResult, Bookmark] | None:
-        """Run a read, and return its rows with a bookmark that covers them.
+        """Run a read-only query, and return its rows with a bookmark at least as new as the state that was read.
 
         Return None if the file may be older than `seen`, or if the query must go to an actor for another reason.
         """
@@ -123,18 +129,21 @@ class RouteDirectory(Protocol):
         ...
 
     async def await_change(self, name: str, failed: Route | None, seconds: float) -> None:
-        """Wait before another attempt at a database that did not respond on the route `failed`.
+        """Wait before retrying a database that did not respond on the route `failed`.
 
         Return after `seconds`, or as soon as the database has been woken or has a new route. Never raise.
         """
         ...
 
     def responded(self, name: str) -> None:
-        """Record that a database responds again after failed attempts."""
+        """Record that a database has responded to a query after earlier attempts failed."""
         ...
 
     def open_replica(self, name: str, route: Route) -> None:
-        """Start the replica in `route.on_demand` in the background. Any thread may call this method."""
+        """Request, in the background, the start of an on-demand replica in the region `route.on_demand`.
+
+        Any thread may call this method.
+        """
         ...
 
     async def missed(self, name: str) -> None:

@@ -43,7 +43,10 @@ from raylite.router.query.write import WritePermit, WriteRequest
 def read_directly(
     query: Query, destination: DatabaseTarget, region: str, seen: Bookmark | None, *, may_block: bool
 ) -> Reply | None:
-    """Run a fast read on the calling thread. Return None if the query needs a `ReadRequest`. See `Router.read`."""
+    """Try to run a read that is known to be fast on the calling thread, bypassing the event loop.
+
+    Return None if the query needs a `ReadRequest`. See `Router.read`.
+    """
     route = destination.directory.known(destination.name)
     if (
         route is None
@@ -80,7 +83,10 @@ def read_directly(
 
 
 class ReadRequest(QueryRequest):
-    """A query that is expected to only read. If an actor is slow, the next is asked too. The first response wins."""
+    """Sends a query that is expected to be read-only, with hedging.
+
+    If an actor is slow, the query is also sent to the next actor, and the first response is used.
+    """
 
     _is_cancelled = False
     _successor_request: QueryRequest | None = None
@@ -100,11 +106,14 @@ class ReadRequest(QueryRequest):
 
     @property
     def query(self) -> Query:
-        """The query as it is sent. It has an idempotency key only after it has moved to the write path."""
+        """The `Query` that is being sent.
+
+        It has an idempotency key only if it turned out to write, and was resent as a write.
+        """
         return self._query if self._successor_request is None else self._successor_request.query
 
     def cancel(self) -> None:
-        """Ask the server to interrupt the query, as `Request.cancel` does. It then never moves to the write path."""
+        """Ask the server to interrupt the query, and never resend it as a write. See `QueryRequest.cancel`."""
         self._is_cancelled = True
         if self._successor_request is not None:
             self._successor_request.cancel()
@@ -114,7 +123,7 @@ class ReadRequest(QueryRequest):
             super().cancel()
 
     async def abandon(self) -> None:
-        """Cancel the query and send no further attempt, even if it has moved to the write path."""
+        """Cancel the query and stop all retries, even if the query has been resent as a write."""
         await (super().abandon() if self._successor_request is None else self._successor_request.abandon())
 
     def _choose_first_actor(self, route: Route) -> str:
@@ -209,7 +218,10 @@ class ReadRequest(QueryRequest):
         return None
 
     async def _wait(self, seconds: float, *, has_next: bool) -> Answer | Failure | None:
-        """Wait until an attempt ends. Return the final response, return None to continue, or raise the final error."""
+        """Wait up to `seconds` for any attempt in flight to end.
+
+        Return the final response, return None if the read should continue, or raise the final error.
+        """
         ended, _ = await asyncio.wait(self._pending, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
         for attempt in [one for one in self._pending if one in ended]:
             del self._pending[attempt]
@@ -229,7 +241,7 @@ class ReadRequest(QueryRequest):
         return None
 
     def _should_retry(self, error: Error, *, has_next: bool) -> bool:
-        """Return whether to continue after an error. `has_next` is true if another actor remains to be tried."""
+        """Return whether to retry the read after an error. `has_next` is true if another actor remains to be tried."""
         if isinstance(
             error, OutcomeUnknown
         ):  # only a response was lost, here or between a replica and the primary

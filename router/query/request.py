@@ -45,14 +45,17 @@ Then they are raised.
 _ERRORS_REPORTED_AS_TIMEOUT: Final = (Unreachable, NotPrimary, OutcomeUnknown)
 
 query_numbers: Final = count(1 << 47 | secrets.randbits(47))
-"""The ids that `raylite queries` shows. The random start keeps the ids of different processes apart."""
+"""Generates the query ids that `raylite queries` shows.
+
+It starts at a random number, so that the ids of different processes do not collide.
+"""
 
 Attempt = asyncio.Future[Answer | Failure]
 
 
 @dataclass(slots=True)
 class DatabaseTarget:
-    """The state that all requests for one database share.
+    """The routing state that a client's requests to one database share.
 
     Attributes:
         name: The database's name.
@@ -99,7 +102,7 @@ class QueryRequest(abc.ABC):
 
     @property
     def query(self) -> Query:
-        """The query as it is sent, with its number and idempotency key."""
+        """The `Query` that is being sent, with its query id and any idempotency key filled in."""
         return self._query
 
     def start(self) -> None:
@@ -125,14 +128,19 @@ class QueryRequest(abc.ABC):
         )
 
     def continue_from(self, previous: QueryRequest) -> None:
-        """Continue a read that needs the writer, with the same reply, deadline and count of attempts."""
+        """Take over from a read request whose query turned out to need the primary's write connection.
+
+        The reply future, the deadline and the count of attempts carry over.
+        """
         self.reply, self._attempts, self._route = previous.reply, previous._attempts, previous._route
         self._began, self._started_at_precise = previous._began, previous._started_at_precise
         self._last_error = Unreachable("the primary", "no time was left to send the query to the writer")
         self._start_retry_task()
 
     def cancel(self) -> None:
-        """Ask the server to interrupt the query once it counts as a long one. `reply` is still set.
+        """Ask the server to interrupt the query, but not before it has run for `LONG_QUERY_SECONDS`.
+
+        `reply` is still set.
 
         A write may have taken effect, or may still take effect.
         """
@@ -164,7 +172,10 @@ class QueryRequest(abc.ABC):
 
     @abc.abstractmethod
     async def _retry(self) -> Answer | Failure:
-        """Continue from the first attempt, if there was one, until there is a response. Raise the final error."""
+        """Wait for the first attempt, if one was sent, and then retry until a response arrives.
+
+        Raise the last error if no further retry is possible.
+        """
 
     @abc.abstractmethod
     def _overdue_error(self) -> Error:
@@ -232,7 +243,10 @@ class QueryRequest(abc.ABC):
     # Retries
 
     async def _refresh_route(self) -> None:
-        """Look up the newest route. Keep the previous route if the lookup fails or finds another database."""
+        """Look up the database's newest route.
+
+        Keep the previous route if the lookup fails, or if the name now belongs to a different database.
+        """
         name = self._target.name
         try:
             route = await self._target.directory.route(name)
@@ -258,7 +272,7 @@ class QueryRequest(abc.ABC):
         return self._target.transport.ask(actor, query, left)
 
     def _is_transient(self, error: Error) -> bool:
-        """Return whether the same actor is worth another attempt after it rejected the query with this error."""
+        """Return whether an error is temporary, so that the query can be retried on the actor that rejected it."""
         if isinstance(error, _ERRORS_RETRIED_BRIEFLY):
             # The time counts from the first such error, because a slow start may have used it up otherwise.
             self._retry_briefly_until = (
@@ -281,7 +295,7 @@ class QueryRequest(abc.ABC):
             await asyncio.sleep(seconds)
 
     def _timeout_error(self) -> Error:
-        """Return the error for a request that has no attempt in flight and no time for another."""
+        """Return the error to raise when no attempt is in flight and too little time remains for a retry."""
         last = self._last_error or self._unreachable_error("the location of the primary is not known")
         if not isinstance(last, _ERRORS_REPORTED_AS_TIMEOUT):
             return last
@@ -301,7 +315,7 @@ class QueryRequest(abc.ABC):
     # Failure detection
 
     def _schedule_silence_reports(self, since: float) -> None:
-        """Report the primary to the registry at intervals, for as long as this request has no response."""
+        """Periodically report the primary to the registry as unresponsive, until this request gets a response."""
         if self._silence_report_timer is None:
             self._silence_report_timer = self._loop.call_at(
                 since + limits.PRIMARY_MISSING_SECONDS, self._report_silent_primary

@@ -86,7 +86,11 @@ class Router:
         return read_directly(query, self._target, self.region, seen, may_block=waits)
 
     def transport_and_directory(self) -> tuple[Transport, RouteDirectory]:
-        """Return the current transport and directory. Background work keeps them, so it never reconnects the client."""
+        """Return the router's current `Transport` and `RouteDirectory`.
+
+        Background tasks use these objects instead of the router, so that they never make a disconnected client
+        reconnect.
+        """
         return self._transport, self._directory
 
     async def nearest_actors(self) -> list[str]:
@@ -94,9 +98,9 @@ class Router:
         return (await self._directory.route(self.name)).nearest
 
     async def primary(self) -> str:
-        """Return the primary's actor."""
+        """Return the actor name of the database's primary."""
         return (await self._directory.route(self.name)).primary
 
     async def request(self, actor: str, request: TransferRequest, seconds: float) -> TransferReply | None:
-        """Send one step of an export or import, without retries. See `Transport.request`."""
+        """Send one request of an export or import to an actor, without retries. See `Transport.request`."""
         return await self._transport.request(actor, request, seconds)

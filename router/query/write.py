@@ -54,11 +54,14 @@ FINAL_ERRORS: Final = (
     TransactionLost,
     FunctionError,
 )
-"""Errors that report the outcome of the write itself. The primary repeats them for the same key."""
+"""The errors that are the definitive result of a write, so that it is not retried.
+
+The primary would return the same error for the same idempotency key.
+"""
 
 
 class WritePermit:
-    """Decides the race between a thread that gives up on a query and the event loop that sends it as a write.
+    """A one-time permission to send a query as a write, which the calling thread can revoke if it gives up.
 
     The first of `use` and `revoke` succeeds, and the other fails.
     """
@@ -76,7 +79,10 @@ class WritePermit:
 
 
 class WriteRequest(QueryRequest):
-    """A query that may write. A query that already has a key is a further attempt at an in-doubt write."""
+    """Sends a query that may write to the primary. Retries reuse its idempotency key, if it has one.
+
+    A query that already has a key is a retry of a write whose outcome is unknown.
+    """
 
     _state = RetryState.NOT_APPLIED
     _in_doubt_reason = "the response to an earlier attempt at this write was lost"
@@ -121,7 +127,10 @@ class WriteRequest(QueryRequest):
             raise
 
     async def _attempt(self, actor: str, response: Awaitable[Answer | Failure]) -> Answer | Failure | None:
-        """Wait for one attempt. Return the final response, return None to retry, or raise the final error."""
+        """Wait for the response to one attempt at the write.
+
+        Return the final response, return None to retry, or raise the final error.
+        """
         self._state, self._awaited_actor = self._state.after(RetryEvent.SENT), actor
         try:
             outcome: Answer | Failure | Error = await response

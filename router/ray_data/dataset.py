@@ -1,4 +1,7 @@
-"""The Ray Dataset of a read plan: one task for each part, which reads in the part's region. Needs the `data` extra."""
+"""Builds the Ray Dataset for a `ReadPlan`, with one task that reads each partition in its assigned region.
+
+Needs the `data` extra.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,7 @@ _ARROW_TYPES: Final[dict[ColumnKind, Any]] = {
 
 
 class ReadPlanDatasource(Datasource):
-    """A datasource with one read task for each part of a plan, whatever parallelism Ray would choose."""
+    """A Ray datasource with one read task for each partition of a `ReadPlan`, regardless of Ray's parallelism."""
 
     def __init__(self, plan: ReadPlan) -> None:
         super().__init__()  # type: ignore[no-untyped-call] # Ray leaves it untyped
@@ -40,7 +43,7 @@ class ReadPlanDatasource(Datasource):
         return None
 
     def get_read_tasks(self, parallelism: int, *_: Any, **__: Any) -> list[ReadTask]:
-        """Return one task for each part of the plan."""
+        """Return one Ray read task for each partition of the `ReadPlan`."""
         return [self._task(part) for part in self._plan.parts]
 
     def _task(self, part: PartitionQuery) -> ReadTask:
@@ -49,7 +52,10 @@ class ReadPlanDatasource(Datasource):
 
 
 def dataset(plan: ReadPlan, options: dict[str, Any]) -> ray.data.Dataset:
-    """Return the dataset that reads a plan. `options` are passed to `ray.data.read_datasource`."""
+    """Return a Ray Dataset that reads the partitions of a `ReadPlan`.
+
+    `options` are passed to `ray.data.read_datasource`.
+    """
     made: ray.data.Dataset = ray.data.read_datasource(  # pyright: ignore[reportUnknownMemberType]
         ReadPlanDatasource(plan), override_num_blocks=len(plan.parts), **options
     )

@@ -17,7 +17,10 @@ from raylite.router.ray_data.staging import Receipt, Staging
 
 
 class StagingSink(Datasink[str]):
-    """Stages the blocks of each write task. Afterwards, the driver's instance has one receipt for each task."""
+    """A Ray datasink that stores the blocks of each write task in a staging table.
+
+    After the write, the driver's instance holds the `Receipt` of each task.
+    """
 
     def __init__(self, database: str, staging: Staging) -> None:
         self._database, self._staging = database, staging
@@ -36,7 +39,7 @@ class StagingSink(Datasink[str]):
         return msgspec.json.encode(receipt).decode()
 
     def on_write_complete(self, write_result: WriteResult[str]) -> None:
-        """Keep the receipts of the attempts that Ray has accepted."""
+        """Save the `Receipt` that each successful write task returned."""
         self.receipts = [msgspec.json.decode(one, type=Receipt) for one in write_result.write_returns]
 
 

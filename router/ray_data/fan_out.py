@@ -26,7 +26,10 @@ from raylite.router.execution.session_order import SessionAsker
 from raylite.router.ray_data.schema import FanOutSummary, check_distinct_column_names
 
 CHUNK_BYTES: Final = 4 << 20
-"""The encoded size of a chunk, unless one row is larger. Decoded rows take several times as much memory."""
+"""The maximum size of the encoded rows in one `Chunk`, unless a single row is larger.
+
+Decoded rows take several times as much memory.
+"""
 TASK_CONCURRENCY: Final = 4
 """The number of databases that one task queries at a time. The task holds the whole result of each."""
 TASK_DATABASES: Final = 16
@@ -34,7 +37,7 @@ TASK_DATABASES: Final = 16
 
 
 class FanOut(msgspec.Struct, frozen=True):
-    """A query over all databases that match a pattern. `seconds` is the timeout on one database."""
+    """A query to run on every database whose name matches a pattern. `seconds` is the timeout on one database."""
 
     pattern: str
     statement: Statement
@@ -50,7 +53,7 @@ class NameRange(msgspec.Struct, frozen=True):
 
 
 class DatabaseRows(msgspec.Struct, frozen=True, array_like=True):
-    """Consecutive rows from one database."""
+    """A consecutive slice of the rows that one database returned."""
 
     database: str
     columns: tuple[str, ...]
@@ -65,7 +68,7 @@ class Chunk(msgspec.Struct, frozen=True):
 
 
 async def split(pattern: str, parallelism: int) -> list[NameRange]:
-    """Divide all names into at most `parallelism` disjoint ranges with about equal numbers of matches.
+    """Split the database names into at most `parallelism` ranges, each with about equally many that match.
 
     Raises:
         ParameterError: No database matches.

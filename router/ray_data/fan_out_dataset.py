@@ -24,7 +24,7 @@ from raylite.router.ray_data.schema import FanOutSummary
 
 
 class FanOutSource(Datasource):
-    """Reads each range of databases in one task."""
+    """A Ray datasource that queries many databases, with one read task for each range of database names."""
 
     def __init__(self, fan_out: FanOut, ranges: Sequence[NameRange]) -> None:
         super().__init__()  # type: ignore[no-untyped-call] # Ray leaves it untyped
@@ -39,7 +39,7 @@ class FanOutSource(Datasource):
         return None
 
     def get_read_tasks(self, parallelism: int, *_: Any, **__: Any) -> list[ReadTask]:
-        """Return one task for each range."""
+        """Return one Ray read task for each range of database names."""
         metadata = BlockMetadata(num_rows=None, size_bytes=None, input_files=None, exec_stats=None)
         return [ReadTask(partial(read_chunks, self._fan_out, names), metadata) for names in self._ranges]
 
@@ -47,7 +47,10 @@ class FanOutSource(Datasource):
 def execute(
     fan_out: FanOut, ranges: Sequence[NameRange], options: dict[str, Any]
 ) -> tuple[ray.data.Dataset, FanOutSummary]:
-    """Run the read tasks. Return their materialized chunks and the summary of all databases."""
+    """Run the query on all ranges of databases as Ray tasks.
+
+    Return a materialized dataset of encoded result chunks, and the merged summary of all databases.
+    """
     source = FanOutSource(fan_out, ranges)
     chunks: ray.data.Dataset = ray.data.read_datasource(
         source, override_num_blocks=len(ranges), **options
@@ -61,7 +64,7 @@ def execute(
 def typed(
     chunks: ray.data.Dataset, columns: tuple[Column, ...], rows: int, options: dict[str, Any]
 ) -> ray.data.Dataset:
-    """Return the rows of the chunks as a dataset with these columns."""
+    """Convert a dataset of encoded result chunks to a dataset of rows with the given columns and types."""
     if not rows:  # a dataset without blocks would have no schema
         empty: ray.data.Dataset = ray.data.from_arrow(table(columns, [one.name for one in columns], []))
         return empty
@@ -69,14 +72,17 @@ def typed(
 
 
 def read_chunks(fan_out: FanOut, names: NameRange) -> Iterator[pa.Table]:
-    """Yield a table with one row for each chunk of a range."""
+    """Query one range of databases, and yield each encoded result chunk as a one-row Arrow table."""
     for chunk in read(fan_out, names):
         arrays = [pa.array([one], pa.large_binary()) for one in (chunk.summary, chunk.pieces)]
         yield pa.Table.from_arrays(arrays, ["summary", "pieces"])
 
 
 def chunks_to_tables(columns: tuple[Column, ...], chunks: pa.Table) -> Iterator[pa.Table]:
-    """Convert each chunk to a table. A column that a database did not return is NULL in that database's rows."""
+    """Decode each result chunk to an Arrow table.
+
+    A column that a database did not return is NULL in that database's rows.
+    """
     for encoded in chunks["pieces"]:
         rows: list[list[Value]] = []
         for piece in decode_rows(encoded.as_py()):

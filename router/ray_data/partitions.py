@@ -48,7 +48,10 @@ class Column(msgspec.Struct, frozen=True):
 
 
 class PartitionQuery(msgspec.Struct, frozen=True):
-    """The query for one part of the rows. `region` is where to read it, or "" for the region nearest to the reader."""
+    """The query that reads one partition of a result.
+
+    `region` is where to read it, or "" for the region nearest to the reader.
+    """
 
     sql: str
     params: tuple[Value, ...]
@@ -72,7 +75,7 @@ class ReadPlan(msgspec.Struct, frozen=True):
 def plan(
     database: Database, sql: str, params: Sequence[Value], count: int, column: str, regions: Sequence[str]
 ) -> ReadPlan:
-    """Split the current result of `sql` into at most `count` parts, assigned to `regions` in rotation.
+    """Split the current result of `sql` into at most `count` partitions, assigned to `regions` in rotation.
 
     `column` names the partition column, or is "" for the first numeric one. For several parts, the primary scans the
     whole result once to find the column types and ranges.
@@ -101,7 +104,7 @@ def plan(
 
 
 def read(plan: ReadPlan, part: PartitionQuery, database: Database) -> list[list[Value]]:
-    """Return the column names and the rows of a part, from the primary or replica nearest to the handle's region."""
+    """Read one partition from the nearest primary or replica. Return the column names, followed by the rows."""
     source: Session | Past = (
         database.with_session(plan.bookmark)
         if plan.columns is None
@@ -131,8 +134,10 @@ def _describe_columns(source: Past, inner: str, params: Sequence[Value]) -> tupl
 
 
 def _summary_sql(name: str) -> str:
-    """Return SQL for a column's lowest and highest type, its `_HAS_REAL_FLAG` and `_HAS_LARGE_INTEGER_FLAG` flags, and
-    its numeric range.
+    """Return the SQL expressions that summarize one column's types and numeric range.
+
+    They give the types of its minimum and maximum, its `_HAS_REAL_FLAG` and `_HAS_LARGE_INTEGER_FLAG` flags, and its
+    lowest and highest number.
     """
     it, exact = quoted(name), 1 << 53
     number = f"CASE WHEN typeof({it}) IN ('integer', 'real') THEN {it} END"
@@ -196,7 +201,7 @@ def partition_conditions(column: Column, count: int) -> list[tuple[str, tuple[Nu
 
 
 def _range_bounds(column: Column, count: int) -> list[Number]:
-    """Return the lower bound of each range after the first, in ascending order."""
+    """Return the values, in ascending order, that divide a column's range into at most `count` equal partitions."""
     low, high = column.low, column.high
     if low is None or high is None:
         return []

@@ -19,7 +19,10 @@ if TYPE_CHECKING:
     import ray.data
 
 MAX_TASKS: Final = 64
-"""With `TASK_CONCURRENCY`, this keeps the databases in use well below the default capacity of a host."""
+"""The maximum number of read tasks of one `query_all`.
+
+Together with `TASK_CONCURRENCY`, this keeps the number of databases in use well below the default capacity of a host.
+"""
 _MAX_FAILURES_IN_WARNING: Final = 5
 
 
@@ -98,7 +101,7 @@ class _SkippedDatabases(RuntimeWarning):
 
 
 def _raise_or_warn(errors: Mapping[str, Error], *, skip: bool) -> None:
-    """Raise the first database's error with its own class, or warn about all of them."""
+    """Raise the error of the first database that failed, or with `skip`, warn about all failed databases."""
     if not errors:
         return
     if not skip:

@@ -33,7 +33,10 @@ class ColumnTypes(msgspec.Struct):
 
 
 class FanOutSummary(msgspec.Struct):
-    """The columns, row count and errors of some databases. `failures` has each error in the form of `encode`."""
+    """The column types, row count and errors that a query produced on a group of databases.
+
+    `failures` maps each failed database to its error, as serialized by `encode`.
+    """
 
     columns: dict[str, ColumnTypes] = {}
     rows: int = 0

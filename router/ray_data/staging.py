@@ -50,7 +50,10 @@ class Receipt(msgspec.Struct, frozen=True):
 
 
 class Staging:
-    """Writes one dataset through a staging table. It holds no connection, so it can be pickled for tasks."""
+    """The staging table through which one Ray Dataset is written to its target table.
+
+    It holds no connection, so it can be pickled for tasks.
+    """
 
     def __init__(self, database: Database, table: str, options: ReadOptions | None = None) -> None:
         """Create the staging table, and drop those that other drivers have abandoned."""
@@ -81,7 +84,7 @@ class Staging:
         return Receipt(attempt, chunks, encoder.rows, encoder.kinds, encoder.notes)
 
     def commit(self, database: Database, receipts: Iterable[Receipt], seconds: float) -> Loaded:
-        """Load the rows of these attempts in one transaction, with a timeout of `seconds`."""
+        """Move the staged rows that `receipts` name into the target table in one transaction, within `seconds`."""
         chosen = {one.attempt: one for one in receipts}.values()
         encoder = RowEncoder(self.target, self.options)
         for receipt in [
@@ -103,7 +106,7 @@ class Staging:
         return loading.build_load_result(self.target, columns, rows, list(notes.values()), imported)
 
     def close(self, database: Database) -> None:
-        """Drop the staging table. If that fails, a later write drops it."""
+        """Drop the staging table. If that fails, a later `write_dataset` drops it."""
         with contextlib.suppress(Error):
             _call_with_retries(partial(_drop_table, database, self.name))
 

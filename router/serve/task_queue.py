@@ -29,9 +29,9 @@ _LOGGER: Final = logging.getLogger("ray.serve")
 _POLL_SECONDS: Final = (0.05, 0.5)
 """The shortest and the longest interval between polls for a task. The interval grows while the queue is empty."""
 _LEASE_SECONDS: Final = 30.0
-"""How long an attempt keeps its task without renewing the lease."""
+"""How long a worker's claim on a task lasts unless the worker renews it."""
 _MAX_BACKOFF_SECONDS: Final = 60.0
-"""The longest wait before another attempt."""
+"""The maximum delay before a failed task is retried."""
 _RETENTION_SECONDS: Final = 24 * 3600.0
 """How long the result of a finished task is kept."""
 _CLEANUP_INTERVAL_SECONDS: Final = 600.0
@@ -315,7 +315,7 @@ class TaskQueue(TaskProcessorAdapter):
         return True
 
     def _resolve_claim(self, mine: str) -> dict[str, Any] | None:
-        """Resolve an in-doubt claim: wait for the database, and return the task that has this claim token, if any.
+        """Find out whether a claim whose response was lost succeeded. Return the task that it claimed, if any.
 
         Otherwise the claimed task would not run until its lease expires.
         """

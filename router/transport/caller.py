@@ -1,4 +1,4 @@
-"""The `Transport` and `Directory` through which routers reach a running system."""
+"""Implements `Transport` and `RouteDirectory`, through which a client's routers reach a running raylite system."""
 
 from __future__ import annotations
 
@@ -29,12 +29,15 @@ FORKED_ERROR_ARGS = (
     "using raylite in a child process forked from an already connected process",
     'Connect only after the fork, or use a Ray task or the "spawn" start method of multiprocessing.',
 )
-"""The arguments of `NotAllowed` in a forked child, which shares its parent's sockets and has none of its threads."""
+"""The arguments of the `NotAllowed` error for using raylite in a forked child process.
+
+Such a child shares its parent's sockets and has none of its threads.
+"""
 CLOSED_HANDLE_ERROR_ARGS = (
     "using a database handle that was closed by `raylite.shutdown()` or `ray.shutdown()`",
     "Connect again to get a new handle.",
 )
-"""The arguments of `NotAllowed` for a handle that is used after a shutdown."""
+"""The arguments of the `NotAllowed` error for using a database handle after a shutdown."""
 
 
 class ClientTransport:
@@ -86,7 +89,7 @@ class ClientTransport:
             await self._peers.call(actor, "cancel", number, seconds=limits.CLOSE_SECONDS)
 
     async def request(self, actor: str, request: TransferRequest, seconds: float) -> TransferReply | None:
-        """Send one step of an export or import. Raise the actor's error."""
+        """Send one request of an export or import, and return the response. Raise any error that the actor reports."""
         if self._uses_direct_connections:
             reply = await (await self._pool.acquire(actor, seconds)).call(request, seconds)
         else:
@@ -118,7 +121,10 @@ class ClientTransport:
         return self._route_cache.ranked_routes.get(name) or self._route_cache.rank(name)
 
     async def route(self, name: str) -> Route:
-        """Return the route, and wake the database if necessary. Raise as `known` and `RouteCache.fetch`."""
+        """Return a database's route, and wake the database if it is hibernating.
+
+        Raise the same errors as `known` and `RouteCache.fetch`.
+        """
         self.known(name)
         return await self._route_cache.fetch(name)
 
@@ -127,11 +133,11 @@ class ClientTransport:
         await self._routing_table.await_change(name, seconds, had_route=failed is not None)
 
     def responded(self, name: str) -> None:
-        """Record that a database responds again after failed attempts."""
+        """Record that a database has responded to a query after earlier attempts failed."""
         self._routing_table.responded(name)
 
     def open_replica(self, name: str, route: Route) -> None:
-        """Ask the registry, in the background, to start the replica in `route.on_demand`."""
+        """Ask the registry, in the background, to start an on-demand replica in the region `route.on_demand`."""
         self._replica_requests.request(name, route)
 
     async def missed(self, name: str) -> None:
@@ -139,7 +145,10 @@ class ClientTransport:
         await self._routing_table.report_silent(name)
 
     async def _send_as_ray_call(self, actor: str, payload: Payload, seconds: float) -> Payload | None:
-        """Send a request as a Ray call of the actor, or of its host. Raise as `Transport.ask`."""
+        """Send a request through a Ray method call to the actor or its host, instead of over a direct connection.
+
+        Raise the same errors as `Transport.ask`.
+        """
         if not (host := self._peers.host_of(actor)):
             return await backends.ray().send(actor, payload, seconds)
         call = through_host(self._peers.call_process, host)

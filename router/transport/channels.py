@@ -13,7 +13,10 @@ from raylite.policies import limits
 from raylite.policies.query import Mode, Query
 
 KEPT_CHANNELS: Final = 1024
-"""Number of channels that a client keeps open. Each costs a few KB on both sides, and a round trip to reopen."""
+"""The number of channels to hosted actors above which a client closes idle ones.
+
+Each costs a few KB on both sides, and a round trip to reopen.
+"""
 _EVICTION_CANDIDATES: Final = 8
 """Number of least recently used channels that are considered for closing whenever one opens."""
 

@@ -28,7 +28,7 @@ from raylite.router.transport.latency import RoundTripSamples, watch
 class ConnectionPool:
     """One multiplexed connection per actor for the event loop, and idle blocking connections for other threads.
 
-    A dedicated actor has its own socket. A hosted primary or replica has a channel on the shared socket (trunk) to its
+    A dedicated actor has its own socket. A hosted primary or replica has a channel on the shared socket to its
     host, and no blocking connection.
     """
 

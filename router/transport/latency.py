@@ -13,11 +13,14 @@ from raylite.policies.backoff import Backoff
 from raylite.policies.errors import Error
 
 PING_PAUSES = Backoff(0.1, limits.PEER_SILENCE_SECONDS)
-"""Pauses between pings. They start short, because a sample taken during startup is often too high."""
+"""The growing intervals between pings to an actor.
+
+They start short, because a sample taken during startup is often too high.
+"""
 MAX_MEASURED_ACTORS: Final = 1024
 """Maximum number of actors whose round trips are kept. For a hosted primary or replica, its host is measured."""
 _LATE_TIMER_SECONDS: Final = 0.5
-"""Delay from which a timer counts as late."""
+"""How late a ping's timeout must fire to show that this process was stalled, rather than the actor."""
 
 
 class PingableConnection(Protocol):
@@ -50,7 +53,7 @@ class RoundTripSamples:
         self._samples_ms: dict[str, tuple[float, ...]] = {}
 
     def record(self, actor: str, round_trip_ms: float) -> None:
-        """Add a sample, which replaces the oldest one if the window is full."""
+        """Add a round-trip time for an actor. Only the latest `ROUND_TRIP_SAMPLES` times are kept."""
         # Replace the window instead of changing it: other threads read it without a lock.
         samples = (*self._samples_ms.get(actor, ()), round_trip_ms)
         self._samples_ms[actor] = samples[-limits.ROUND_TRIP_SAMPLES :]
@@ -69,7 +72,7 @@ class RoundTripSamples:
 
 
 async def watch(connection: PingableConnection, measured: Callable[[float], None]) -> None:
-    """Ping until the connection closes, and report each round trip in milliseconds.
+    """Ping an actor until the connection closes, and pass each round-trip time in milliseconds to `measured`.
 
     A stopped process keeps its sockets open. Abort the connection if a ping fails while requests await a reply.
     A timeout that fires late shows that this process was stalled, and says nothing about the actor.

@@ -21,7 +21,10 @@ from raylite.router.transport.read_reports import ReadReporter
 from raylite.router.transport.routing_table import RoutingTableWatcher
 
 _LOOKUP_CACHE_SIZE: Final = 1024
-"""The number of dedicated databases whose local replica is cached. `close_dead_replicas` closes evicted files."""
+"""The maximum number of databases for which the lookup of a replica on this node is cached.
+
+`close_dead_replicas` closes evicted files.
+"""
 
 
 @dataclass(slots=True)
@@ -91,7 +94,7 @@ class LocalReplicas:
         )
 
     async def close(self) -> None:
-        """Report the last reads, and close all replica files."""
+        """Send the final counts of in-process reads to the replicas, and close all replica files."""
         await self._read_reporter.close()
         with contextlib.suppress(KeyError):
             while True:

@@ -8,11 +8,11 @@ from raylite.policies.catalogue import Placement
 from raylite.policies.lru import SqlCache
 
 BURST_LOOKUPS: Final = 8
-"""The number of registry lookups that the failures of one host or actor can cause at once."""
+"""The capacity of the token bucket that limits the registry lookups caused by one failing host or actor."""
 LOOKUPS_PER_SECOND: Final = 2.0
-"""The rate of registry lookups for one host or actor once its burst is used up."""
+"""The refill rate of the token bucket that limits the registry lookups for one host or actor."""
 REPORT_SECONDS: Final = 2.0
-"""The shortest time between two reports of one silent process."""
+"""The minimum interval between two reports to the registry that the same host or actor is unresponsive."""
 _MAX_TRACKED_PROCESSES: Final = 1024
 
 
@@ -28,7 +28,10 @@ class RegistryLookupBudget:
         self._silence_reported_at: SqlCache[float] = SqlCache(_MAX_TRACKED_PROCESSES)
 
     def take(self, primary: Placement, now: float) -> bool:
-        """Return whether a lookup is allowed, and charge for it if so."""
+        """Take a token for one registry lookup from the bucket of the primary's process.
+
+        Return False if it is empty.
+        """
         process = primary.host or primary.actor
         full_at = max(now, self._bucket_full_at.get(process, now)) + 1 / LOOKUPS_PER_SECOND
         if full_at - now > BURST_LOOKUPS / LOOKUPS_PER_SECOND:
@@ -37,12 +40,15 @@ class RegistryLookupBudget:
         return True
 
     def refund(self, primary: Placement) -> None:
-        """Return the token of a lookup after which the database responded."""
+        """Put a lookup's token back into the bucket, because the database responded after that lookup."""
         if (process := primary.host or primary.actor) in self._bucket_full_at:
             self._bucket_full_at[process] -= 1 / LOOKUPS_PER_SECOND
 
     def try_claim_silence_report(self, primary: Placement, now: float) -> bool:
-        """Return whether to report the primary as silent. One report covers all databases of a host."""
+        """Return whether the primary may be reported as unresponsive now, and if so, record the report's time.
+
+        One report covers all databases of a host.
+        """
         process = primary.host or primary.actor
         if now - self._silence_reported_at.get(process, -REPORT_SECONDS) < REPORT_SECONDS:
             return False

@@ -29,7 +29,10 @@ class ReadReporter:
         self._closing = asyncio.Event()
 
     def watch(self, reader: ReplicaReader, actor: str, database_id: str) -> None:
-        """Report the reads of this file until they stop. Any thread may call this."""
+        """Start reporting the read counts of a replica file periodically, until the file is no longer read.
+
+        Any thread may call this.
+        """
         self.tracked_readers[reader] = actor, database_id
         with contextlib.suppress(RuntimeError):  # the event loop has closed
             self._loop.call_soon_threadsafe(self._start, reader)
@@ -58,7 +61,7 @@ class ReadReporter:
         return counts.queries > 0
 
     async def close(self) -> None:
-        """Send the last reports, so that the reads of a short program count too."""
+        """Send the remaining read counts, so that the replicas' statistics include short-lived programs too."""
         self._closing.set()
         last = [self._report(reader) for reader in [*self.tracked_readers]]
         await asyncio.gather(*last, *self._tasks.values(), return_exceptions=True)

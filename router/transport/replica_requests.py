@@ -18,7 +18,10 @@ from raylite.policies.system import REGISTRY
 from raylite.router.query.ports import Route
 
 MAX_REQUESTS_IN_FLIGHT: Final = 16
-"""The limit of concurrent requests for replicas. The next session read repeats a request that was dropped."""
+"""The maximum number of concurrent requests to start on-demand replicas.
+
+The next session read repeats a request that was dropped.
+"""
 REPEAT_REQUEST_SECONDS: Final = 5.0
 """Time after which a replica that has not appeared is requested again."""
 
@@ -50,7 +53,10 @@ class ReplicaStartRequester:
         self._is_closed = False
 
     def request(self, name: str, route: Route) -> None:
-        """Request the replica in `route.on_demand`. Any thread may call this."""
+        """Ask the registry, in the background, to start an on-demand replica in the region `route.on_demand`.
+
+        Any thread may call this.
+        """
         key = f"{route.database_id}:{route.on_demand}"
         if boottime() >= self._next_request_at.get(key, 0.0) and len(self._tasks) < MAX_REQUESTS_IN_FLIGHT:
             self._next_request_at.put(key, boottime() + REPEAT_REQUEST_SECONDS)

@@ -35,7 +35,11 @@ class RouteCache:
         routing.listeners.append(self._invalidate)
 
     def rank(self, name: str) -> Route | None:
-        """Rank and cache a route. Return None if there is none, or if it is disputed. Any thread may call this."""
+        """Rank a database's primary and replicas with the routing policy, and cache and return the resulting route.
+
+        Return None if no route is known, or if the registry and the routing actor disagree about it. Any thread may
+        call this.
+        """
         changes, record = self._changes, self._routing.records.get(name)
         if record is None or record.is_disputed or (entry := record.route) is None:
             return None
@@ -47,7 +51,10 @@ class RouteCache:
         return route
 
     async def fetch(self, name: str) -> Route:
-        """Return the route, and wake the database if necessary. Raise as `RoutingTableWatcher.entry`."""
+        """Return a database's ranked route, and wake the database if it is hibernating.
+
+        Raise the same errors as `RoutingTableWatcher.entry`.
+        """
         entry = await self._routing.entry(name)
         return self.ranked_routes.get(name) or self.rank(name) or self._build_ranked_route(entry, {})
 
@@ -83,7 +90,10 @@ def candidates(
     round_trips_ms: Mapping[str, float],
     silent_hosts: Collection[str] = (),
 ) -> tuple[Candidate, ...]:
-    """List the replicas and then the primary for a routing policy. A hosted one gets the round trip of its host."""
+    """Return the `Candidate` objects for a routing policy to rank: the replicas, and then the primary.
+
+    A hosted actor gets the round-trip time of its host.
+    """
 
     def candidate(one: Placement) -> Candidate:
         known = health.get(one.actor) or assumed_health(entry, one)

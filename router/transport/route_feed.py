@@ -1,4 +1,4 @@
-"""A client's subscription at the routing actor: one long poll, and batched changes to the set of names."""
+"""A client's subscription to route changes: a long poll of the routing actor, and batched subscription updates."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from raylite.policies.routes import RouteChanges
 from raylite.policies.system import ROUTING
 
 SUBSCRIBE_DELAY_SECONDS: Final = 0.05
-"""Time for which new names are collected, so that subscribing does not compete with a database's first query."""
+"""The delay before subscribing to new databases, so that it does not compete with a database's first query."""
 POLL_PAUSE_SECONDS: Final = 0.02
 """Pause between polls, which lets a burst of changes travel in one response."""
 

@@ -2,7 +2,7 @@
 
 Routes have two sources, whose responses have no common order. The registry is always current, and gives the first
 route. The routing actor sends changes, but may be behind. A change that contradicts a recent response of the registry
-is therefore *disputed*: it is not applied, and the registry is asked again.
+is therefore a route conflict: it is not applied, and the registry is asked again.
 """
 
 from __future__ import annotations
@@ -30,9 +30,12 @@ from raylite.router.transport.lookup_budget import RegistryLookupBudget
 from raylite.router.transport.route_feed import RouteSubscription
 
 STALE_CHANGE_WINDOW_SECONDS: Final = 2.0
-"""Time after a registry response in which the routing actor may still send older routes, even after a matching one."""
+"""How long after a registry response a different route from the routing actor is suspected of being stale.
+
+This holds even if the routing actor has sent a matching route in between.
+"""
 DISPUTE_DELAY_SECONDS: Final = 0.25
-"""Time that the routing actor has to catch up before the registry is asked to resolve a dispute."""
+"""How long to let the routing actor catch up before the registry is asked which of two routes is current."""
 RECHECK_SECONDS: Final = 1.0
 """The shortest time between two lookups of a database that keeps failing."""
 MAX_LOOKUPS_IN_FLIGHT: Final = 32
@@ -72,7 +75,7 @@ class RouteRecord:
 
 
 class RoutingTableWatcher:
-    """Follows the routes of the `CLIENT_ROUTES` databases that one event loop has used most recently.
+    """Keeps the routes of a client's `CLIENT_ROUTES` most recently used databases up to date, on one event loop.
 
     Attributes:
         records: The records by database name. Any thread may look one up.
@@ -114,12 +117,15 @@ class RoutingTableWatcher:
         return self._subscription.is_connected
 
     def known(self, name: str) -> RouteEntry | None:
-        """Return the cached route for a database id or name. Return None if there is none, or if it is disputed."""
+        """Return the cached route for a database id or name.
+
+        Return None if there is none, or if the registry and the routing actor disagree about it.
+        """
         record = self._records_by_database_id.get(name) or self.records.get(name)
         return None if record is None or record.is_disputed else record.route
 
     def remember(self, entry: DatabaseEntry) -> None:
-        """Cache the route of a catalogue entry that the registry has just returned. The first query needs no lookup."""
+        """Cache the route in a catalog entry from the registry, so that the database's first query needs no lookup."""
         self._apply_registry_route(entry.name, self._get_or_create_record(entry.name), _route_of(entry))
 
     async def entry(self, name: str) -> RouteEntry:
@@ -139,7 +145,10 @@ class RoutingTableWatcher:
         return route
 
     async def await_change(self, name: str, seconds: float, *, had_route: bool) -> None:
-        """Wait at most `seconds` for a silent database's new route. Ask the registry if the lookup budget allows."""
+        """Wait at most `seconds` for a new route to an unresponsive database.
+
+        Ask the registry if the lookup budget allows.
+        """
         record, now = self._get_or_create_record(name), self._loop.time()
         if record.route is None and had_route and now >= record.next_immediate_retry_at:
             record.next_immediate_retry_at = (
@@ -150,14 +159,14 @@ class RoutingTableWatcher:
         await asyncio.wait([self._next_change(record)], timeout=seconds)
 
     def responded(self, name: str) -> None:
-        """Note that a database has responded, so that its next failure causes a lookup at once."""
+        """Record that a database has responded again, so that its next failure causes a registry lookup at once."""
         record = self.records.get(name)
         if record is not None and record.failed_primary is not None:
             self._lookup_budget.refund(record.failed_primary)
             record.failed_primary, record.next_recheck_at = None, -math.inf
 
     async def report_silent(self, name: str) -> None:
-        """Report a primary that does not respond, unless its process has just been reported. Never raise."""
+        """Report an unresponsive primary to the registry, unless its process has just been reported. Never raise."""
         record = self._get_or_create_record(name)
         if record.route is None or self._lookup_budget.try_claim_silence_report(
             record.route.primary, self._loop.time()
@@ -235,7 +244,7 @@ class RoutingTableWatcher:
     # The registry
 
     async def _first_route(self, name: str, record: RouteRecord) -> RouteEntry:
-        """Return the route from the registry, or from the routing actor if that has it sooner."""
+        """Wait for a database's initial route, from the registry or the routing actor, whichever responds first."""
         lookup = self._look_up(name, record)
         while record.route is None and not lookup.done():
             either: list[asyncio.Future[Any]] = [lookup, self._next_change(record)]
@@ -249,7 +258,7 @@ class RoutingTableWatcher:
         return record.route or lookup.result()
 
     def _recheck_route(self, name: str, record: RouteRecord) -> asyncio.Task[RouteEntry] | None:
-        """Start a lookup of a route that may be stale, if the budget allows it."""
+        """Start a registry lookup for a route that may be stale, if the rate limit for lookups allows it."""
         route, now = record.route, self._loop.time()
         if route is None or record.lookup is not None or now < record.next_recheck_at:
             return None
@@ -259,7 +268,10 @@ class RoutingTableWatcher:
         return self._look_up(name, record)
 
     def _look_up(self, name: str, record: RouteRecord) -> asyncio.Task[RouteEntry]:
-        """Start or join the registry lookup that a database's queries share. It outlives a query that gives up."""
+        """Return the task that looks up a database's route in the registry, and start it if none is running.
+
+        All queries for the database share the task, and it continues if a query stops waiting.
+        """
 
         def ended(task: asyncio.Task[RouteEntry]) -> None:
             del self._tasks[task]
@@ -295,7 +307,10 @@ class RoutingTableWatcher:
         return entry.route
 
     def _apply_registry_route(self, name: str, record: RouteRecord, route: RouteEntry | None) -> None:
-        """Store the route that the registry returned. Check it again later if the routing actor sent another."""
+        """Store the route that the registry returned.
+
+        Schedule another check if the routing actor sent a different route.
+        """
         if self.records.get(name) is not record:  # it was evicted during the call
             return
         record.registry_responded_at = self._loop.time()
@@ -341,7 +356,10 @@ class RoutingTableWatcher:
         self._dispute_event.set()
 
     async def _resolve_disputes(self) -> None:
-        """Check each route on which the routing actor and the registry disagree, one at a time, waking no database."""
+        """Ask the registry again for each route on which it and the routing actor disagree.
+
+        Routes are checked one at a time, and no hibernating database is woken.
+        """
         while True:
             if not self._dispute_due_times:
                 self._dispute_event.clear()

@@ -17,11 +17,13 @@ from raylite.router.query.write import WritePermit
 
 T = TypeVar("T")
 QueryExchange = Callable[["FunctionAsker", Mode, tuple[Statement, ...], float], Answer | Failure]
-"""Sends a query with its timeout to the primary, and blocks until the response arrives."""
+"""A function that sends a query with its timeout to the primary, and blocks until the response arrives."""
 
 
 class FunctionAsker(TransactionExecutor):
-    """Runs the queries of one `Database.call` in its transaction. Queries block, so no coroutine here suspends.
+    """Runs the queries of a function that was passed to `Database.call`, inside that call's transaction.
+
+    Queries block, so no coroutine here suspends.
 
     Attributes:
         requested_end_mode: `Mode.COMMIT` or `Mode.ROLLBACK` if the function has asked for one. It takes effect after
@@ -65,7 +67,7 @@ class FunctionAsker(TransactionExecutor):
         )
 
     def check_open(self) -> None:
-        """Raise `ParameterError` if the transaction is over."""
+        """Raise `ParameterError` if the transaction has already ended."""
         if self.is_over:
             raise ParameterError(
                 "a transaction cannot be used after its commit or rollback, or after its function has returned"
@@ -83,7 +85,10 @@ class FunctionAsker(TransactionExecutor):
 
 
 def run_unsuspended(work: Coroutine[object, object, T]) -> T:
-    """Run a coroutine that awaits only a `FunctionAsker`, without an event loop."""
+    """Run a coroutine to completion without an event loop, and return its result.
+
+    The coroutine may await only the methods of `FunctionAsker`, which never suspend.
+    """
     try:
         work.send(None)
     except StopIteration as stopped:

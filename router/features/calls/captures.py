@@ -19,15 +19,21 @@ import cloudpickle
 from raylite.router.features.calls.ownership import is_user_module, module_of
 
 Captures = list[object]
-"""Every object that a function's pickle contains. Holding them keeps their identities unique."""
+"""A list of every object that a function's pickle contains, such as its closure values and globals.
+
+The list keeps them alive, so that they can be compared by identity.
+"""
 
 MAX_CACHED_FUNCTIONS: Final = 256
 _MAX_CAPTURED_OBJECTS: Final = 250
-"""The most captured objects that are compared. A function that captures more is pickled for each call."""
+"""The maximum number of captured objects that a function may have for its pickle to be cached.
+
+A function that captures more is pickled for each call.
+"""
 _IMMUTABLE_TYPES: Final = frozenset(
     (type(None), bool, int, float, complex, str, bytes, range, object, CodeType, GetSetDescriptorType)
 ) | {re.Pattern, logging.Logger}
-"""Types whose pickle cannot change. A logger's pickle has only its name."""
+"""The types whose instances always pickle to the same bytes. A logger's pickle has only its name."""
 _COLLECTION_TYPES: Final = frozenset((tuple, list, set, frozenset))
 _GLOBAL_NAME_OPCODES: Final = frozenset(("LOAD_GLOBAL", "STORE_GLOBAL", "DELETE_GLOBAL", "LOAD_NAME"))
 _UNBOUND_MARKER: Final = object()
@@ -59,7 +65,7 @@ def captures_of(function: object) -> Captures | None:
 
 
 def are_same_captures(one: Captures | None, other: Captures | None) -> bool:
-    """Return whether two results of `captures_of` stand for the same pickle."""
+    """Return whether two results of `captures_of` hold identical objects, so that a cached pickle is still valid."""
     return one is not None and other is not None and len(one) == len(other) and all(map(is_, one, other))
 
 

@@ -1,4 +1,7 @@
-"""Tells the user's modules from installed modules. Only installed modules can be expected on the primary's node."""
+"""Distinguishes the user's own modules from installed modules.
+
+Only installed modules can be expected on the primary's node.
+"""
 
 from __future__ import annotations
 

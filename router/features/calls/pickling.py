@@ -27,7 +27,7 @@ _token_by_sent_class: Final[WeakKeyDictionary[type, str]] = WeakKeyDictionary()
 _sent_class_by_token: Final[WeakValueDictionary[str, type]] = WeakValueDictionary()
 _token_by_received_class: Final[WeakKeyDictionary[type, str]] = WeakKeyDictionary()
 _initial_class_attributes: Final[WeakKeyDictionary[type, frozenset[str]]] = WeakKeyDictionary()
-"""The attributes that each received class had before the pickle filled it."""
+"""The names of the attributes that each unpickled class had before its pickled attributes were set."""
 
 
 def dump_request(value: object, *, with_own_code: bool) -> bytes:

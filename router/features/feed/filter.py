@@ -11,11 +11,11 @@ from raylite.policies.features.feed import fold_table_name
 from raylite.router.features.feed.reader import Change
 
 NOW_CURSOR: Final = "now"
-"""The keyword that means the cursor at the end of the feed, in the HTTP API and on the command line."""
+"""The keyword that stands for the cursor at the end of the change feed, in the HTTP API and the CLI."""
 
 
 class TableFilter:
-    """Drops the changes of other tables, and marks the last remaining change of each transaction as its end.
+    """Filters a change feed by table, and sets `ends_transaction` on each transaction's last remaining change.
 
     Args:
         tables: The names of the tables, in any case. Without names, every change passes.
@@ -30,7 +30,10 @@ class TableFilter:
         self.cursor = ""
 
     def apply(self, changes: Iterable[Change]) -> list[Change]:
-        """Return the selected tables' changes. The last may be held back until it is known to end its transaction."""
+        """Return the changes that belong to the selected tables.
+
+        The last such change is held back until it is known whether it ends its transaction.
+        """
         passed: list[Change] = []
         for change in changes:
             if self._is_selected(change):

@@ -52,7 +52,9 @@ _PAGE_SQL: Final = f"""
     WHERE position BETWEEN (SELECT * FROM start) AND (SELECT * FROM start) + {limits.FEED_PAGE_BYTES}
     ORDER BY position LIMIT {limits.FEED_PAGE_ROWS}
 """
-"""Selects the feed's rows from a position on. If the second parameter is true, the first row's body is left out.
+"""Selects one page of the change feed's rows, starting at a given position.
+
+If the second parameter is true, the first row's body is left out.
 
 Without a position, the page starts at the last row of the oldest transaction, because its first rows are trimmed.
 """
@@ -135,7 +137,10 @@ class FeedReader:
         return []
 
     async def read_page(self) -> list[Change]:
-        """Return the changes of the next page without waiting. There may be none, even before the end."""
+        """Return the changes in the next page of the feed, without waiting for new commits.
+
+        The list can be empty even if more pages follow.
+        """
         cursor = self._cursor
         start = (cursor.position, cursor.count == WHOLE_RECORD_COUNT) if cursor else (None, True)
         page = Statement(_PAGE_SQL, start, is_own=True)
@@ -164,7 +169,10 @@ class FeedReader:
         raise ChangeCursorError(str(self._cursor), _NOT_IN_HISTORY_REASON, advice)
 
     async def _wait(self, until: float) -> bool:
-        """Wait for a commit that the last page may have missed. Return False if there is none in time."""
+        """Wait for a commit that may be newer than the last page that was read.
+
+        Return False if there is none in time.
+        """
         asker = self._asker
         session = asker if isinstance(asker, SessionAsker) else None
         bookmark = await wait_for_commit(
@@ -179,7 +187,10 @@ class FeedReader:
         return True
 
     def _decode_page(self, rows: Sequence[_FeedRow]) -> list[Change]:
-        """Decode the changes after the cursor from a page that starts at the cursor's row. Advance the cursor."""
+        """Decode the changes that follow the reader's cursor in one page of rows, and advance the cursor.
+
+        The page starts at the row that the cursor points to.
+        """
         changes: list[Change] = []
         parts = [*self._partial_record]
         for row in rows:
@@ -230,12 +241,12 @@ def no_feed_error(asker: Asker) -> ParameterError:
 
 
 def fields_of(table: FeedTable | None) -> Fields | None:
-    """Return a table's definition as a dict."""
+    """Return the definition of a change feed's table as a dict, or None for None."""
     return None if table is None else msgspec.structs.asdict(table)
 
 
 def _cursor_problem(cursor: FeedCursor, rows: Sequence[_FeedRow], oldest: int) -> str:
-    """Return why a page does not continue from the cursor, or "" if it does."""
+    """Return the reason why a change feed cursor is no longer valid, judging by the page read at it, or ""."""
     if cursor.position < oldest:
         return _TRIMMED_REASON
     if not rows or (rows[0].position, rows[0].transaction) != (cursor.position, cursor.transaction):

@@ -38,7 +38,7 @@ class FeedInfo(msgspec.Struct, frozen=True):
 
 
 async def feed_info(asker: Asker, seconds: float | None = None) -> FeedInfo:
-    """Return the settings and state of the feed."""
+    """Read the change feed's settings, size and end cursor."""
     settings, cursor, size = await read_feed_state(asker, seconds) or (FeedSettings(), None, 0)
     tables = tuple(one.name for one in settings.tables)
     return FeedInfo(tables, settings.absent, settings.keep_seconds, settings.keep_bytes, size, cursor)
@@ -66,7 +66,7 @@ def validate_table_names(names: Sequence[object]) -> tuple[str, ...]:
 
 
 def retention_alteration(keep_seconds: object, keep_bytes: object) -> Alteration:
-    """Return the alteration that sets these limits, or raise `ParameterError`."""
+    """Build the `Alteration` that sets the change feed's retention limits. Raise `ParameterError` if invalid."""
     seconds, size = _validate_limit("keep_seconds", keep_seconds), _validate_limit("keep_bytes", keep_bytes)
     return Alteration(
         keep_seconds=seconds, keep_bytes=None if size is None else int(min(size, limits.DATABASE_BYTES))

@@ -1,4 +1,4 @@
-"""Reads the rows of the feed's tables and the matching cursor in one query, so that both come from one state."""
+"""Takes a snapshot of the change feed's tables, with the feed cursor of the same database state."""
 
 from __future__ import annotations
 
@@ -34,12 +34,15 @@ _FEED_STATE_SQL: Final = f"""
     FROM {CHANGES_TABLE} WHERE position = (SELECT max(position) FROM {CHANGES_TABLE})
 """
 _SNAPSHOT_SQL: Final = f"{_FEED_STATE_SQL} -- and the rows of a snapshot"
-"""The query that starts a snapshot. Its SQL text is distinct, because statistics and connection choice depend on it."""
+"""The query that starts a snapshot of the change feed's tables.
+
+Its SQL differs from `_FEED_STATE_SQL`, because query statistics and the choice of connection depend on the SQL text.
+"""
 _SNAPSHOT_ATTEMPTS: Final = 5
 
 
 class FeedState(NamedTuple):
-    """The feed's settings, the cursor of its end, and its size."""
+    """The change feed's settings, the cursor that points to its end, and its size in bytes."""
 
     settings: FeedSettings
     cursor: str
@@ -97,7 +100,7 @@ class AsyncSnapshot(AsyncioIterator):
         return table.name, dict(zip(table.columns, self._unread.popleft(), strict=True))
 
     def _has_row(self) -> bool:
-        """Return whether a row is ready, after skipping the empty rows that start each table."""
+        """Return whether a data row is buffered. First consume the empty rows that mark the start of each table."""
         while self._unread and not self._unread[0]:
             self._unread.popleft()
             self._table_index += 1

@@ -39,7 +39,10 @@ async def load(
     progress: ProgressCallback | None,
     timeout: float | None,
 ) -> Loaded:
-    """Convert the whole source on this machine, and then have the primary insert it. See `Database.load`."""
+    """Load a file, data frame or Arrow data into a table: convert it locally, then have the primary insert it.
+
+    See `Database.load`.
+    """
     require_extra("loading a table")
     stop = _deadline(asker, timeout)
     target = await describe_table(asker, table, stop.seconds_left)
@@ -55,13 +58,13 @@ async def load(
 
 
 async def load_staged(asker: PrimaryAsker, staged: TableLoad, timeout: float | None) -> ImportCommitted:
-    """Move the rows of a staging table to their table. Repeating the call changes nothing."""
+    """Have the primary move the rows of a staging table into the target table. Repeating the call changes nothing."""
     with temporary_folder() as folder:
         return await _send_upload_file(asker, folder / "rows", staged, _deadline(asker, timeout), None)
 
 
 async def describe_table(asker: PrimaryAsker, table: str, seconds: float) -> TargetTable:
-    """Return the columns of a table. A table that does not exist has none."""
+    """Query a table's columns, and return them as a `TargetTable`. A table that does not exist has none."""
     check_table_name(table)
     timeout = min(max(seconds, 0.001), asker.seconds)
     return TargetTable(table, await select(asker, COLUMNS_SQL, (table,), timeout))
@@ -74,7 +77,7 @@ def build_load_result(
     notes: Sequence[str],
     imported: ImportCommitted,
 ) -> Loaded:
-    """Return the result of a load. The columns of an existing table keep their names and types."""
+    """Build the `Loaded` result of a table load. The columns of an existing table keep their names and types."""
     declared = {}
     for name, kind in columns.items():
         existing = target.column(name)
@@ -123,7 +126,7 @@ def _write_upload_file(
     stop: Stop,
     report: Callable[[Step], None],
 ) -> list[str]:
-    """Encode the source's rows into the file `upload`, and return the notes for the user. Blocks.
+    """Encode the source's rows into the file `upload`, and return the warnings to show to the user. Blocks.
 
     Temporary files go into the same folder.
     """

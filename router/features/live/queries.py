@@ -83,7 +83,7 @@ class ResultPoller:
             self._query = replace(self._query, recalls=None)
 
     async def wait(self, idle_seconds: float) -> TimedAnswer | None:
-        """Return a result that differs from the last accepted one, or None if none appears within `idle_seconds`.
+        """Wait for a result that differs from the last one passed to `accept`. Return None after `idle_seconds`.
 
         The same result is returned again until it is passed to `accept`, so an interrupt loses nothing.
         """
@@ -116,7 +116,7 @@ class ResultPoller:
                 )
 
     def accept(self, asked: TimedAnswer) -> str:
-        """Record that the consumer has a result, and return the result's bookmark. Any thread may call this."""
+        """Mark a result as delivered to the consumer, and return the result's bookmark. Any thread may call this."""
         answer = asked.answer
         self.session.advance(answer.bookmark)
         self.digest, self._last_seen_bookmark = results_digest(answer.results), answer.seen

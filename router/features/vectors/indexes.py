@@ -1,4 +1,4 @@
-"""Create, list and drop vector indexes. `Database.create_vector_index` and its neighbours call these functions."""
+"""Creates, lists and drops vector indexes, for `Database.create_vector_index` and the related methods."""
 
 # ruff: noqa: ASYNC109 - the name that users know; `asyncio.timeout` outside would cancel, and so lose the outcome
 
@@ -131,7 +131,7 @@ class _VectorColumn:
         self._from_clause = f"FROM {quoted(table)} AS t WHERE {self._value} IS NOT NULL"
 
     async def check_column(self) -> None:
-        """Raise unless the column can have an index."""
+        """Raise `ParameterError` unless the column exists and can have a vector index."""
         match await self._select(_COLUMN_CHECK_SQL, self._table, self._column):
             case []:
                 raise ParameterError(f"there is no table {self._table!r}")
@@ -171,7 +171,7 @@ class _VectorColumn:
             )
 
     async def train(self, request: IndexRequest, rows: int) -> IndexRequest:
-        """Download a random sample of the vectors, and return the request with a model that was trained on it."""
+        """Train an index model on a random sample of the column's vectors, and return `request` with that model."""
         import numpy as np  # noqa: PLC0415 - programs without vectors do not pay for these imports
 
         from raylite.router.features.vectors.training import train  # noqa: PLC0415
@@ -209,7 +209,7 @@ class _VectorColumn:
             raise OutcomeUnknown(self._primary.router.name, reason) from error
 
     async def wait_until_built(self) -> VectorIndex | None:
-        """Wait until the column's index is not being built, and return it."""
+        """Wait until no build of the column's vector index is in progress. Return the index, or None."""
         for attempt in count():
             index = await self.index()
             if index is None or not index.building:

@@ -23,7 +23,7 @@ from raylite.router.execution.conversion import type_name
 from raylite.router.execution.parameters import Parameters, bound_statement
 
 _FILTER_OVERFETCH_FACTOR: Final = 10
-"""A search with a filter asks the index for this many times as many neighbours."""
+"""The factor by which a vector search with a filter increases the number of neighbours that it requests."""
 _MIN_MATCHES_PER_RESULT_ROW: Final = 5
 """The number of index candidates that must pass the filter for each result row. With fewer, the candidates may miss
 the nearest rows, so the search compares all matching rows instead."""
@@ -118,7 +118,7 @@ def _bind_filter_parameters(where: str | None, params: Parameters) -> tuple[Valu
 
 
 def query_vector_bytes(vector: Any) -> bytes:
-    """Return a sequence or array of numbers as float32 values. Bytes are taken to be such values already."""
+    """Encode a query vector as packed float32 values. A `bytes` argument is assumed to be packed already."""
     import numpy as np  # noqa: PLC0415 - programs without vectors do not pay for the import
 
     advice = "Pass one vector as a list of numbers or a one-dimensional array."
@@ -154,7 +154,7 @@ def check_metric(metric: object) -> None:
 
 @contextmanager
 def translating_search_errors(table: str, column: str, vector: object) -> Generator[None]:
-    """Replace the errors that SQLite reports in terms of the generated statement."""
+    """Translate SQLite's errors about the generated search SQL into errors about the caller's arguments."""
     try:
         yield
     except StatementError as error:

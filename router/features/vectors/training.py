@@ -23,7 +23,10 @@ from raylite.policies.features.vectors import MIN_OVERSAMPLING, TUNED_NEIGHBOUR_
 _TARGET_RECALL: Final = 0.98
 """The recall that training aims for on the sample. It leaves a margin for the error of the estimate."""
 _QUANTIZER_RECALL: Final = 0.992
-"""The recall to reach if all buckets are scanned. The rest of the permitted loss is left to the choice of buckets."""
+"""The target recall when all buckets of the index are scanned, so that only quantization loses neighbours.
+
+The rest of the loss that `_TARGET_RECALL` permits comes from scanning fewer buckets.
+"""
 _OVERSAMPLING_CHOICES: Final = [round(MIN_OVERSAMPLING * 2 ** (one / 2)) for one in range(11)]
 _MAX_HELD_OUT_QUERIES: Final = 500
 _QUERIES_PER_BATCH: Final = 50
@@ -102,14 +105,14 @@ def _compressed_vector_bytes(dimensions: int) -> int:
 
 
 def _smallest_sufficient(choices: Sequence[int], suffices: Callable[[int], bool]) -> int:
-    """Return the smallest choice that suffices, or else the largest."""
+    """Binary-search `choices` for the smallest one for which `suffices` is true. Default to the largest."""
     return choices[bisect_left(choices, True, hi=len(choices) - 1, key=suffices)]
 
 
 def _exact_neighbours(
     queries: NDArray[np.float32], vectors: NDArray[np.float32], k: int, metric: str
 ) -> list[set[int]]:
-    """Return for each query the vectors that are at most as far as its k-th neighbour."""
+    """Return the true `k` nearest neighbours of each query vector, including ties, by exhaustive search."""
     if metric == "cosine":
         lengths = np.linalg.norm(vectors, axis=1, keepdims=True)
         vectors = np.divide(vectors, lengths, out=np.zeros_like(vectors), where=lengths > 0)
@@ -144,7 +147,10 @@ class _RecallTrial:
         ]
 
     def recall(self, probes: int, oversampling: int) -> float:
-        """Return the fraction of true nearest neighbours among the index's candidates. Reranking loses none of them."""
+        """Return the fraction of the true nearest neighbours that the index finds with these search settings.
+
+        All candidates count, because reranking them loses no true neighbour.
+        """
         self._check()
         settings, found = f"{{k:{oversampling * self._k},nprobe:{probes}}}", 0
         for query, nearest in self._queries_with_neighbours:

@@ -51,7 +51,7 @@ _FLOAT_LIST_PATTERN: Final = re.compile(r"\[[-+.,\denul]+\]")
 
 
 class ArrowSource:
-    """Converts the Arrow data or the pandas data frame of one load to batches.
+    """Converts Arrow data or a pandas data frame to batches of SQLite values, for loading into a table.
 
     Attributes:
         notes: What was changed or assumed, once for each column. Each note is its own key.
@@ -64,7 +64,10 @@ class ArrowSource:
     def from_stream(
         self, schema: pa.Schema, parts: Iterable[pa.RecordBatch | pa.Table], rows: int | None
     ) -> Iterator[ColumnBatch]:
-        """Yield batches of bounded size, and at least one. `rows` is the length of the whole source, if known."""
+        """Convert Arrow record batches to size-limited batches of SQLite values, and yield at least one.
+
+        `rows` is the length of the whole source, if known.
+        """
         check_column_names(schema.names)
         index = SavedPandasIndex(schema, rows, self._target)
         self.notes |= {one: one for one in index.notes}
@@ -75,7 +78,10 @@ class ArrowSource:
         )
 
     def from_pandas(self, frame: pd.DataFrame) -> Iterator[ColumnBatch]:
-        """Yield the rows in batches of bounded size, and at least one batch. Named index levels become columns."""
+        """Convert a data frame to size-limited batches of SQLite values, and yield at least one.
+
+        Named index levels become columns.
+        """
         levels = [
             at for at, name in enumerate(frame.index.names) if name is not None and name not in frame.columns
         ]
@@ -93,7 +99,10 @@ class ArrowSource:
             yield {name: self._from_series(name, one) for name, one in zip(names, columns, strict=True)}
 
     def note(self, column: str, text: str) -> None:
-        """Add a note for the user about a column. `text` continues a sentence that starts with the column's name."""
+        """Record a warning about a column, to show to the user after the load.
+
+        `text` continues a sentence that starts with the column's name.
+        """
         note = f"Column {excerpt(column)} {text}"
         self.notes[note] = note
 
@@ -122,7 +131,10 @@ class ArrowSource:
             raise _unconvertible_error(name, error) from error
 
     def convert(self, name: str, column: Any) -> ColumnValues:
-        """Convert one array. Raise `ParameterError` if SQLite cannot store its values."""
+        """Convert one Arrow array to a column of SQLite values.
+
+        Raise `ParameterError` if SQLite cannot store its values.
+        """
         try:
             return self._convert(name, column)
         except (pa.ArrowException, ValueError, OverflowError) as error:
@@ -225,7 +237,10 @@ class ArrowSource:
 
 
 def from_arrow(data: pa.RecordBatch | pa.Table, source: ArrowSource | None = None) -> Iterator[ColumnBatch]:
-    """Yield the rows in batches of bounded size, and at least one. Without `source`, convert as for a new table."""
+    """Convert Arrow data to size-limited batches of SQLite values, and yield at least one.
+
+    Without `source`, convert as for a new table.
+    """
     source = source or ArrowSource(TargetTable("", []), ReadOptions())
     for part in bounded_slices(data):
         yield {
@@ -252,7 +267,10 @@ def _positions_by_type(values: list[Any]) -> list[list[int]]:
 
 
 def _decode_dictionary(column: Any) -> Any:
-    """Decode a dictionary. Arrow's own cast refuses dictionaries of views, which Polars writes, and of lists."""
+    """Convert a dictionary-encoded Arrow array to a plain array.
+
+    Arrow's own cast refuses dictionaries of views, which Polars writes, and of lists.
+    """
     kind: Any = VIEW_TYPE_EQUIVALENTS.get(column.type.value_type, column.type.value_type)
     chunks: Any = column.chunks if isinstance(column, pa.ChunkedArray) else [column]
     return pa.chunked_array([one.dictionary.cast(kind).take(one.indices) for one in chunks], kind)
@@ -264,7 +282,10 @@ def _is_vector(kind: Any) -> bool:
 
 
 def _pack_vector(elements: Any) -> bytes | None:
-    """Pack a float32 array into a blob, as `bind` does. A missing element becomes NaN."""
+    """Pack an Arrow array of float32 values into a BLOB, in the same format as `Statement.bind`.
+
+    A missing element becomes NaN.
+    """
     return None if elements is None else elements.to_numpy(zero_copy_only=False).tobytes()
 
 
@@ -293,7 +314,7 @@ def normalize_time_text(name: str, times: Any) -> Any:
 
 
 def _to_json_compatible(value: Any) -> object:
-    """Convert NumPy values and pandas timestamps, which msgspec does not know."""
+    """Convert a NumPy value or pandas timestamp, which msgspec cannot encode, to a value that JSON can hold."""
     for method in ("tolist", "isoformat"):
         if hasattr(value, method):
             return getattr(value, method)()

@@ -26,7 +26,7 @@ def rows_per_batch(rows: int, columns: int, size_bytes: int) -> int:
 
 
 def bounded_slices(data: pa.RecordBatch | pa.Table) -> Iterator[pa.RecordBatch | pa.Table]:
-    """Yield the rows in slices of bounded size, and at least one slice."""
+    """Split Arrow data into slices that fit the size limits of a load chunk, and yield at least one slice."""
     step = limits.LOAD_CHUNK_VALUES // max(1, data.num_columns)
     for start in range(0, max(1, data.num_rows), step):
         part = data.slice(start, step)
@@ -39,12 +39,15 @@ def bounded_slices(data: pa.RecordBatch | pa.Table) -> Iterator[pa.RecordBatch |
 
 
 def decoded_bytes(column: Any) -> int:
-    """Return the approximate size of an array's values."""
+    """Return the approximate size in bytes of an Arrow array's values, once repeated values are expanded."""
     return sum(int(_value_bytes(one).sum()) for one in leaves(column))
 
 
 def largest_value_bytes(leaf: Any) -> int:
-    """Return the size of the largest value of an array without children, or of its whole dictionary."""
+    """Return the size in bytes of the largest value in a non-nested Arrow array.
+
+    For a dictionary-encoded array, all values of its dictionary count.
+    """
     return int(_value_bytes(leaf.dictionary if pa.types.is_dictionary(leaf.type) else leaf).max(initial=0))
 
 
@@ -68,7 +71,7 @@ def leaves(column: Any) -> Iterator[Any]:
 
 
 def _value_bytes(array: Any) -> Any:
-    """Return a NumPy array with the size of each value."""
+    """Return a NumPy array with the size in bytes of each value in an Arrow array."""
     kind, count = array.type, len(array)
     if not count:
         return np.zeros(0, np.int64)

@@ -1,4 +1,4 @@
-"""Rows as SQLite values: the form that every source is converted to, and its encoding for the primary."""
+"""Batches of SQLite values, the common form of every source of a table load, and their encoding for upload."""
 
 from __future__ import annotations
 
@@ -25,12 +25,15 @@ MAX_EXACT_INTEGER: Final = 1 << 53
 """Every integer up to this magnitude converts to a REAL exactly."""
 INT64_RANGE: Final = range(-(1 << 63), 1 << 63)
 BLOB_PREFIX: Final = "\\x"
-"""Precedes the hexadecimal digits of a BLOB in text formats, as in PostgreSQL."""
+"""The prefix of a BLOB's hexadecimal digits in text formats, as in PostgreSQL."""
 _ENCODED_BYTES: Final = 4 * limits.LOAD_CHUNK_BYTES
 
 
 class ValueKinds(enum.Flag):
-    """The kinds of values in a column. LARGE is an integer that a REAL cannot hold exactly."""
+    """The set of SQLite storage classes that occur among a column's values.
+
+    LARGE is an integer that a REAL cannot hold exactly.
+    """
 
     NONE = 0
     INTEGER = enum.auto()
@@ -41,7 +44,7 @@ class ValueKinds(enum.Flag):
 
     @property
     def column_type(self) -> ColumnType:
-        """The column type under which SQLite changes none of the values."""
+        """The column type to declare so that SQLite stores all of these kinds of values unchanged."""
         return _COLUMN_TYPE_BY_KINDS.get(self, ColumnType.ANY)
 
 
@@ -61,7 +64,7 @@ _KINDS_WITHOUT_CONVERSION: Final = {
     TargetType.BLOB: ValueKinds.BLOB,
     TargetType.OTHER: ~ValueKinds.TEXT,
 }
-"""The kinds of values that need no `ColumnConverter`, because SQLite stores them as the column's type demands."""
+"""For each target column type, the kinds of values that SQLite stores correctly without a `ColumnConverter`."""
 _KIND_BY_PYTHON_TYPE: Final = {
     int: ValueKinds.INTEGER,
     float: ValueKinds.REAL,
@@ -106,7 +109,7 @@ ColumnBatch = Mapping[str, ColumnValues]
 
 
 class RowEncoder:
-    """Converts the batches of one source to the types of their columns, and encodes them as chunks.
+    """Converts batches of source rows to the target table's column types, and encodes them as chunks to upload.
 
     Attributes:
         rows: The number of rows so far.
@@ -122,7 +125,10 @@ class RowEncoder:
 
     @property
     def notes(self) -> dict[str, str]:
-        """The notes for the user about the values so far. Notes that differ only in their example share a key."""
+        """The warnings for the user about the values that were encoded so far, as a dict.
+
+        Warnings that differ only in their example value have the same key.
+        """
         converters = [one for one in self._converters.values() if one]
         notes = {f"{one.name} {kind}": note for one in converters for kind, note in one.notes.items()}
         for name, kinds in self.kinds.items():
@@ -151,7 +157,7 @@ class RowEncoder:
             yield from self._encode_chunks(tuple(taken), values, absent)
 
     def declare_columns(self, kinds: Mapping[str, ValueKinds]) -> None:
-        """Record columns and the kinds of their values."""
+        """Register the source's columns, and add to the kinds of values that were seen in each."""
         if new := [name for name in kinds if name not in self.kinds]:
             check_column_names([*self.kinds, *new])
         for name, found in kinds.items():

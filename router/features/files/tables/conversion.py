@@ -60,7 +60,7 @@ class _TypeMismatchError(Exception):
 
 
 class ColumnConverter:
-    """Converts the values of one column.
+    """Converts the source values of one column to the type of the target table's column.
 
     Attributes:
         notes: The first note of each kind about a value that was changed, or that is stored with another type.
@@ -172,7 +172,7 @@ class ColumnConverter:
             self._note("has a type for which SQLite stores text such as {} as a number.", changed)
 
     def _parse_number(self, value: float | str | bytes) -> int | float | Decimal | None:
-        """Return the exact number that a value stands for, or None for the marker of a missing number."""
+        """Parse a value as an exact number. Return None for a missing-value marker, such as NA."""
         if isinstance(value, bytes):
             raise _TypeMismatchError("is not a number")
         if not isinstance(value, str):
@@ -233,7 +233,7 @@ def type_mismatch_error(name: str, wanted: TargetType, found: str, advice: str =
 
 
 def rounding_note(name: str, number: str) -> str:
-    """Return the note for a number with more digits than a REAL keeps."""
+    """Return the warning that a column has numbers with more digits than a REAL can keep."""
     return (
         f"Column {excerpt(name)} has numbers such as {excerpt(number)}, "
         "which were rounded to a REAL of about 16 digits. "
@@ -242,7 +242,7 @@ def rounding_note(name: str, number: str) -> str:
 
 
 def _json_array_numbers(text: str) -> list[float]:
-    """Return the numbers of a JSON array, or none if the text is anything else."""
+    """Parse text as a JSON array of numbers. Return an empty list if the text is anything else."""
     if text.lstrip().startswith("["):
         with contextlib.suppress(msgspec.DecodeError, UnicodeError):
             return _decode_vector(text)

@@ -28,7 +28,10 @@ from raylite.router.features.files.transfer.common import Step
 
 
 class CsvSource:
-    """Reads one CSV or TSV file as batches. `notes` receives what was assumed about the file."""
+    """Reads one CSV or TSV file as batches of rows.
+
+    Messages that tell the user what was assumed about the file are appended to `notes`.
+    """
 
     def __init__(self, file: TextFile, target: TargetTable, options: ReadOptions, notes: list[str]) -> None:
         self._file, self._target, self._options, self._notes = file, target, options, notes

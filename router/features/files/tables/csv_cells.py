@@ -20,14 +20,20 @@ from raylite.router.features.files.tables.text_files import check_empty_rows
 _SAMPLE_CHARACTERS: Final = 64 << 10
 _BLOCK_CHARACTERS: Final = limits.LOAD_CHUNK_BYTES // 2
 _BLOCK_COLUMNS: Final = 200
-"""The number of columns for which a block grows by `_BLOCK_CHARACTERS`. Each column of a block has a fixed cost."""
+"""A block of CSV text grows by `_BLOCK_CHARACTERS` for every this many columns in the file.
+
+Wide files need larger blocks, because each column of a block has a fixed cost.
+"""
 _LINE_PATTERN: Final = re.compile(r"[^\r\n]*(?:\r\n?|\n)|[^\r\n]+")
 _QUOTING_ADVICE: Final = (
     'Enclose a field that contains a quote in quotes, and double the quote: "5"" disk". '
     "If the file does not quote its fields, pass `quotes=False` or `--no-quotes`."
 )
 _SINGLE_LINES: Final = 100
-"""The most lines to read one by one when a quoted field continues past a block. The rest is read in blocks."""
+"""The maximum number of lines to read one by one when a quoted field continues past the end of a block.
+
+The rest is read in blocks.
+"""
 
 
 class LineReader:
@@ -47,7 +53,7 @@ class LineReader:
         return _LINE_PATTERN.findall(self.next_block(_SAMPLE_CHARACTERS))
 
     def next_block(self, characters: int) -> str:
-        """Read whole lines of about this length, or "" at the end."""
+        """Read whole lines with a total length of about `characters`. Return "" at the end of the file."""
         return (self._unread.read(characters) or self._text.read(characters)) + self.next_line()
 
     def next_without_quote(self) -> str:
@@ -228,7 +234,10 @@ class CellReader:
         return [cell or None for cell in cells[:width]] if "" in cells else cells[:width]
 
     def _find_quoted_cells(self, cells: Sequence[str], text: str) -> list[bool]:
-        """Return which cells were in quotes. Python's parser does not tell."""
+        """Return for each cell of a row whether it was quoted, which Python's CSV parser does not report.
+
+        Python's parser does not tell.
+        """
         found, at = [], 0
         for cell in cells:
             while self._layout.padded and text.startswith(" ", at):

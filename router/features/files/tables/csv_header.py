@@ -1,4 +1,7 @@
-"""Name the columns of a CSV file or a sheet. A first row that holds data is refused, because a load would lose it."""
+"""Chooses the column names of a CSV file or an Excel sheet.
+
+A first row that holds data is refused, because a load would lose it.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +34,7 @@ _NO_HEADER_ADVICE: Final = "If the file has no header, pass `header=False` or `-
 
 
 def check(layout: CsvLayout, file: str) -> list[str]:
-    """Raise `ParameterError` if the header row looks like data. In doubtful cases, return a note for the user."""
+    """Raise `ParameterError` if the header row looks like data. In doubtful cases, return a warning for the user."""
     header, *rows = (
         [cell.strip()[:_MAX_CELL_CHARACTERS] for cell in row[: layout.width]] for row in layout.sample
     )
@@ -61,7 +64,7 @@ def check(layout: CsvLayout, file: str) -> list[str]:
 
 
 def column_names(header: Sequence[str], target: TargetTable, notes: list[str]) -> list[str]:
-    """Return a distinct name for each column. `notes` receives the names that were made up."""
+    """Return a distinct name for each column of a header. A message about each generated name is added to `notes`."""
     given = [one.strip().lstrip("\ufeff") for one in header]
     reserved, taken = set(map(fold, given)), set[bytes]()
     names = []
@@ -91,7 +94,7 @@ def positional_names(width: int, target: TargetTable, file: str) -> list[str]:
 
 
 def total_row_notes(last_row: Sequence[str]) -> list[str]:
-    """Return a note if the last row is labelled as a total."""
+    """Return a list with a warning if the file's last row looks like a totals row, or else an empty list."""
     if total := next(filter(_TOTAL_LABEL_PATTERN.fullmatch, last_row[:2]), ""):
         return [f"The last row has {excerpt(total)}, so it may be a total. It was loaded like any row."]
     return []
@@ -128,7 +131,7 @@ def _value_pattern(cell: str) -> str:
 
 
 def _are_years_or_ascending(names: Sequence[str]) -> bool:
-    """Return whether the names are years or ascending numbers, as in a table with a column for each."""
+    """Return whether header cells are all years or ascending numbers, and so are plausible as column names."""
     if all(map(_YEAR_PATTERN.fullmatch, names)):
         return True
     is_series = len(names) > 2 and all(map(str.isdecimal, names))

@@ -20,14 +20,20 @@ DELIMITERS: Final = ",;\t|"
 _SAMPLE_ROWS: Final = 200
 _MAX_TITLE_ROWS: Final = 30
 _SAMPLE_CELLS: Final = 1 << 15
-"""The most cells of a row that are sampled: more than a spreadsheet has. Further cells would not change the layout."""
+"""The maximum number of cells to sample from one row, which is more than a spreadsheet has columns.
+
+Further cells would not change the layout.
+"""
 _NON_NUMERIC_COMMA_PATTERN: Final = re.compile(r"(?<!\d),|,(?!\d)")
 _EXCEL_SEPARATOR_LINE: Final = re.compile(r'"?sep=([ -!#-~\t])"?\s*', re.IGNORECASE)
 _NUMBER_PATTERN: Final = re.compile(r"\s*[-+]?\d[\d.,]*\s*")
 
 
 def _private_csv_module() -> Any:
-    """Load Python's CSV parser a second time, to raise its limit on fields without changing the application's."""
+    """Load a separate copy of Python's `_csv` module with a higher field size limit.
+
+    The application's own limit stays unchanged.
+    """
     spec = find_spec("_csv")
     assert spec is not None
     assert spec.loader is not None
@@ -87,7 +93,7 @@ class _SampleRow(NamedTuple):
 
 
 class _DelimiterCandidate(NamedTuple):
-    """The layout that a delimiter gives, and scores for how well it fits, the most important first."""
+    """A possible delimiter: the CSV layout that it produces, and its scores, in order of importance."""
 
     layout: CsvLayout
     names_columns: bool = False
@@ -158,7 +164,7 @@ def _break_tie(tied: Sequence[CsvLayout], options: ReadOptions, target: TargetTa
 def _evaluate_delimiter(
     lines: Sequence[str], delimiter: str, options: ReadOptions, target: TargetTable
 ) -> _DelimiterCandidate:
-    """Return the layout that follows from a delimiter, and how well it fits."""
+    """Parse the sample lines with one delimiter, and return the resulting layout with its scores."""
     layout = CsvLayout(
         delimiter, quotes=True if options.quotes is None and delimiter != "\t" else options.quotes
     )
@@ -242,7 +248,10 @@ def _sample_rows(lines: Sequence[str], layout: CsvLayout) -> list[_SampleRow]:
 
 
 def _header_position(rows: Sequence[_SampleRow]) -> int:
-    """Return the position of the header. It is the first row, unless the rows above another are clearly a title."""
+    """Return the index of the header among the sample rows: 0, unless the first rows are clearly a title.
+
+    It is the first row, unless the rows above another are clearly a title.
+    """
     body = rows[len(rows) // 2 :]
     [(width, _)] = Counter(len(row.cells) for row in reversed(body)).most_common(1)
     columns = set[int]().union(*[row.filled_columns for row in body if len(row.cells) == width])

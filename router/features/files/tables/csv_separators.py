@@ -27,7 +27,10 @@ _NOTE_BY_NOTATION: Final = {
 
 
 def choose_notations(columns: Sequence[ColumnProfile], delimiter: str, decimal: str | None) -> list[str]:
-    """Set the notation of each column and return notes. Raise `ParameterError` if a column is ambiguous."""
+    """Choose the number format of each CSV column, and return messages that tell the user what was assumed.
+
+    Raise `ParameterError` if a column is ambiguous.
+    """
     proven_by_file = {_proven_decimal_separator(one, delimiter) for one in columns if one.is_numeric} - {""}
     notes, assumed = list[str](), dict[str, list[str]]()
     for column in columns:
@@ -67,7 +70,10 @@ def _proven_decimal_separator(column: ColumnProfile, delimiter: str) -> str:
 
 
 def _usable_notations(column: ColumnProfile, delimiter: str, proven_by_file: set[str]) -> set[Notation]:
-    """Return the notations in which to read a column that has more than plain integers. An empty set means text."""
+    """Return the number formats in which a column can be read, if it has cells other than plain integers.
+
+    An empty set means that the column is loaded as text.
+    """
     with_point, with_comma = (
         column.possible_notations & DECIMAL_POINT_NOTATIONS,
         column.possible_notations & DECIMAL_COMMA_NOTATIONS,
@@ -97,5 +103,8 @@ def _usable_notations(column: ColumnProfile, delimiter: str, proven_by_file: set
 
 
 def _is_notation_assumed(column: ColumnProfile, proven_by_file: set[str]) -> bool:
-    """Return whether the user should be told which notation was assumed. A proven decimal point needs no note."""
+    """Return whether a column's number format was guessed, so that the user should be told.
+
+    A decimal point that the file's cells prove needs no message.
+    """
     return column.chosen_notation is not Notation.POINT or (column.has_point and "." not in proven_by_file)

@@ -42,7 +42,8 @@ _NUMERIC_TYPES: Final = (TargetType.INTEGER, TargetType.REAL, TargetType.NUMERIC
 class Notation(enum.Enum):
     """The number format of a CSV column.
 
-    POINT and COMMA name the decimal separator. The WHOLE formats have no fraction, but may group thousands.
+    `Notation.POINT` and `Notation.COMMA` are decimal numbers with that decimal separator. `Notation.WHOLE_POINT` and
+    `Notation.WHOLE_COMMA` are integers in the same two conventions, which may have thousands separators.
     """
 
     INTEGER = enum.auto()
@@ -67,7 +68,7 @@ _PATTERN_BY_NOTATION: Final = {
 
 
 class ColumnProfile:
-    """Collects evidence about the type and the number notation of one CSV column from its cells.
+    """Collects statistics on the cells of one CSV column, from which its type and number format are inferred.
 
     Attributes:
         possible_notations: The notations that fit every cell.
@@ -199,7 +200,7 @@ class ColumnProfile:
             self._inexact_cell = cell if loses_digits_as_real(_SEPARATORS.sub("", cell)) else ""
 
     def _describe_mismatch(self, cleaned: Any, first_row: int) -> str:
-        """Describe the cell that ruled out the last possible number notation, for a message."""
+        """Describe, for a message, the cell that ruled out the column's last possible number format."""
         matches = {
             one: compute.match_substring_regex(cleaned, _PATTERN_BY_NOTATION[one])
             for one in self.possible_notations
@@ -212,7 +213,7 @@ class ColumnProfile:
 
     @property
     def may_be_integers(self) -> bool:
-        """Whether a notation without fractions fits every cell."""
+        """Whether every cell so far matches a number format that has no fractional part."""
         return bool(self.possible_notations - {Notation.POINT, Notation.COMMA})
 
     @property
@@ -222,7 +223,7 @@ class ColumnProfile:
 
     @property
     def is_numeric(self) -> bool:
-        """Whether to load the column as numbers: its type requires that, or no cell would lose its meaning."""
+        """Whether to load the column as numbers: the target type requires it, or no cell would lose information."""
         if self.must_be_numeric or not self.possible_notations - {Notation.HEX}:
             return self.must_be_numeric
         is_too_long = self._overflows_int64 or (self._has_inexact_integer and not self.may_be_integers)
@@ -239,7 +240,7 @@ class ColumnProfile:
         )
 
     def notes(self) -> Iterator[str]:
-        """Yield notes for the user about how the column's type was chosen and its values were changed."""
+        """Yield messages that tell the user how the column's type was chosen and which values were changed."""
         name = excerpt(self.name)
         if self.chosen_notation is Notation.HEX:
             yield f"Column {name} was read as BLOBs in hexadecimal, such as {excerpt(self._first_value)}."
@@ -271,7 +272,7 @@ class ColumnProfile:
 
     @property
     def _needs_converter(self) -> bool:
-        """Whether cells must stay text for `ColumnConverter`, because the column's type may alter or reject one."""
+        """Whether to pass the cells to `ColumnConverter` as text, because the target type may alter or reject some."""
         may_have_fraction = self.wanted is TargetType.INTEGER and not self.is_whole_notation
         return self.must_be_numeric and (
             self._has_leading_zero or bool(self._inexact_cell) or self._overflows_int64 or may_have_fraction
@@ -279,11 +280,11 @@ class ColumnProfile:
 
     @property
     def is_whole_notation(self) -> bool:
-        """Whether the chosen notation has no fractions."""
+        """Whether the chosen number format has no fractional part."""
         return self.chosen_notation not in (Notation.POINT, Notation.COMMA)
 
     def convert(self, cells: Any) -> ColumnValues:
-        """Return the cells as values of the chosen notation."""
+        """Convert text cells to SQLite values, using the column's chosen number format."""
         if self.chosen_notation is None or self._needs_converter:
             kinds = ValueKinds.TEXT if cells.null_count < len(cells) else ValueKinds.NONE
             decimal = (

@@ -31,7 +31,10 @@ _COMPRESSION_SUFFIXES: Final = {".7z", ".br", ".bz2", ".gzip", ".lz4", ".xz", ".
 
 
 def choose_load_format(path: Path, requested: str | None) -> Format | None:
-    """Return the requested format, or else the one that the name implies. None means that the content decides."""
+    """Return the requested file format, or else the format that the file's name implies.
+
+    None means that the format must be detected from the content.
+    """
     if requested is None:
         return _FORMAT_BY_SUFFIX.get(_suffix(path))
     if requested not in list(Format):
@@ -42,7 +45,10 @@ def choose_load_format(path: Path, requested: str | None) -> Format | None:
 def choose_export_format(
     path: Path, requested: str | None, *, schema: bool, data: bool, escape_formulas: bool
 ) -> Format | None:
-    """Return the table format of an export, or None for any other export. Refuse options that do not apply."""
+    """Return the file format of a single-table export, or None for an export as SQL or as a SQLite file.
+
+    Reject options that do not apply to the format.
+    """
     suffix = _suffix(path)
     if (requested or suffix.removeprefix(".")) == Format.XLSX:
         raise ParameterError(

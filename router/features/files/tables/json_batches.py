@@ -39,13 +39,13 @@ _SHAPE_ADVICE: Final = (
 )
 _UNPREFIXED_HEX_PATTERN: Final = re.compile(r"(?=.*\d)(?:[0-9a-f]{8,}|[0-9A-F]{8,})")
 _LONG_NUMBER: Final = re.compile(rb" -?(?:[1-9]\d{15}|[0.]*+[1-9](?:\d{17}|(?=[\d.]{18})\d*\.))")
-"""Matches a number with more digits than a float may keep. Each number in the input must follow a space."""
+"""Matches a number with more digits than a float may keep. The searched text must have a space before each number."""
 _LARGE_EXPONENT: Final = re.compile(rb"e[-+]?\d{3}")
 _MAX_INTEGER_CHARACTERS: Final = 20
 
 
 class _RepeatedKeyError(Exception):
-    """An object has a key twice, so that one of its values would be lost."""
+    """Raised when a JSON object has the same key twice, so that one of its values would be lost."""
 
 
 def _object_with_unique_keys(pairs: list[tuple[str, Any]]) -> JsonObject:
@@ -64,7 +64,10 @@ _decode: Final = json.JSONDecoder(
 
 
 class _JsonScanner:
-    """Parses objects from a text with a buffer of bounded size. `position` counts the characters consumed."""
+    """Parses JSON objects from a text stream, using a buffer of bounded size.
+
+    `position` counts the characters consumed.
+    """
 
     def __init__(self, text: TextIO, name: str) -> None:
         self._text, self._name = text, name
@@ -184,7 +187,7 @@ def json_batches(
 
 
 class _BatchBuilder:
-    """Turns records into batches. Keys that differ only in case are one column, as in SQLite."""
+    """Converts JSON objects to batches of columns. Keys that differ only in case are one column, as in SQLite."""
 
     def __init__(self, target: TargetTable, options: ReadOptions, notes: list[str]) -> None:
         self._target, self._options, self._notes = target, options, notes
@@ -248,7 +251,7 @@ class _JsonColumnDecoder:
         self._has_encoded_blobs: bool | None = None
 
     def convert(self, found: list[Any], first_row: int) -> ColumnValues:
-        """Convert the column's next values."""
+        """Decode the column's next JSON values to SQLite values."""
         if not self._has_values and (first := next((one for one in found if one is not None), None)):
             self._has_values = True
             if self._target_type is None and (
@@ -291,7 +294,7 @@ class _JsonColumnDecoder:
         return [float(one) if type(one) is msgspec.Raw else one for one in found]
 
     def _decode_blobs(self, found: list[Any], first_row: int, wanted: TargetType) -> list[Any]:
-        """Decode base64, which the command line prints, and arrays of bytes, which the HTTP API sends.
+        """Decode BLOBs written as base64, as the CLI prints them, or as arrays of bytes, as the HTTP API sends them.
 
         Ordinary words can be valid base64, so the column must use these notations in every row or in none.
         """

@@ -21,7 +21,7 @@ _ONE_ROW_ADVICE: Final = "To load the object as one row, pass `kind='jsonl'` or 
 def unwrapped(
     records: Iterator[JsonObject], target: TargetTable, key: str | None, notes: list[str], *, is_object: bool
 ) -> Iterator[JsonObject]:
-    """Return the rows of a file's top-level objects.
+    """Return the row objects of a JSON file, unwrapping an envelope such as `{"data": [...]}` if there is one.
 
     Args:
         records: The objects.
@@ -76,7 +76,7 @@ def _find_rows(document: JsonObject, target: TargetTable, notes: list[str]) -> l
 
 
 def _find_object_arrays(document: JsonObject, depth: int) -> Iterator[tuple[str, list[JsonObject]]]:
-    """Yield each array of objects with its key. The keys of nested objects are joined by points."""
+    """Yield each array of objects in a JSON document with its key, which is a dotted path for nested objects."""
     for key, value in document.items():
         if isinstance(value, list) and all(isinstance(one, dict) for one in value):
             yield key, value

@@ -9,11 +9,11 @@ from typing import Final
 MISSING_NUMBER_PATTERN: Final = r"^(?:|NA|N/A|n/a|#N/A|NaN|nan|NULL|null|None|\\N)$"
 """Matches the text that stands for a missing number, such as NA or NULL."""
 THOUSANDS_SEPARATORS: Final = " \u00a0\u202f\u2009'’"
-"""The separators of thousands that go with either decimal separator."""
+"""The thousands separators that are valid with both a decimal point and a decimal comma."""
 HEX_BLOB_PATTERN: Final = r"^(?:\\x(?:[0-9a-fA-F]{2})*|[xX]'(?:[0-9a-fA-F]{2})*')$"
-"""A BLOB as PostgreSQL and raylite's exports write it, or as an SQL literal, which the shell prints."""
+"""Matches a hexadecimal BLOB, written as in PostgreSQL and raylite's exports, or as an SQL literal."""
 MAX_REAL_DIGITS: Final = 17
-"""The most significant digits that are needed to write any REAL."""
+"""The maximum number of significant decimal digits that are needed to write a REAL exactly."""
 SET_DECIMAL_ADVICE: Final = "Set the decimal separator with `decimal=` or `--decimal`."
 _HEX_DIGITS: Final = re.compile(r"\\x([0-9a-fA-F]*)|[xX]'([0-9a-fA-F]*)'")
 
@@ -36,7 +36,10 @@ def parse_hex_blob(text: str) -> bytes | None:
 
 
 def loses_digits_as_real(number: str) -> bool:
-    """Return whether a REAL loses digits of a number in Python's notation. SQLite writes infinity as 9e999."""
+    """Return whether storing a number, given as text in Python's syntax, as a REAL would lose digits.
+
+    SQLite writes infinity as 9e999.
+    """
     mantissa, _, exponent = number.lower().partition("e")
     digits = mantissa.replace(".", "").strip("+-0")
     if len(digits) > MAX_REAL_DIGITS:

@@ -1,4 +1,4 @@
-"""Notes about columns that load as they are, but probably not as the user expects."""
+"""Warnings about columns that are loaded unchanged, but that SQLite will probably not treat as the user expects."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _PADDED_BASE64: Final = re.compile(r"(?:[A-Za-z0-9+/]{4})*(?:[A-Za-z0-9+/]{2}==|
 
 
 def date_note(column: str, value: object) -> str:
-    """Return a note if the value is a date that SQLite does not understand, and otherwise ""."""
+    """Return a warning for the user if the value is a date in a format that SQLite cannot parse, or else ""."""
     if not (isinstance(value, str) and _LOCAL_DATE.match(value)):
         return ""
     return (
@@ -25,7 +25,7 @@ def date_note(column: str, value: object) -> str:
 
 
 def blob_note(column: str, value: object) -> str:
-    """Return a note if the value is text that looks like an encoded BLOB, and otherwise ""."""
+    """Return a warning for the user if the value is text that looks like an encoded BLOB, or else ""."""
     if not (
         isinstance(value, str) and (parse_hex_blob(value) is not None or _PADDED_BASE64.fullmatch(value))
     ):
@@ -37,7 +37,7 @@ def blob_note(column: str, value: object) -> str:
 
 
 def boolean_note(column: str, value: object) -> str:
-    """Return a note if the value is text that SQLite does not take for true or false, and otherwise ""."""
+    """Return a warning for the user if the value is a boolean word, which SQLite treats as text, or else ""."""
     if not (isinstance(value, str) and value.lower() in ("true", "false")):
         return ""
     return (

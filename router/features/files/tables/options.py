@@ -1,4 +1,4 @@
-"""The options and the result of a load."""
+"""The options and the result of `Database.load`, which loads data into a table."""
 
 from __future__ import annotations
 
@@ -16,7 +16,9 @@ _EXCERPT_CHARACTERS: Final = 60
 
 
 class TargetType(enum.StrEnum):
-    """What a column holds, according to its table or to the `types` option. It decides how values are read.
+    """The type that a loaded column's values are converted to, from the table's schema or the `types` option.
+
+    It decides how values are read.
 
     NUMERIC is a number with or without a fraction, as in a DECIMAL column. VECTOR is a BLOB of float32 values.
     OTHER is any other declared type, such as DATE, for which SQLite converts text that looks like a number.
@@ -40,7 +42,7 @@ NEW_COLUMN_TYPES: Final = {
     TargetType.BOOLEAN: ColumnType.INTEGER,
     TargetType.VECTOR: ColumnType.BLOB,
 }
-"""The values of the `types` option, each with the type that its column has in a new table."""
+"""Maps each allowed value of the `types` option to the column type that is declared in a new table."""
 
 
 class Loaded(msgspec.Struct, frozen=True):

@@ -1,4 +1,7 @@
-"""The file of a table export. It appears complete or not at all."""
+"""Writes the output file of a table export atomically: the file appears complete or not at all.
+
+It appears complete or not at all.
+"""
 
 from __future__ import annotations
 

@@ -32,12 +32,12 @@ _VALUE_OVERHEAD_BYTES: Final = 5
 
 
 class _RowGroupSize(NamedTuple):
-    """The decoded size of a row group, as far as its metadata and its dictionaries tell."""
+    """Lower and upper estimates of a Parquet row group's decoded size, from its metadata and dictionaries."""
 
     least_bytes: int
     most_bytes: int
     repetitive: list[str]
-    """The columns that may be much larger than their pages."""
+    """The columns whose decoded values may be much larger than their stored pages, because values repeat."""
 
 
 class ParquetFile:
@@ -104,7 +104,7 @@ class ParquetFile:
             )
 
     def _int96_columns(self, schema: pa.Schema) -> list[str]:
-        """Return the INT96 columns that are not nested."""
+        """Return the names of the top-level columns that use Parquet's legacy INT96 timestamp type."""
         paths = [one.path for one in self._metadata.schema if one.physical_type == "INT96"]
         plain = [one.name for one in schema if pa.types.is_timestamp(one.type) and one.name in paths]
         for path in paths:

@@ -62,7 +62,7 @@ class SavedPandasIndex:
                 )
 
     def applied(self, batches: Iterable[ColumnBatch]) -> Iterator[ColumnBatch]:
-        """Yield the batches of the source with the named index, and without an unnamed one."""
+        """Yield the batches with a named pandas index added as a column, and with an unnamed index removed."""
         start = 0
         for batch in batches:
             end = start + max((len(one.values) for one in batch.values()), default=0)

@@ -1,4 +1,4 @@
-"""Recognize the source of a load, and read it as batches. Everything here blocks."""
+"""Detects the format of the source of a table load, and reads its rows as batches. All functions here block."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ _FORMATS_BY_OPTION: Final = {
 
 
 class SourceReader:
-    """Reads the file, data frame or Arrow data of one load as batches.
+    """Reads the source of `Database.load`, which is a file, a data frame or Arrow data, as batches of rows.
 
     `report` receives progress and may raise. `notes` collects the assumptions to tell the user about.
     """
@@ -94,7 +94,7 @@ class SourceReader:
         return source.batches("\t" if found is Format.TSV else ",", scratch, self._report)
 
     def from_object(self, source: Any) -> Iterator[ColumnBatch]:
-        """Read a data frame or Arrow data."""
+        """Return the rows of a pandas data frame or of Arrow data as batches."""
         self._check_options(None, f"a {type(source).__name__}")
         pandas = sys.modules.get("pandas")
         if pandas is not None and isinstance(source, pandas.DataFrame):

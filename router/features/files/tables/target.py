@@ -36,7 +36,10 @@ _TARGET_TYPE_PATTERNS: Final = (
     (re.compile(r"\b(?:DEC|DECIMAL|NUMERIC|NUMBER|MONEY)\b"), TargetType.NUMERIC),
     (re.compile(r"^(?!ANY$)."), TargetType.OTHER),
 )
-"""How to read values for each declared column type. The first match counts, as in SQLite's rules of affinity."""
+"""Patterns that map a column's declared SQL type to the `TargetType` that loaded values are converted to.
+
+The first match counts, as in SQLite's rules of affinity.
+"""
 
 
 class Column(msgspec.Struct, frozen=True):
@@ -65,7 +68,10 @@ class Column(msgspec.Struct, frozen=True):
 
 
 class TargetTable:
-    """A table and its columns. `columns` is empty if the table does not exist yet."""
+    """The table that data is loaded into or exported from, and its columns.
+
+    `columns` is empty if the table does not exist yet.
+    """
 
     def __init__(self, table: str, described: Iterable[Sequence[Value]]) -> None:
         """Build the table's columns from `described`, the result rows of `COLUMNS_SQL`."""
@@ -80,7 +86,7 @@ class TargetTable:
         return self.columns.get(fold(name))
 
     def wanted(self, name: str, options: ReadOptions) -> TargetType | None:
-        """Return the type that decides how a column of the source is read, or None if its values decide."""
+        """Return the type that a source column must be converted to, or None if it is inferred from the values."""
         column = self.column(name)
         return options.type_of(name) or (column.wanted if column else None)
 
@@ -98,13 +104,13 @@ class TargetTable:
 
 
 def check_table_name(table: object) -> None:
-    """Raise `ParameterError` unless this can be the name of a table."""
+    """Raise `ParameterError` unless `table` is a valid table name."""
     if not isinstance(table, str) or not table or not _is_identifier(table):
         raise ParameterError(f"the table's name must be non-empty text without NUL characters, not {table!r}")
 
 
 def check_column_count(count: int) -> None:
-    """Raise `LimitExceeded` unless SQLite can have so many columns in one table."""
+    """Raise `LimitExceeded` if `count` exceeds the maximum number of columns in a table."""
     if count > limits.LOAD_COLUMNS:
         raise LimitExceeded(
             "the number of columns", count, limits.LOAD_COLUMNS, "columns", "Load fewer columns."
@@ -112,7 +118,7 @@ def check_column_count(count: int) -> None:
 
 
 def check_column_names(names: Sequence[str]) -> None:
-    """Raise unless SQLite can have these columns in one table."""
+    """Raise an error if a column name is invalid or repeated, or if there are too many columns for one table."""
     check_column_count(len(names))
     seen: set[bytes] = set()
     for name in names:
@@ -129,7 +135,7 @@ def check_column_names(names: Sequence[str]) -> None:
 
 
 def format_name_list(names: Sequence[str]) -> str:
-    """List column names for a message."""
+    """Format column names as a shortened, comma-separated list for use in a message."""
     return ", ".join(map(excerpt, names[:_MAX_COLUMNS_IN_MESSAGE])) + (
         ", ..." if len(names) > _MAX_COLUMNS_IN_MESSAGE else ""
     )

@@ -17,7 +17,7 @@ from raylite.router.features.files.transfer.local_files import GZIP_ERRORS, deco
 _BLOCK_BYTES: Final = 1 << 20
 _HEAD_BYTES: Final = 4096
 _EMPTY_ROWS: Final = 1 << 21
-"""The number of empty rows that any file may have: twice the rows of an Excel sheet, which can all be empty."""
+"""The number of empty rows that are allowed in any file: twice the maximum number of rows of an Excel sheet."""
 _BYTE_ORDER_MARKS: Final = (
     (codecs.BOM_UTF32_LE, "utf-32"),
     (codecs.BOM_UTF32_BE, "utf-32"),
@@ -34,7 +34,7 @@ _NOT_CP1252_PATTERN: Final = re.compile(
 )
 """Character sequences that appear when text in another encoding is read as Windows-1252."""
 _UTF8_CHARACTER: Final = re.compile(rb"[\xc2-\xc5][\x80-\xbf]|\xe2\x80[\x80-\xbf]")
-"""Latin letters and punctuation in UTF-8, which Windows-1252 text does not have by chance."""
+"""Matches UTF-8 sequences for Latin letters and punctuation, which are very unlikely in Windows-1252 text."""
 _ENCODING_ADVICE: Final = "Save the file as UTF-8, or name its encoding with `encoding=` or `--encoding`."
 
 
@@ -73,7 +73,7 @@ class TextFile:
 
     @contextlib.contextmanager
     def open(self) -> Generator[TextIO]:
-        """Open the text. Line ends are not translated."""
+        """Open the file as a decoded, decompressed text stream. Line ends are not translated."""
         try:
             with self._open_bytes() as file, io.TextIOWrapper(file, self._encoding, newline="") as text:
                 yield text
@@ -133,7 +133,10 @@ class TextFile:
 
 
 def check_empty_rows(name: str, empty: int, rows: int) -> None:
-    """Refuse a file of almost nothing but empty rows. They compress so well that a small file could take hours."""
+    """Raise `LimitExceeded` if a file consists almost entirely of empty rows.
+
+    Empty rows compress so well that a small file could take hours to read.
+    """
     if empty > (allowed := _EMPTY_ROWS + 2 * rows):
         raise LimitExceeded(
             f"the number of empty rows in {name}", empty, allowed, "rows", "Remove the empty rows."

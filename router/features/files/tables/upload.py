@@ -1,4 +1,7 @@
-"""Write the file that a load uploads. See `raylite.policies.features.table_load` for its format."""
+"""Writes the file of encoded rows that a table load uploads to the primary.
+
+See `raylite.policies.features.table_load` for its format.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ from raylite.policies.features.table_load import LENGTH_FIELD_BYTES, TableLoad
 
 
 def write_chunks(path: Path, chunks: Iterable[bytes], check: Callable[[], None]) -> None:
-    """Append encoded chunks. `check` is called after each, and may raise."""
+    """Append encoded chunks of rows to the upload file. `check` is called after each chunk, and may raise."""
     with translate_file_errors(path), path.open("ab") as file:
         for chunk in chunks:
             file.writelines((len(chunk).to_bytes(LENGTH_FIELD_BYTES), chunk))
@@ -25,7 +28,7 @@ def write_chunks(path: Path, chunks: Iterable[bytes], check: Callable[[], None])
 
 
 def write_trailer(path: Path, load: TableLoad) -> None:
-    """Complete the upload file by appending the description of the load."""
+    """Complete the upload file by appending the `TableLoad`, which names the target table and its columns."""
     encoded = msgspec.msgpack.encode(load)
     with translate_file_errors(path), path.open("ab") as file:
         file.writelines((encoded, len(encoded).to_bytes(LENGTH_FIELD_BYTES)))

@@ -50,7 +50,7 @@ _NUMERIC_TYPES: Final = (TargetType.INTEGER, TargetType.REAL, TargetType.NUMERIC
 
 
 class _NumberDisplay(enum.Enum):
-    """How an Excel number format displays a number."""
+    """The kind of value that an Excel number format displays, such as a date, a percentage or a plain number."""
 
     NUMBER = enum.auto()
     PERCENT = enum.auto()
@@ -236,7 +236,7 @@ class XlsxSource:
         return value
 
     def _serial_to_iso(self, number: float, form: _NumberDisplay) -> str | None:
-        """Return the date or time that a number stands for, if any."""
+        """Convert an Excel serial date to ISO 8601 text. Return None if the number is not a valid date or time."""
         epoch = self._workbook.epoch
         if number < 0 or (number // 1 == _FALSE_LEAP_DAY_SERIAL and epoch == WINDOWS_EPOCH):
             return None
@@ -274,7 +274,7 @@ def _column_numbers(rows: dict[int, dict[int, str]]) -> range:
 
 
 def _detect_layout(rows: dict[int, dict[int, str]], options: ReadOptions, target: TargetTable) -> CsvLayout:
-    """Return the layout that the rows would have in a TSV file."""
+    """Detect the header row and the columns of a sheet, by applying CSV layout detection to its rows as TSV."""
     numbers, lines = _column_numbers(rows), ["\n"] * max(rows)
     for number, row in rows.items():
         cells = (

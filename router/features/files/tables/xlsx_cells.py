@@ -29,7 +29,10 @@ from raylite.router.features.files.tables.options import excerpt
 _SHEET_NAMESPACE: Final = f"{{{SHEET_MAIN_NS}}}"
 _BLOCK_BYTES: Final = 64 << 10
 _MAX_XML_ELEMENT_BYTES: Final = 8 << 20
-"""The most XML that is held as a tree: a row, a string, or the list of sheets. A cell has 32,767 characters at most."""
+"""The maximum size of an XML element that is parsed in memory: a row, a string, or the list of sheets.
+
+A cell has 32,767 characters at most.
+"""
 _MAX_SHEET_ROWS: Final = 1 << 20
 _ASIAN_DATE_FORMATS: Final = dict.fromkeys((*range(27, 37), *range(50, 59)), "yyyy-mm-dd") | dict.fromkeys(
     (32, 33), "h:mm:ss"
@@ -75,7 +78,10 @@ class Sheet:
 
 @contextlib.contextmanager
 def open_workbook(path: Path, name: str, advance: Callable[[float], None]) -> Generator[Workbook]:
-    """Open a workbook. `advance` receives the fraction of a part that was read, and may raise."""
+    """Open an Excel workbook.
+
+    `advance` receives the fraction that was read of the current XML file in the archive, and may raise.
+    """
     with contextlib.ExitStack() as stack:
         with _translating_read_errors(name):
             workbook = Workbook(stack.enter_context(path.open("rb")), name, advance)
@@ -119,7 +125,7 @@ class Workbook:
         self._strings = [] if strings is None else self._shared_strings(strings.PartName.lstrip("/"))
 
     def rows(self, sheet: Sheet) -> Generator[list[Cell]]:
-        """Yield the cells of each row that has any."""
+        """Yield the non-blank cells of each row of a sheet, skipping empty rows."""
         parser: Any = WorkSheetParser(None, self._strings, data_only=True)  # type: ignore[arg-type]
         last, sheet.hidden_row_count = 0, 0
         with _translating_read_errors(self._name):

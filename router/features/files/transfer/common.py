@@ -22,7 +22,10 @@ T = TypeVar("T")
 
 _CLOSE_TIMEOUT_SECONDS: Final = 2.0
 _MAX_RESTARTS: Final = 8
-"""The number of times that a transfer can start again. Each move or failover of its primary uses one."""
+"""The maximum number of times that an export or import is restarted.
+
+Each move or failover of the database's primary causes one restart.
+"""
 _RETRY: Final = Backoff(0.02, 1.0)
 
 
@@ -98,7 +101,10 @@ class TransferPeer:
         self.router, self.actor, self.stop = router, actor, stop
 
     async def ask(self, request: TransferRequest, kind: type[T]) -> T:
-        """Send a request that changes no data, and return the response. Raise `Unreachable` unless it is a `kind`."""
+        """Send a request that changes no data, and return the response.
+
+        Raise `Unreachable` if no response of the type `kind` arrives.
+        """
         try:
             reply = await self.send(request)
         except NoReply as error:
@@ -118,10 +124,10 @@ class TransferPeer:
 async def run_with_restarts(
     router: Router, database_id: str, stop: Stop, transfer: Callable[[], Awaitable[T]]
 ) -> T:
-    """Run a transfer. If it is rejected or cut off before it has applied anything, start it again.
+    """Run an export or import, and restart it if it is rejected or interrupted before it has applied anything.
 
-    A query waits for the primary in between. A transfer therefore outlasts the same moves, failovers and
-    hibernations as a query, and fails with the same errors.
+    Between attempts, a `SELECT 1` waits until the primary is available. A transfer therefore survives the same moves,
+    failovers and hibernations as a query, and fails with the same errors.
     """
     for failures in range(_MAX_RESTARTS):
         with contextlib.suppress(Unreachable, NotPrimary, NoQuorum):
@@ -139,7 +145,7 @@ async def run_with_restarts(
 
 @contextlib.asynccontextmanager
 async def closing_transfer(peer: TransferPeer, transfer: str) -> AsyncGenerator[None]:
-    """Tell the actor at the end of the block that the transfer is over, even after an error or a cancellation."""
+    """Send `CloseTransfer` to the actor when the `with` block ends, even after an error or a cancellation."""
     try:
         yield
     finally:

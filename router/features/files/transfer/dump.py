@@ -45,7 +45,7 @@ _PROGRESS_STEPS: Final = 100_000
 
 
 class _Table(NamedTuple):
-    """A table. `kind` is `table`, `virtual` or `shadow`."""
+    """A table to include in an SQL dump. `kind` is `table`, `virtual` or `shadow`."""
 
     name: str
     sql: str
@@ -242,7 +242,10 @@ def _insert_statements(connection: Connection, table: _Table, *, keeps_rowids: b
 
 
 def _selected_value_literal(value: Value) -> str:
-    """Return a selected value as SQL. The dump selects text as bytes, and a blob as hexadecimal text."""
+    """Format a value that the dump's SELECT returned as an SQL literal.
+
+    The dump selects text as bytes, and a blob as hexadecimal text.
+    """
     if isinstance(value, bytes):
         return text_literal(value)
     return f"X'{value}'" if isinstance(value, str) else literal(value)

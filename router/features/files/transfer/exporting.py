@@ -42,7 +42,7 @@ _BUFFER_BYTES: Final = 1 << 20
 
 
 class Exporter:
-    """Runs one export.
+    """Exports one database to an SQL dump or a SQLite file.
 
     Args:
         router: The database's router.

@@ -48,7 +48,10 @@ from raylite.router.query.router import Router
 
 
 class Importer:
-    """Runs one import. `stop` holds its deadline and cancellation, and `progress` receives progress reports."""
+    """Imports one file into a database.
+
+    `stop` holds its deadline and cancellation, and `progress` receives progress reports.
+    """
 
     def __init__(self, router: Router, database_id: str, stop: Stop, progress: ProgressCallback) -> None:
         self._router, self._database_id, self._stop, self._on_progress = router, database_id, stop, progress
@@ -70,7 +73,7 @@ class Importer:
         return found
 
     async def _import(self, path: Path, name: str, *, keeps_results: bool) -> tuple[int, ImportCommitted]:
-        """Return the size of the decompressed input, and the primary's response."""
+        """Prepare, upload and apply a file. Return its decompressed size, and the primary's response."""
         stop = self._stop
         with temporary_folder() as folder:
             path = await run_on_thread(

@@ -105,7 +105,7 @@ def read_sql(path: Path) -> str:
 
 
 class _DecompressedInput:
-    """The decompressed content of a seekable file.
+    """Reads a seekable input file, and decompresses it if it is a gzip file.
 
     Attributes:
         kind: The format of the content.

@@ -8,11 +8,14 @@ from typing import Final
 from raylite.policies.query import Value
 
 _MAX_ESCAPED_TEXT_CHARACTERS: Final = 1 << 20
-"""The longest text whose line ends are escaped. Longer text is written in hexadecimal, to respect a value's limit."""
+"""The maximum length of a text value that is dumped with escaped line breaks.
+
+Longer text is written in hexadecimal, to stay within the size limit of a value.
+"""
 
 
 def literal(value: Value) -> str:
-    """Return the value as SQL on one line."""
+    """Format a SQLite value as a single-line SQL expression."""
     match value:
         case None:
             return "NULL"

@@ -45,7 +45,10 @@ def temporary_folder() -> Generator[Path]:
 
 
 def ensure_regular_file(path: Path, folder: Path, stop: Stop, progress: ProgressCallback) -> Path:
-    """Return a regular file with an input's content. A pipe or standard input is first copied into `folder`. Blocks."""
+    """Return the path of a regular file that holds the input's content.
+
+    A pipe or standard input is first copied into `folder`. Blocks.
+    """
     if not (pipes.is_stream(path) or pipes.descriptor_of(path) == 0):
         return path
     pipes.receive(path, folder / "input", stop, progress)

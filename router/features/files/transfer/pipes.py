@@ -43,7 +43,7 @@ def descriptor_of(path: Path) -> int | None:
 
 
 def display_name(path: Path) -> str:
-    """Return what error messages call an input."""
+    """Return the name of an input file for error messages: its path, or "standard input"."""
     return "standard input" if path == STDIN else str(path)
 
 
