@@ -74,7 +74,7 @@ def _format_bookmark(bookmark: Bookmark) -> str:
 
 
 def origin(database_id: str) -> Bookmark:
-    """Return the position before a database's first log entry: epoch 0, sequence 0 and a digest of its id."""
+    """Return the bookmark of a database's empty log: epoch 0, sequence 0 and a digest of the database's id."""
     raw = database_id.encode()
     history = blake2b(raw, digest_size=HISTORY_BYTES, person=b"raylite-history").digest()
     return Bookmark(0, 0, history, blake2b(raw, digest_size=DIGEST_BYTES).digest())

@@ -41,7 +41,7 @@ STATE_TRANSITIONS: Final = {
 
 
 class Fork(msgspec.Struct, frozen=True):
-    """The origin of a fork: the parent's name at that time, and the bookmark and time of the parent's entry."""
+    """The source of a forked database: the parent's name at the fork, and the copied state's bookmark and time."""
 
     parent: str
     bookmark: str
@@ -57,7 +57,10 @@ class Placement(msgspec.Struct, frozen=True):
 
 
 class RouteEntry(msgspec.Struct, frozen=True):
-    """How to reach one database. `on_demand` lists the regions whose replicas start at the first session read."""
+    """The actors that a client sends one database's queries to.
+
+    `on_demand` lists the regions whose replica starts only when a session first reads there.
+    """
 
     database_id: str
     name: str
@@ -67,7 +70,7 @@ class RouteEntry(msgspec.Struct, frozen=True):
 
 
 class DatabaseEntry(msgspec.Struct, frozen=True):
-    """One database in the catalogue.
+    """One database's record in the catalogue, which is the registry's list of all databases.
 
     Attributes:
         members: The followers to contact first, or None until the database has some.
@@ -80,7 +83,7 @@ class DatabaseEntry(msgspec.Struct, frozen=True):
         rebuilt: The last recovery from cold storage.
         placement: The `PlacementMode` that was set for this database.
         hosts: The host of each primary or replica that runs in a shared host, by actor name.
-        on_demand: Those of `replicas` that have not started.
+        on_demand: The regions in `replicas` whose replica has not started yet.
     """
 
     database_id: str
@@ -100,27 +103,35 @@ class DatabaseEntry(msgspec.Struct, frozen=True):
 
     @property
     def host(self) -> str:
-        """The host of the primary, or "" if the database is dedicated or not active."""
+        """The shared host that runs the primary, or "" if the primary has its own actor or is not running."""
         return self.hosts.get(primary_name(self.name), "")
 
     @property
     def copies(self) -> dict[str, str]:
-        """The host of each actor that should run, by actor name, primary first. A dedicated actor has the host ""."""
+        """The primary and replicas that should be running, primary first, each with the name of its shared host.
+
+        The keys are actor names. The host is "" for a primary or replica that has its own Ray actor.
+        """
         if self.state is not DatabaseState.ACTIVE:
             return {}
         route = self.route
         return {one.actor: one.host for one in (route.primary, *route.replicas)}
 
     def with_state(self, state: DatabaseState) -> DatabaseEntry:
-        """Return a copy of the entry in another state, without hosts. Raises `ValueError` for an invalid transition."""
+        """Return a copy of this catalogue entry in another lifecycle state, with no shared hosts assigned.
+
+        Raises `ValueError` for an invalid transition.
+        """
         if state is not self.state and state not in STATE_TRANSITIONS[self.state]:
             raise ValueError(f"database {self.name!r} cannot go from {self.state} to {state}")
         return msgspec.structs.replace(self, state=state, asleep=not state.is_awake, hosts={}, on_demand=())
 
     def with_hosts(self, hosts: Mapping[str, str]) -> DatabaseEntry:
-        """Return a copy of the entry with these hosts, by actor name.
+        """Return a copy of this catalogue entry that assigns its actors to shared hosts.
 
-        If the primary has a host, the replicas without one start on demand.
+        `hosts` is keyed by actor name.
+
+        If the primary has a host, the replicas without a host start on demand.
         """
         primary = primary_name(self.name)
         if primary not in hosts:
@@ -132,7 +143,7 @@ class DatabaseEntry(msgspec.Struct, frozen=True):
 
     @property
     def route(self) -> RouteEntry:
-        """The route to the database while it is awake."""
+        """Where clients find the primary and replicas while the database is not hibernating."""
 
         def placed(actor: str, region: str) -> Placement:
             return Placement(actor, region, self.hosts.get(actor, ""))
@@ -151,7 +162,9 @@ class DatabasePage(msgspec.Struct, frozen=True):
 
 
 class RoutingTable(msgspec.Struct, frozen=True):
-    """Routes by database name. A higher version replaces a lower one from the same source.
+    """The primary and replicas of each database, by database name.
+
+    A table with a higher version replaces a table with a lower version from the same source.
 
     Attributes:
         policy: A pickled routing policy, or b"" for the default.

@@ -12,7 +12,9 @@ from raylite.policies.query import Failure
 
 
 class FetchCursor(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """A request for a cursor's batch, counted from 0. It releases the earlier batches, and is safe to repeat.
+    """A request for one batch of a cursor's rows. Batches are numbered from 0.
+
+    The request lets the server discard all earlier batches, and is safe to repeat.
 
     The response is a `CursorBatch`, or empty if the statement has not produced that batch after a while.
     """
@@ -22,19 +24,19 @@ class FetchCursor(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class RenewCursor(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Keep a cursor from expiring. The response is empty."""
+    """A request that keeps a server-side cursor from expiring. The response is empty."""
 
     cursor: str
 
 
 class CloseCursor(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Stop a cursor's statement and delete its rows. The response is empty."""
+    """A request to stop a server-side cursor's statement and discard its rows. The response is empty."""
 
     cursor: str
 
 
 class CursorBatch(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """One batch of a cursor.
+    """One batch of result rows from a server-side cursor.
 
     Attributes:
         data: A MessagePack array of rows, or empty if the statement failed.

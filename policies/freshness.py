@@ -14,7 +14,7 @@ _ROUNDING_STEPS = (1, 2, 5)
 
 
 class Health(msgspec.Struct, frozen=True):
-    """The result of the last poll of a primary or replica.
+    """Whether a primary or replica responded to the routing actor's last poll, and how far it lags.
 
     Attributes:
         alive: Whether the actor responded.
@@ -44,11 +44,13 @@ class CommitHistory:
         self._samples.append((now, bookmark))
 
     def has_commit_after(self, bookmark: str) -> bool:
-        """Return whether the primary was seen to have a later entry."""
+        """Return whether the primary is known to have committed a log entry after this bookmark."""
         return bool(self._samples) and self._samples[-1][1] > bookmark
 
     def lag_ms(self, bookmark: str, now: float) -> float:
-        """Return the time since the primary was first seen beyond this bookmark, or 0 if that is below a second.
+        """Return the lag of a replica at this bookmark: the time since the primary was first seen with a later commit.
+
+        A lag below one second is returned as 0.
 
         The time is rounded up to 1, 2, 5, 10, 20, ... seconds, so that clients do not get a route update every second.
         """

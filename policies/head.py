@@ -37,10 +37,10 @@ def head_status(gcs_storage: str, head_actors: list[str], worker_seconds: list[i
 
 
 def reconnect_seconds(environment: Mapping[str, str], system_config: Mapping[str, object]) -> int:
-    """Return the time for which a Ray process is sure to outlive the head.
+    """Return the seconds for which a Ray process is sure to keep running after it loses contact with Ray's head node.
 
-    A process has several connections to the GCS. Ray opens the first before it has fetched the head's
-    `--system-config`, so that one follows the environment alone. The shortest timeout ends the process.
+    A process has several connections to the GCS. Ray opens the first connection before it has fetched the head's
+    `--system-config`, so only the environment sets that connection's timeout. The shortest timeout ends the process.
     """
     given = environment.get(RECONNECT_VARIABLE, "")
     seconds = int(given) if given.isdecimal() else RAY_RECONNECT_SECONDS

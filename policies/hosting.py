@@ -21,7 +21,10 @@ GuestConfig = PrimaryConfig | ReplicaConfig
 
 
 class PlacementMode(enum.StrEnum):
-    """Where a database may run. AUTO lets raylite choose, and move the database as its load changes."""
+    """Whether a database runs in its own Ray actors (DEDICATED) or in hosts with other databases (SHARED).
+
+    AUTO lets raylite choose, and move the database as its load changes.
+    """
 
     AUTO = "auto"
     DEDICATED = "dedicated"
@@ -58,7 +61,7 @@ class Assignments(msgspec.Struct, frozen=True):
 
 
 class HostReport(msgspec.Struct, frozen=True):
-    """What the registry needs to supervise a host. Guests are given by name.
+    """A shared host's report of its capacity, load and problems to the registry. Guests are given by name.
 
     Attributes:
         capacity: The number of guests that fit in the host's budgets.

@@ -29,7 +29,7 @@ BATCH_STATEMENTS = 10_000
 MANY_ROWS = 100_000
 """Maximum number of parameter rows in one `run_many` call."""
 RESULT_BYTES = 256 << 20
-"""The largest value of the `result_bytes` setting. A frame must hold a result of this size."""
+"""The largest value of the `result_bytes` setting. A network frame must be able to hold a result of this size."""
 STUCK_SECONDS = 5.0
 """Time that a timed-out statement has to stop. If it keeps running, raylite restarts the actor."""
 EXIT_GRACE_SECONDS = 0.1
@@ -53,11 +53,14 @@ APPEND_BYTES = 1 << 20
 PEER_INFLIGHT_BYTES = 8 << 20
 """Maximum size of the chunks that a leader has sent to one peer and that the peer has not acknowledged."""
 REPLICA_AHEAD_CHUNKS = 64
-"""Number of uncommitted chunks above which a replica receives chunks before their commit, instead of with it."""
+"""Number of uncommitted log chunks above which the primary sends chunks to replicas before they are committed.
+
+Below this number, a replica receives the chunks together with the news of their commit.
+"""
 LOG_WINDOW_BYTES = 32 << 20
 """Size of the recent chunks that a leader keeps in memory for peers that lag."""
 UNCOMMITTED_ENTRIES = 4096
-"""Number of log chunks that wait for a quorum, above which the writer's thread pauses."""
+"""Maximum number of log chunks that may wait for a quorum. Above it, the thread that runs writes pauses."""
 READ_BYTES = 4 << 20
 """Size of the log data that one request reads from a follower."""
 LEASE_SECONDS = 2.0
@@ -79,13 +82,16 @@ RETRY_SECONDS = 0.3
 RESTART_WAIT_SECONDS = 10.0
 """After followers restart, the time that a database waits for its missing followers before it opens."""
 RESTART_GRACE_SECONDS = 1.0
-"""Minimum time that a takeover after a restart waits for missing followers, so that distant ones can respond."""
+"""Minimum time that a new primary waits for missing followers after a restart, so that distant ones can respond."""
 COMMIT_SEARCH_SECONDS = 3.0
-"""Time that a takeover without all followers has to look for committed entries in cold storage and local files."""
+"""Time that a new primary without all its followers has to find committed entries in cold storage and local files."""
 MIN_SKIPPED_EPOCHS = 256
-"""Minimum number of epochs that a takeover skips if it stops waiting for absent followers, which may have seen them."""
+"""Minimum number of epochs that a new primary skips if it stops waiting for absent followers.
+
+The absent followers may already have seen the skipped epochs.
+"""
 MAX_SKIPPED_EPOCHS = 1280
-"""Maximum number of epochs that a takeover skips if it stops waiting for absent followers."""
+"""Maximum number of epochs that a new primary skips if it stops waiting for absent followers."""
 REMEMBERED_POSITIONS = 65_536
 """Number of recent log positions whose digests a primary or replica keeps, to validate bookmarks exactly."""
 REMEMBERED_EPOCHS = 1000
@@ -118,9 +124,12 @@ GROUP_COMMIT_QUERIES = 64
 GROUP_COMMIT_BYTES = 16 << 20
 """Maximum total size of the results of a group commit."""
 SLOW_SECONDS = 0.05
-"""Run time after which a query leaves the event loop, the express read connection or a group commit, and restarts."""
+"""Run time after which a query counts as slow. It is then interrupted and run again where it delays no other query.
+
+This applies to a query on the event loop, on the connection that is reserved for fast reads, or in a group commit.
+"""
 HANDOFF_SECONDS = 0.003
-"""Time that the event loop blocks for a worker thread before it handles other events."""
+"""Time that the event loop blocks while it waits for a worker thread's result, before it handles other events."""
 READ_CONNECTIONS = 4
 """Number of slow reads that a primary or replica runs at a time. One more connection is reserved for fast reads."""
 ISOLATED_READERS = 2
@@ -136,7 +145,10 @@ IN_PROCESS_QUERY_SECONDS = 0.01
 QUICK_READ_MS = 1.0
 """Run time below which a statement counts as fast. It may then run inline, in-process or over a blocking socket."""
 BLOCKING_READ_SECONDS = 1.0
-"""Time that a thread waits for a read on a blocking socket. The read then moves to the path that can retry."""
+"""Time that a thread waits for a read on a blocking socket.
+
+The event loop, which can retry, then takes over the read.
+"""
 BLOCKING_CONNECTIONS = 32
 """Maximum number of idle blocking sockets that a client keeps to one actor."""
 READ_ATTEMPT_SECONDS = 5.0
@@ -177,7 +189,10 @@ WATCHERS = 4096
 HOST_WATCHERS = 32_768
 """Maximum number of live queries and change feed consumers that wait at all databases of one host."""
 WATCH_POLL_SECONDS = 3.0
-"""Longest wait of one long poll. It is below `PRIMARY_MISSING_SECONDS`, so a waiting actor is not reported."""
+"""Longest time that a primary or replica holds the long poll of a live query or change feed consumer.
+
+It is below `PRIMARY_MISSING_SECONDS`, so that the client does not report the actor as unresponsive.
+"""
 WATCH_CPU_SHARE = 0.25
 """Share of one core that a primary, replica or host spends on rerunning live queries. Above it, updates come later."""
 WATCH_CONNECTIONS = 2
@@ -189,7 +204,10 @@ CALL_BYTES = 64 << 20
 CALL_OUTPUT_BYTES = 64 << 10
 """Maximum size of the printed output of one call. Further output is discarded."""
 CALL_GROUP_WAIT_SECONDS = 1.0
-"""Time for which finished calls wait for a slow call in their group commit. The slow call then restarts alone."""
+"""Time that finished `Database.call` functions wait for a slow function in the same group commit.
+
+The slow function is then run again in a transaction of its own.
+"""
 CALL_PROCESSES = 4
 """Maximum number of processes in which a host runs functions. A dedicated primary has one."""
 CALL_IDLE_SECONDS = 60.0
@@ -205,7 +223,7 @@ FEED_TABLES = 256
 FEED_RECORD_BYTES = 256 << 10
 """Maximum size of one row of the change feed's table. A larger change is split over several rows."""
 FEED_TRIM_BYTES = 2 * FEED_RECORD_BYTES
-"""Size of the old changes that one write may trim from the feed, beyond the size that it appends."""
+"""Bytes of old changes that one write may delete from the change feed, in addition to as many as it appends."""
 FEED_PAGE_BYTES = 4 * FEED_RECORD_BYTES
 """Approximate size of the rows that a consumer reads from the change feed in one query."""
 FEED_PAGE_ROWS = 1000
@@ -217,11 +235,14 @@ VECTOR_DIMENSIONS = 4096
 VECTOR_EXACT_ROWS = 10_000
 """Number of vectors from which `create_vector_index` trains an index. A smaller table is searched exactly."""
 VECTOR_TRAINED_DIMENSIONS = 8
-"""Number of elements from which vectors can be compressed. Shorter vectors are always searched exactly."""
+"""Minimum number of elements that vectors need for a trained, compressed index.
+
+Shorter vectors are always searched exactly.
+"""
 VECTOR_CANDIDATES = 50_000
 """Number of candidates, or of rows that wait for indexing, above which a vector search is exact."""
 VECTOR_PENDING_ROWS = 256
-"""Number of changed rows at which the primary updates a vector index. Searches compare these rows directly."""
+"""Number of changed rows at which the primary updates a vector index. Until then, searches scan the changed rows."""
 VECTOR_STEP_ROWS = 4096
 """Maximum number of vectors that one step of an index build adds."""
 VECTOR_STEP_BYTES = 6 << 20
@@ -251,13 +272,13 @@ TRANSFER_HOLD_SECONDS = 1.0
 TRANSFER_IDLE_SECONDS = 60.0
 """Time without client activity after which an import or export is aborted."""
 LOAD_COLUMNS = 2000
-"""Maximum number of columns in a loaded table."""
+"""Maximum number of columns in a table that `Database.load` fills."""
 LOAD_CHUNK_BYTES = 512 << 10
-"""Approximate size of the Arrow data or text that a load converts at a time."""
+"""Approximate size of the Arrow data or text that `Database.load` converts at a time."""
 LOAD_CHUNK_VALUES = 100_000
-"""Maximum number of values that a load converts at a time, because each becomes a Python object."""
+"""Maximum number of values that `Database.load` converts at a time, because each becomes a Python object."""
 WORKBOOK_TEXT_BYTES = 256 << 20
-"""Maximum uncompressed size of the shared texts of an Excel workbook, which a load holds in memory."""
+"""Maximum uncompressed size of the shared strings of an Excel workbook, which `Database.load` holds in memory."""
 WORKBOOK_EXPANSION = 250
 """Maximum compression ratio of a part of an Excel workbook that is larger than 8 MiB."""
 STAGING_RETRY_SECONDS = 60.0
@@ -339,7 +360,10 @@ QUARANTINE_BYTES = 1 << 30
 QUARANTINE_FILES = 256
 """Maximum number of the corrupt journal files that a follower keeps for inspection."""
 JOURNAL_ZERO_BYTES = 256 << 10
-"""Size of the zeros written ahead of the journal's end. An overwrite halves the fsync time of filling new blocks."""
+"""Number of zero bytes that a follower writes ahead of its journal's end.
+
+An fsync after overwriting existing blocks takes half as long as an fsync after filling new blocks.
+"""
 REJOIN_SECONDS = 5.0
 """Time for which a follower must report that it lacks a database's log before the primary makes it rejoin."""
 FOLLOWER_GONE_SECONDS = 600.0
@@ -347,7 +371,7 @@ FOLLOWER_GONE_SECONDS = 600.0
 UNUSED_COPY_SECONDS = 3 * 24 * 3600.0
 """Time after which a node deletes a cached database file that has not been used."""
 MEMBERSHIP_CHECK_SECONDS = 600.0
-"""Time without a primary's write to a log after which a follower asks the registry whether it is still a member."""
+"""Time without writes to a database's log after which a follower asks the registry whether it is still a member."""
 MEMBERSHIP_CHECK_DATABASES = 16
 """Maximum number of databases about which a follower asks in one request whether it is still a member."""
 FOLLOWER_REPLACEMENT_SECONDS = 600.0
@@ -383,7 +407,7 @@ PATTERN_SECONDS = 0.5
 PATTERN_CHARACTERS = 1000
 """Maximum length of one of Django's regular expressions."""
 PATTERN_DEPTH = 4
-"""Maximum nesting of counted groups in such an expression, because compilation has no time limit."""
+"""Maximum nesting of groups with repeat counts in a regular expression from Django. Compiling one has no time limit."""
 
 # Cold storage
 COLD_SEGMENT_BYTES = 16 << 20
@@ -391,7 +415,10 @@ COLD_SEGMENT_BYTES = 16 << 20
 COLD_SEGMENT_SECONDS = 10.0
 """Time after which a committed write is uploaded to cold storage."""
 COLD_LOG_GAP_ATTEMPTS = 3
-"""Number of consecutive uploads that find part of the log missing before a live snapshot restarts the archive."""
+"""Number of consecutive uploads to cold storage that may find part of the log missing.
+
+The archive then restarts from a snapshot of the live database.
+"""
 COLD_BACKLOG_COUNT_SECONDS = 1.0
 """Interval at which a primary recounts the log data that awaits upload."""
 COLD_BLOCK_BYTES = 256 << 10
@@ -401,19 +428,25 @@ COLD_CHUNK_BYTES = 4 << 20
 COLD_WAITING_BYTES = 1 << 30
 """Upload backlog above which a database refuses writes with `Overloaded`."""
 COLD_LOG_MIN_BYTES = 16 << 20
-"""Size of the log since the last snapshot below which its size triggers no snapshot, however small the database is."""
+"""Minimum size that the log must reach since the last snapshot before its size triggers a new snapshot.
+
+The minimum applies however small the database is.
+"""
 COLD_LOG_SEGMENTS = 4096
-"""Number of log segments that triggers a snapshot, however small they are. A restore needs a request for each."""
+"""Number of log segments that triggers a snapshot, however small they are. A restore needs one request per segment."""
 COLD_OBJECT_BYTES = 256 << 20
 """Maximum size of an object that is read from cold storage into memory."""
 COLD_CALL_SECONDS = 60.0
 """Timeout of one call to the object store, including the store client's own retries."""
 COLD_CONFLICT_ATTEMPTS = 5
-"""Attempts of a put that conflicts with a concurrent request (HTTP 409)."""
+"""Maximum number of attempts of an object store PUT that conflicts with a concurrent request (HTTP 409)."""
 COLD_CONFLICT_SECONDS = 0.1
-"""Longest pause before the second attempt of a put that conflicts. It doubles for each further attempt."""
+"""Longest pause before the first retry of an object store PUT that had a conflict.
+
+It doubles for each further retry.
+"""
 COLD_HANGING_CALLS = 16
-"""Number of timed-out calls to the object store that have not returned, at which new calls are refused."""
+"""Maximum number of object store calls that have timed out but not returned. At this number, new calls are refused."""
 COLD_READS_AHEAD = 4
 """Number of objects that a restore downloads ahead."""
 COLD_RETRY_SECONDS = 1.0
@@ -421,13 +454,16 @@ COLD_RETRY_SECONDS = 1.0
 COLD_LONGEST_RETRY_SECONDS = 60.0
 """Longest pause between retries of failed work on cold storage."""
 COLD_CAUGHT_UP_SECONDS = 5.0
-"""Duration of a round of catching up from cold storage below which the rest of the log comes from replication."""
+"""If a round of catching up from cold storage takes less time than this, the rest of the log comes from replication."""
 COLD_CHECK_SECONDS = 5.0
-"""A starting replica waits this long for its primary to recognize the entries that it loaded from cold storage."""
+"""Time that a starting replica waits for the primary to validate the log entries it loaded from cold storage."""
 DRILL_SECONDS = 86_400.0
 """Approximate interval between automatic test restores of an awake database."""
 COMPACTION_DELAY_SECONDS = 60.0
-"""Time for which followers keep entries after their upload, and at most twice that. Starting replicas need them."""
+"""Minimum time for which followers keep log entries after the upload to cold storage, since new replicas need them.
+
+The entries are kept for at most twice this time.
+"""
 COLD_SNAPSHOT_TIMEOUT_SECONDS = 6 * 3600.0
 """Time after which an unfinished snapshot or fork is abandoned."""
 COLD_GRACE_SECONDS = 24 * 3600.0
@@ -435,20 +471,23 @@ COLD_GRACE_SECONDS = 24 * 3600.0
 COLD_RETENTION_SECONDS = 30 * 24 * 3600.0
 """Default retention of history for time travel. `raylite up --retention` changes it."""
 FOLLOWER_CLOCK_SKEW_SECONDS = 1.0
-"""Difference from the clocks of most followers above which a primary timestamps its entries by their time."""
+"""Maximum difference between a primary's clock and the clocks of most of its followers.
+
+Beyond it, the primary takes the timestamps of its log entries from the followers' clocks.
+"""
 RECOVERY_EPOCHS = 1 << 16
 """Number of epochs that a database skips when it is rebuilt from cold storage alone.
 
 The lost log may have used them.
 """
 SEED_SECONDS = 600.0
-"""Time after which a database file that was cloned for a fork's primary is deleted if no primary has taken it."""
+"""Time after which a database file that was cloned for a fork is deleted, unless the fork's primary has opened it."""
 RECOVERY_SECONDS = 3600.0
 """Time that a recovery waits for the catalogue, and for the recovery point of each database in it."""
 COLD_CLOCK_SKEW_SECONDS = 3600.0
 """Maximum difference between the object store's clock and the local one. Beyond it, nothing is deleted."""
 COLD_LEFTOVER_SECONDS = 3600.0
-"""Age at which an unfinished temporary file counts as abandoned."""
+"""Age at which an unfinished temporary file of cold storage counts as abandoned."""
 COLD_FLUSH_SECONDS = 60.0
 """Time that a caller waits for a database to upload all its committed entries to cold storage."""
 COLD_SNAPSHOT_CHECK_SECONDS = 60.0
@@ -526,7 +565,7 @@ MIN_AWAKE_SECONDS = 5.0
 REPAIR_AWAKE_SECONDS = 60.0
 """Time for which the registry tries to hibernate a database again after it has woken the database for a repair."""
 REPAIR_WAKES_PER_NODE = 4
-"""Number of hibernating databases per node that are woken for a repair at a time."""
+"""Maximum number of hibernating databases per node that the registry wakes at a time to repair their followers."""
 QUIESCE_SECONDS = 30.0
 """Time that a quiescing primary has to commit and upload its last writes. Otherwise it resumes serving."""
 LAST_UPLOAD_SECONDS = 30.0
@@ -538,29 +577,35 @@ QUIESCED_RESTART_SECONDS = 30.0
 HEAD_RECONNECT_SECONDS = 86_400
 """Time for which the Ray nodes that raylite starts, and the programs that it connects, outlive Ray's head node."""
 HEAD_SLOW_SECONDS = 0.5
-"""A process probes the head once a request has waited this long. The head is slow if the probe does too."""
+"""Time that a request to Ray's head node may wait before the process probes the head.
+
+The head counts as slow if the probe also waits this long.
+"""
 HEAD_DOWN_SECONDS = 10.0
-"""After a probe has waited this long, new requests to the head fail at once, until the head responds."""
+"""Time without a response to a probe after which new requests to Ray's head node fail at once, until it responds."""
 KEPT_RESTARTS = 100
-"""Restarts of actors that the cluster remembers for `raylite status`."""
+"""Maximum number of actor restarts that the cluster remembers for `raylite status`."""
 RESTART_HISTORY_SECONDS = 86_400.0
 """Age after which `raylite status` no longer shows a restart."""
 
 # Supervision
 DATABASES_PER_SILENCE_REPORT = 1000
-"""Maximum number of databases in one report of silent primaries that a follower sends."""
+"""Maximum number of databases in one of a follower's reports to the registry about unresponsive primaries."""
 FINAL_DROP_SECONDS = 30.0
-"""Delay after a deletion before followers drop the database a second time. None of its actors can still be starting."""
+"""Delay after a database's deletion before its followers are told again to drop its log.
+
+By then, none of the database's actors can still be starting.
+"""
 CONCURRENT_PRIMARY_REPLACEMENTS = 16
-"""Maximum number of the silent primaries in one report that the registry checks or replaces at a time."""
+"""Maximum number of unresponsive primaries from one report that the registry checks or replaces at a time."""
 NODE_SCAN_SECONDS = 20.0
 """Time that a node has to report what is on its disk. Otherwise it counts as absent."""
 REGISTRY_WAIT_SECONDS = 1.0
 """Time that a call waits for the registry before the caller checks whether the registry is alive."""
 LIVENESS_CHECK_SECONDS = 2.0
-"""Time that an actor has to respond to a short check. A registry that misses it and has no lease may be hung."""
+"""Time that an actor has to respond to a liveness check. A registry that does not, and holds no lease, may be hung."""
 SPARE_FOLLOWER_SECONDS = 60.0
-"""Time with fewer than five followers on live nodes after which more are started for new databases."""
+"""Time with fewer than five followers on live nodes after which more followers are started for new databases."""
 CONCURRENT_RECONCILIATIONS = 16
 """Maximum number of databases that the registry reconciles in the background, or recovers, at a time."""
 PERIODIC_CHECK_SECONDS = 3.0
@@ -568,9 +613,9 @@ PERIODIC_CHECK_SECONDS = 3.0
 HEALTH_POLL_SECONDS = 2.0
 """Approximate interval at which the routing actor polls each primary and replica."""
 HEALTH_PAUSE_SECONDS = 0.02
-"""Pause that the routing actor adds for each polled actor, so that many databases cause no more load than few."""
+"""Time added to the routing actor's health poll interval for each polled actor, so that the polling load is bounded."""
 CONCURRENT_HEALTH_POLLS = 16
-"""Number of databases that the routing actor polls at a time, so that silent ones do not delay the others."""
+"""Number of databases that the routing actor polls at a time, so that unresponsive ones do not delay the others."""
 HEALTH_SAMPLES = 32
 """Maximum number of a primary's bookmarks that the routing actor keeps to estimate the lag of replicas."""
 MISSED_HEALTH_POLLS = 3
@@ -589,14 +634,14 @@ DRAIN_WAIT_SECONDS = 600.0
 """Default time that `raylite drain` waits. The drain continues afterwards."""
 
 FAN_OUT_DATABASES = 16
-"""Default number of databases that a fan-out works on at a time.
+"""Default number of databases that an operation on many databases, such as `query_all`, works on at a time.
 
-It hides round trips and leaves capacity for others.
+The number is high enough to hide round trips, and low enough to leave capacity for other clients.
 """
 FAN_OUT_MAX_DATABASES = 256
-"""Maximum number of databases that a fan-out works on at a time.
+"""Maximum number of databases that an operation on many databases, such as `query_all`, works on at a time.
 
-Each must be awake, so this is below a host's capacity.
+Each of these databases must be running, so the number is below a shared host's capacity.
 """
 
 assert LEASE_DRIFT_SECONDS < LEASE_SECONDS / 2

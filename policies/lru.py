@@ -12,7 +12,9 @@ V = TypeVar("V")
 
 
 class SqlCache(OrderedDict[str, V]):
-    """Holds the `capacity` most recently stored entries. A lookup does not change their order.
+    """A cache keyed by SQL text, which keeps the `capacity` most recently stored entries.
+
+    A lookup does not change their order.
 
     Threads can share a cache without a lock, because each step is atomic. A race can only cause a miss.
     """

@@ -12,7 +12,7 @@ from raylite.policies.errors import InvalidName
 from raylite.policies.errors.name_rules import broken_rule
 
 REGION_CHARACTERS = 63
-"""Ray's own limit for the value of a node label."""
+"""The maximum length of a region's name, which is Ray's limit for the value of a node label."""
 
 _REGION_NAME_PATTERN = re.compile(r"[A-Za-z0-9]([A-Za-z0-9_.-]*[A-Za-z0-9])?")
 

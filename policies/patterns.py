@@ -12,12 +12,15 @@ _MATCH_NOTHING_PATTERN = "/"
 
 
 def substring_pattern(text: str) -> str:
-    """Return the pattern of the names that contain `text`. Wildcards in `text` have no special meaning."""
+    """Return a GLOB pattern that matches the database names that contain `text`.
+
+    Wildcards in `text` have no special meaning.
+    """
     if not text:
         return ""
     return f"*{text}*" if _NAME_SUBSTRING_PATTERN.fullmatch(text) else _MATCH_NOTHING_PATTERN
 
 
 def matches_pattern(name: str, pattern: str) -> bool:
-    """Return whether a name matches a pattern."""
+    """Return whether a database name matches a GLOB pattern. The empty pattern matches every name."""
     return not pattern or fnmatchcase(name, pattern.replace("[^", "[!"))

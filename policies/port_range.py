@@ -1,4 +1,4 @@
-"""The value of the setting `actor_ports`."""
+"""Parses the setting `actor_ports`, the range of TCP ports on which actors listen."""
 
 from __future__ import annotations
 

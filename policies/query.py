@@ -86,7 +86,9 @@ class Statement(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Watch(msgspec.Struct, frozen=True, array_like=True):
-    """The options of a long poll: a read that waits for its result to change, or without statements for any commit.
+    """The options of a long poll, which is a read query that waits until its result changes.
+
+    A long poll without statements waits for any commit.
 
     Attributes:
         after: `Answer.seen` of the previous poll. The read runs once the server is past it, or at once if it is "".
@@ -102,7 +104,7 @@ class Watch(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Query(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """One request of a session.
+    """A client's request to run SQL statements on a primary or replica.
 
     Attributes:
         bookmark: The newest bookmark that the session has seen, or "".
@@ -178,7 +180,7 @@ class Rows(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Answer(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """A successful response, with one `Rows` for each statement.
+    """The successful response to a query, with one `Rows` result for each statement.
 
     Attributes:
         bookmark: The newest log entry that the query may have seen.
@@ -209,7 +211,10 @@ class Failure(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 NEEDS_WRITER: Final = Failure("NeedsWriter", ())
-"""The response to a query with `expect_read` that can write. Nothing was applied. The client resends it as a write."""
+"""The response to a query that was sent as a read (`expect_read`) but turned out to write.
+
+Nothing was applied, and the client resends the query as a write.
+"""
 
 KEY_BYTES: Final = 16
 """The size of a write's idempotency key."""

@@ -18,19 +18,22 @@ class Member(msgspec.Struct, frozen=True, order=True, array_like=True):
 
 
 class Members(msgspec.Struct, frozen=True, array_like=True):
-    """A database's membership: the current set, and during a membership change also the following set."""
+    """The followers that vote on a database's log: the current set and, during a membership change, the new set."""
 
     current: tuple[Member, ...]
     following: tuple[Member, ...] = ()
 
     @property
     def voting_sets(self) -> tuple[tuple[Member, ...], ...]:
-        """The sets of members of which a quorum needs a majority each."""
+        """The current set of followers and, during a membership change, the new set.
+
+        A quorum needs a majority of each.
+        """
         return (self.current, self.following) if self.following else (self.current,)
 
     @property
     def all_members(self) -> tuple[Member, ...]:
-        """The members of both sets, in order and without duplicates."""
+        """The followers of the current set and then those of any new set, without duplicates."""
         return tuple(dict.fromkeys((*self.current, *self.following)))
 
 

@@ -9,9 +9,12 @@ import msgspec
 from raylite.policies.status import StatementTotals
 
 REPORT_SECONDS: Final = 0.25
-"""Minimum time between two reports of one client. It is short compared with the interval of `raylite top`."""
+"""Minimum time between a client's reports to a replica about the reads that it ran directly on the replica's file.
+
+It is short compared with the refresh interval of `raylite top`.
+"""
 MAX_STATEMENTS_PER_REPORT: Final = 256
-"""Maximum number of distinct statements in one report. Further statements count only in the totals."""
+"""Maximum number of distinct statements in a client's report of read statistics. Others count only in the totals."""
 OVERFLOW_STATEMENTS_KEY: Final = ""
 """The key under which a report counts the statements that exceed `MAX_STATEMENTS_PER_REPORT`."""
 FIRST_BUCKET_EXPONENT: Final = -12
@@ -19,7 +22,7 @@ FIRST_BUCKET_EXPONENT: Final = -12
 
 
 class ReadCounts(msgspec.Struct):
-    """The in-process reads since the last report.
+    """Statistics of the reads that a client has run directly on a replica's file since it last reported them.
 
     Attributes:
         queries: The number of queries. A batch is one query.

@@ -8,7 +8,9 @@ from raylite.policies.quorum import Member
 
 
 class Rebuilt(msgspec.Struct, frozen=True):
-    """A database's recovery point. Writes that were acknowledged after `bookmark` are lost.
+    """The point up to which a database is rebuilt from cold storage.
+
+    Writes that were acknowledged after `bookmark` are lost.
 
     Attributes:
         bookmark: The newest complete log entry that cold storage held.
@@ -31,7 +33,7 @@ class Rebuilt(msgspec.Struct, frozen=True):
 
 
 class RebuiltDatabase(msgspec.Struct, frozen=True):
-    """One database in the report of a recovery, with its recovery point."""
+    """A database that was rebuilt from cold storage, and the point up to which it was recovered."""
 
     name: str
     database_id: str
@@ -39,7 +41,7 @@ class RebuiltDatabase(msgspec.Struct, frozen=True):
 
 
 class Recovery(msgspec.Struct, frozen=True):
-    """The report of a recovery.
+    """The report of rebuilding a whole system from cold storage.
 
     Attributes:
         databases: The rebuilt databases: first the catalogue, and then the others by name.

@@ -33,7 +33,7 @@ BUILT_IN_REGIONS: Mapping[str, Coordinates] = {
     "me": (25.20, 55.27),  # Dubai
 }
 DEFAULT = ("enam", "weur", "apac")
-"""The virtual regions of an embedded system that names none."""
+"""The regions that raylite simulates on a single node if the user names no regions."""
 
 # Round trips in ms between the cities above, rounded to ten. They reflect real cables rather than the speed of light.
 # They make `--wan` realistic, and no safety property depends on them.
@@ -90,7 +90,8 @@ class Regions(msgspec.Struct, frozen=True):
     def round_trip_ms(self, a: str, b: str) -> float | None:
         """Return the typical round-trip time between regions: 0 if they are equal, or None if one has no coordinates.
 
-        A table has the times between built-in regions. For others, the time is `HOP_MS + MS_PER_KM * distance`.
+        A table has the times between built-in regions. For others, the time is `BASE_ROUND_TRIP_MS` plus `MS_PER_KM`
+        for each kilometre.
         """
         typical = _ROUND_TRIPS_MS.get(frozenset((a, b)))
         if typical is not None and a not in self.own and b not in self.own:

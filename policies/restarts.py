@@ -12,7 +12,7 @@ from raylite.policies import limits
 
 
 class RestartCause(enum.StrEnum):
-    """The cause of a restart."""
+    """Why an actor was restarted."""
 
     MEMORY = "out of memory"
     CRASH = "crash"
@@ -30,7 +30,7 @@ _CAUSES_BY_RAY_REASON: Final = {
 
 
 def cause_of_death(reason: str) -> RestartCause | None:
-    """Translate Ray's reason for an actor's death. Return None for a death that must not cause a restart.
+    """Return the `RestartCause` for Ray's reason for an actor's death, or None if the actor must not be restarted.
 
     Such an actor was killed or left on purpose, or it could not be scheduled or constructed.
     """

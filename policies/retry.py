@@ -7,37 +7,37 @@ from typing import Final
 
 
 class RetryEvent(enum.StrEnum):
-    """Something that happens to one attempt."""
+    """An event in one of a client's attempts to send a write to the primary."""
 
     SENT = enum.auto()
-    """The attempt was handed to the transport."""
+    """The client has handed an attempt of the write to the transport."""
     REJECTED = enum.auto()
-    """The attempt certainly did not run. This says nothing about earlier attempts."""
+    """This attempt of the write certainly did not run. This says nothing about earlier attempts."""
     LOST = enum.auto()
-    """The attempt may have run, but its outcome was not reported."""
+    """This attempt of the write may have run, but the client got no response with its result."""
     ANSWERED = enum.auto()
     """The primary reported the outcome of the write itself: a result or an SQL error."""
 
 
 class RetryState(enum.StrEnum):
-    """The state of a write. A write has at most one attempt in flight."""
+    """What a client knows about whether its write was applied. A write has at most one attempt in flight."""
 
     NOT_APPLIED = enum.auto()
-    """No attempt has run, and none is in flight."""
+    """No attempt of the write has run, and no attempt is in flight."""
     IN_FLIGHT = enum.auto()
-    """One attempt is in flight, and no earlier attempt has run."""
+    """One attempt of the write is in flight, and no earlier attempt has run."""
     IN_DOUBT = enum.auto()
-    """An attempt may have run. Only the primary's answer for the same idempotency key ends this state."""
+    """The write may have been applied. Only the primary's response for the same idempotency key ends this state."""
     DONE = enum.auto()
-    """The outcome is known."""
+    """The client has received the write's result or SQL error."""
 
     @property
     def is_uncertain(self) -> bool:
-        """Whether a client that gives up in this state must report an unknown outcome."""
+        """Whether the write may or may not have been applied, which a client that gives up now must report."""
         return self in (RetryState.IN_FLIGHT, RetryState.IN_DOUBT)
 
     def after(self, event: RetryEvent) -> RetryState:
-        """Return the next state.
+        """Return the state of the write after this event.
 
         Raises:
             RuntimeError: The event cannot happen in this state.

@@ -1,4 +1,4 @@
-"""What the routing actor sends to a client."""
+"""The updates of routes and health that the routing actor sends to clients."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _NOT_SERVING_HEALTH: Final = Health(alive=False)
 
 
 class RouteChanges(msgspec.Struct, frozen=True):
-    """The current state of the subscribed databases that changed after the previous response.
+    """The routing actor's response to a client's poll: the subscribed routes that changed since the last response.
 
     Attributes:
         subscription: The subscription's id. A new id means an empty subscription, so the client subscribes again.
@@ -37,10 +37,13 @@ class RouteChanges(msgspec.Struct, frozen=True):
 
 
 def replicas_and_primary(route: RouteEntry) -> tuple[Placement, ...]:
-    """Return a route's replicas, followed by its primary."""
+    """Return the locations of a database's replicas, followed by the location of its primary."""
     return (*route.replicas, route.primary)
 
 
 def assumed_health(route: RouteEntry, copy: Placement) -> Health:
-    """Return the health to assume for an actor that has no report. A hosted replica gets no reads until it serves."""
+    """Return the health to assume for a primary or replica whose health the routing actor has not reported yet.
+
+    A replica in a shared host counts as down, so that it gets no reads until it is ready to serve them.
+    """
     return _NOT_SERVING_HEALTH if copy.host and copy != route.primary else _ALIVE_HEALTH

@@ -32,10 +32,16 @@ class Candidate(msgspec.Struct, frozen=True):
 
 
 class RoutingPolicy(Protocol):
-    """The interface for ranking candidates. A custom policy is pickled with cloudpickle, and runs in every client."""
+    """The interface of a policy that decides which replica or primary a read is sent to.
+
+    A custom policy is pickled with cloudpickle, and runs in every client.
+    """
 
     def rank(self, caller_region: str, candidates: Sequence[Candidate]) -> list[Candidate]:
-        """Return some or all of the candidates, best first. The client tries the next if one does not respond."""
+        """Return the replicas and primary to try for a read, best first. Candidates may be left out.
+
+        If a candidate does not respond, the client tries the next.
+        """
         ...
 
 

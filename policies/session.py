@@ -17,7 +17,7 @@ ALWAYS_PRIMARY = "always-primary"
 
 
 class SessionState(msgspec.Struct, frozen=True):
-    """The state of a session between two queries.
+    """What a client session remembers between queries, so that it never reads older data than it has already seen.
 
     Attributes:
         bookmark: The newest bookmark that the session has seen, or None.
@@ -32,7 +32,7 @@ class SessionState(msgspec.Struct, frozen=True):
     always_primary: bool = False
 
     def advance(self, text: str) -> SessionState:
-        """Return the state after a response or error with this bookmark. An empty bookmark changes nothing.
+        """Return the session's state after a response or error that carried this bookmark. "" changes nothing.
 
         Raises `BookmarkError` if the bookmark is malformed or belongs to another database.
         """
@@ -48,7 +48,7 @@ class SessionState(msgspec.Struct, frozen=True):
         return SessionState(seen, text, self.always_primary, self.always_primary)
 
     def see(self, text: str) -> SessionState:
-        """Return a state whose next query must also see this bookmark. `needs_primary` is unchanged.
+        """Return a session state whose next query must also see the write at this bookmark. `needs_primary` is kept.
 
         Raises `BookmarkError` if the bookmark is malformed or belongs to another database.
 

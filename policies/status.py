@@ -10,7 +10,7 @@ import msgspec
 from raylite.policies.system import database_of
 
 BLOCKED_STATE: Final = "blocked"
-"""The state of a primary that does not open because its followers lack a committed entry."""
+"""The status of a primary that refuses to serve because its followers lack a committed entry."""
 
 
 class Work(msgspec.Struct):
@@ -39,7 +39,10 @@ class Work(msgspec.Struct):
 
 
 class StatementTotals(msgspec.Struct):
-    """Totals over all runs of one statement. `ms` is the time in SQLite, and `returned` counts result rows."""
+    """Statistics summed over all executions of one SQL statement.
+
+    `ms` is the time in SQLite, and `returned` counts result rows.
+    """
 
     runs: int = 0
     ms: float = 0.0
@@ -117,7 +120,7 @@ class ActorStatus(msgspec.Struct, frozen=True):
 
 
 def with_current_lag(statuses: Iterable[ActorStatus]) -> tuple[ActorStatus, ...]:
-    """Set the lag of each replica that has reached its primary's bookmark to 0.
+    """Return the statuses with a lag of 0 for each replica that has reached its primary's bookmark.
 
     A replica knows only how late its newest entry was, and cannot know whether that entry is the primary's newest.
     """
@@ -193,7 +196,7 @@ class Overview(msgspec.Struct, frozen=True):
 
 
 class FileCheck(msgspec.Struct, frozen=True):
-    """The result of reading the whole database file of a primary or replica in one snapshot.
+    """The result of an integrity check and a hash of a primary's or replica's database file, taken in one snapshot.
 
     Attributes:
         bookmark: The position of the snapshot.

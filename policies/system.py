@@ -23,7 +23,7 @@ STORAGE_LABEL = "raylite.io/storage"
 
 
 class NodeSuitability(enum.IntEnum):
-    """How well a node suits raylite. A lower value is better."""
+    """How suitable a Ray node is for raylite's followers and other actors. A lower value is better."""
 
     GOOD = 0
     GPU = 1
@@ -63,7 +63,7 @@ class Node(msgspec.Struct, frozen=True):
 
     @property
     def suitability(self) -> NodeSuitability:
-        """How well the node suits raylite. The storage label overrides the kind of machine.
+        """How suitable the node is for raylite's actors. Its storage label, if set, overrides the kind of machine.
 
         A GPU on the head does not count, because the head runs anyway.
         """
@@ -92,7 +92,7 @@ class FollowerSite(msgspec.Struct, frozen=True):
 
 
 class NodeGoal(msgspec.Struct, frozen=True):
-    """What a running system remembers about its choice of nodes, so that a lost node does not change the choice.
+    """The number and kind of nodes on which a running system keeps followers. Losing a node does not change them.
 
     Attributes:
         count: The number of storage nodes to keep.
@@ -104,7 +104,7 @@ class NodeGoal(msgspec.Struct, frozen=True):
 
 
 class SystemRecord(msgspec.Struct, frozen=True):
-    """The record that is written when a system is bootstrapped. Only `version` ever changes.
+    """The identity of a raylite system, written to `system.json` at bootstrap. Only `version` ever changes.
 
     Attributes:
         version: The format of the data directory.

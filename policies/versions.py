@@ -1,4 +1,4 @@
-"""The versions of this release: its own, that of the data it stores and that of the protocol it speaks."""
+"""The version numbers of this release, of its storage format and of its network protocol."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def check_stored(what: str, found: int, newest: int) -> None:
 
 
 def unknown_format(what: str, found: str, supported: str) -> UnsupportedVersion:
-    """Return the error for stored data that is intact, but that this release cannot read."""
+    """Return the `UnsupportedVersion` error for intact stored data whose format this release cannot read."""
     return UnsupportedVersion(
         what,
         found,

@@ -16,7 +16,7 @@ from raylite.policies.query import Failure, Query, Rows, StatementMeta
 PYTHON_VERSION: Final = f"{sys.implementation.name} {sys.version_info.major}.{sys.version_info.minor}"
 """This interpreter's name and minor version. Only the same version can run the bytecode of a pickled function."""
 FUNCTION_PROCESS_VARIABLE: Final = "RAYLITE_FUNCTION_PROCESS"
-"""An environment variable that is set in the processes that run functions."""
+"""The environment variable that marks a child process which runs users' functions for `Database.call`."""
 CONNECT_IN_FUNCTION_ERROR_ARGS: Final = (
     "using a raylite connection inside a function that `call` runs",
     "Use the function's `tx` argument. The function holds the database's writer, so it would wait for itself.",
@@ -26,9 +26,11 @@ _CALL_LABEL_PREFIX: Final = "CALL "
 
 
 class Call(Query, frozen=True):
-    """A request to run a function in a transaction. It takes the path of a write, with the same idempotency key.
+    """A request to run a user's Python function in a transaction on the primary.
 
-    Its one statement is never run. It names the function in `raylite queries`, statistics and traces.
+    The request is routed and retried like any write, with an idempotency key.
+
+    Its one statement is never run, and only names the function in `raylite queries`, statistics and traces.
 
     Attributes:
         code: The pickled function.
@@ -44,17 +46,19 @@ class Call(Query, frozen=True):
 
     @property
     def function(self) -> str:
-        """The function's name."""
+        """The name of the Python function that this request runs."""
         return self.statements[0].sql.removeprefix(_CALL_LABEL_PREFIX)
 
 
 def call_label(function: str) -> str:
-    """Return the pseudo-SQL that names a call's function in statistics and traces."""
+    """Return the placeholder SQL, `CALL name`, that stands for a `Database.call` request in statistics and traces."""
     return _CALL_LABEL_PREFIX + function
 
 
 class CallOutput(msgspec.Struct, frozen=True, array_like=True):
-    """What a function produced. An `Answer` carries it as its only row, so that a retry can resend it.
+    """The result and printed output of a function that `Database.call` ran.
+
+    An `Answer` carries them as its only row, so that the primary can resend them when the client retries.
 
     Attributes:
         pickled: The pickled result, or the pickled exception of a failed call. Empty if there is none.
@@ -77,6 +81,6 @@ class CallOutput(msgspec.Struct, frozen=True, array_like=True):
 
 
 class CallFailure(Failure, frozen=True):
-    """The error of a call whose function has run."""
+    """The error response to a `Database.call` whose function has run. It also carries the function's output."""
 
     returned: CallOutput = CallOutput()

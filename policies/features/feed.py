@@ -19,16 +19,19 @@ FEED_TABLE_PREFIX: Final = "sqlite_raylite_"
 CHANGES_TABLE: Final = f"{FEED_TABLE_PREFIX}changes"
 SETTINGS_TABLE: Final = f"{FEED_TABLE_PREFIX}feed"
 ALTER_FEED_SQL: Final = "ALTER CHANGE FEED ?"
-"""The statement that changes the settings. The writer runs it instead of SQLite. Its parameter is an `Alteration`."""
+"""The pseudo-SQL statement that changes the change feed's settings. Its parameter is an `Alteration`.
+
+The primary's writer handles the statement itself, and never passes it to SQLite.
+"""
 
 TRANSACTION_BYTES: Final = 8
 ROW_OVERHEAD_BYTES: Final = 32
-"""The fixed size that each feed row counts for.
+"""The bytes that each row of the change feed's table counts for, in addition to the size of its body.
 
-A row advances the feed's position by this plus the size of its body.
+A row advances the feed's position by the sum of both.
 """
 WHOLE_RECORD_COUNT: Final = 0xFFFFFFFF
-"""The value of `FeedCursor.count` that places the cursor after all changes of its record."""
+"""The value of `FeedCursor.count` which means that all changes of the cursor's feed record have been read."""
 
 _CURSOR_PATTERN: Final = re.compile(r"([0-9a-f]{8})-([0-7][0-9a-f]{15})-([0-9a-f]{8})-([0-9a-f]{16})")
 
@@ -60,7 +63,7 @@ class FeedSettings(msgspec.Struct, frozen=True):
 
 
 class Alteration(msgspec.Struct, frozen=True):
-    """A change to the change feed's settings, sent as JSON. None leaves a limit as it is."""
+    """A change to the change feed's settings, sent as JSON. A retention limit of None is left unchanged."""
 
     enable: tuple[str, ...] = ()
     disable: tuple[str, ...] = ()
@@ -69,21 +72,21 @@ class Alteration(msgspec.Struct, frozen=True):
 
 
 class ColumnsEntry(msgspec.Struct, array_like=True, tag=0):
-    """Names the table and the columns of the `RowEntry` items that follow in the same record."""
+    """A change feed item that names the table and columns of the `RowEntry` items after it in the same record."""
 
     table: str
     columns: list[str]
 
 
 class RowEntry(msgspec.Struct, array_like=True, tag=1, gc=False):
-    """A row before and after a change."""
+    """A change feed item with the values of a row before and after an insert, update or delete."""
 
     old: tuple[Value, ...] | None
     new: tuple[Value, ...] | None
 
 
 class SchemaEntry(msgspec.Struct, array_like=True, tag=2):
-    """A table before and after the statement `sql`."""
+    """A change feed item with the definition of a table before and after the schema change `sql`."""
 
     old: FeedTable | None
     new: FeedTable | None
@@ -91,7 +94,7 @@ class SchemaEntry(msgspec.Struct, array_like=True, tag=2):
 
 
 class GapEntry(msgspec.Struct, array_like=True, tag=3):
-    """A feed entry that marks a table as enabled again. The changes made while it was disabled are missing."""
+    """A change feed item which says that recording of a table has resumed. Changes made in the meantime are missing."""
 
     table: str
 

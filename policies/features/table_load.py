@@ -25,7 +25,10 @@ COMMITTED_MARKER: Final = "committed"
 
 
 class ColumnType(enum.StrEnum):
-    """The declared type of a column. A column of type ANY has none, so SQLite converts none of its values."""
+    """The declared type of a column.
+
+    A column of type ANY is declared without a type, so SQLite converts none of its values.
+    """
 
     INTEGER = "INTEGER"
     REAL = "REAL"
@@ -46,14 +49,17 @@ class Chunk(msgspec.Struct, frozen=True, array_like=True):
 
 
 class StagedChunks(msgspec.Struct, frozen=True, array_like=True):
-    """Chunks that are already in a staging table. `attempts` maps each attempt to load to its chunk count."""
+    """Batches of rows that Ray Data tasks have already written to a staging table.
+
+    `attempts` maps the id of each write attempt whose rows should be loaded to its number of batches.
+    """
 
     table: str
     attempts: dict[str, int]
 
 
 class TableLoad(msgspec.Struct, frozen=True, array_like=True):
-    """The target of a load. The table is created with `columns` if it does not exist."""
+    """The table into which a bulk load inserts its rows. The table is created with `columns` if it does not exist."""
 
     table: str
     columns: dict[str, ColumnType]

@@ -33,7 +33,10 @@ class _Message(msgspec.Struct, frozen=True, array_like=True, tag=True):
 
 
 class OpenExport(_Message, frozen=True):
-    """A request to copy a snapshot within `seconds`. It includes `bookmark`, if set. Response: `TransferOpened`."""
+    """A request to start an export by copying a snapshot of the database within `seconds`.
+
+    The snapshot includes the write at `bookmark`, if that is set. The response is `TransferOpened`.
+    """
 
     database: str
     bookmark: str
@@ -87,13 +90,16 @@ class WatchImport(_Message, frozen=True):
 
 
 class CloseTransfer(_Message, frozen=True):
-    """A request to end a transfer. A running import stops unless it is about to commit. The response is empty."""
+    """A request to end an import or export.
+
+    A running import stops unless it is about to commit. The response is empty.
+    """
 
     transfer: str
 
 
 class TransferOpened(_Message, frozen=True):
-    """The id of a new transfer, with the file's size in bytes and the exact bookmark of an export's snapshot."""
+    """The response that starts an import or export: its id, the file's size in bytes, and an export's bookmark."""
 
     transfer: str
     size: int

@@ -29,7 +29,7 @@ _MAX_NAME_CHARACTERS_IN_ERROR: Final = 80
 
 
 def check_statement(sql: str, *, readonly: bool) -> None:
-    """Raise `NotAllowed` if one statement changes an internal object, builds on one, or queries a vec1 table."""
+    """Raise `NotAllowed` if a statement changes or builds on a vector index's objects, or queries its vec1 table."""
     word = first_word(sql)
     if (readonly and word == "PRAGMA") or is_create_requests_table(sql):
         return
@@ -41,13 +41,13 @@ def check_statement(sql: str, *, readonly: bool) -> None:
 
 
 def check_table(name: str) -> None:
-    """Raise `NotAllowed` if rows must not be loaded into this table."""
+    """Raise `NotAllowed` if the table belongs to a vector index, so that users must not load rows into it."""
     if is_vector_index_object(name):
         raise _reserved_name_error(name)
 
 
 def internal_names(sql: str) -> Iterator[str]:
-    """Yield, in lower case, each token that SQLite could read as the name of an internal object.
+    """Yield, in lower case, each token that SQLite could read as the name of a vector index's table, index or trigger.
 
     SQLite accepts a string as a name. A string is certainly a value after `=`, and in a list that precedes any FROM.
     """

@@ -9,7 +9,7 @@ import msgspec
 from raylite.policies import limits
 
 VECTOR_OBJECT_PREFIX: Final = "_raylite_vector_"
-"""Begins the name of every table, index and trigger that belongs to a vector index."""
+"""The name prefix of every table, index and trigger that belongs to a vector index."""
 NOT_VECTOR_OBJECT_SQL: Final = f"name NOT GLOB '{VECTOR_OBJECT_PREFIX}*'"
 """An SQL condition that leaves the tables, indexes and triggers of vector indexes out of a list."""
 REQUESTS_TABLE: Final = f"{VECTOR_OBJECT_PREFIX}requests"
@@ -18,21 +18,24 @@ CREATE_REQUESTS_TABLE_SQL: Final = (
     "metric TEXT, dimensions INTEGER, trained_rows INTEGER, probes INTEGER, oversampling INTEGER, recall REAL, "
     "model BLOB, PRIMARY KEY (table_name, column_name))"
 )
-"""Creates the only table of the vector indexes that clients write. Dumps contain this SQL, so it must never change."""
+"""The SQL that creates the table into which clients insert their requests to create or drop vector indexes.
+
+Clients write no other table of the vector indexes. Dumps contain this SQL, so it must never change.
+"""
 
 DISTANCE_FUNCTIONS: Final = {"cosine": "vec1_cos_distance", "l2": "vec1_l2_distance"}
 ELEMENT_BYTES: Final = 4
 MAX_SQUARED_NORM: Final = 1e30
 """The largest squared length of an indexed vector. It keeps all distances finite in 32-bit arithmetic."""
 TUNED_NEIGHBOUR_COUNT: Final = 10
-"""An index is tuned for this many neighbours. A search for fewer does the same work."""
+"""The number of nearest neighbours that a vector index is tuned to find. A search for fewer does the same work."""
 MIN_OVERSAMPLING: Final = 10
-"""The index proposes at least this many candidates for each row that a search asks for."""
+"""The minimum number of candidates that a vector index returns for reranking, for each row that a search asks for."""
 _RETRAINING_GROWTH_FACTOR: Final = 4
 
 
 class IndexRequest(msgspec.Struct, frozen=True):
-    """A row of the requests table, which asks the primary to create or drop the index of a column.
+    """A request that the primary create or drop the vector index of a column. It is stored as a row of a table.
 
     Attributes:
         dimensions: The number of elements in each vector, or 0 to drop the index.
@@ -54,7 +57,7 @@ class IndexRequest(msgspec.Struct, frozen=True):
     model: bytes | None = None
 
     def without_model(self) -> IndexRequest:
-        """Return the same request without its model."""
+        """Return a request for an untrained vector index on the same column, with no model or search settings."""
         return IndexRequest(self.table, self.column, self.metric, self.dimensions)
 
 
@@ -85,7 +88,10 @@ class VectorIndex(msgspec.Struct, frozen=True):
 
 
 def needs_training(trained_rows: int, rows: int, dimensions: int) -> bool:
-    """Return whether a table is too large for exact search, and has grown enough since any earlier training."""
+    """Return whether a vector index should be trained: its table is too large for exact search.
+
+    An index that was trained before is trained again only after its table has grown enough.
+    """
     is_large = rows >= limits.VECTOR_EXACT_ROWS and dimensions >= limits.VECTOR_TRAINED_DIMENSIONS
     return is_large and rows >= _RETRAINING_GROWTH_FACTOR * trained_rows
 

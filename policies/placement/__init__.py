@@ -1,1 +1,1 @@
-"""The registry's decisions: which nodes raylite holds, and where followers, hosts and replicas run."""
+"""The registry's decisions: which Ray nodes raylite uses, and where followers, hosts and replicas run."""

@@ -42,9 +42,9 @@ def find_node(text: str, nodes: Sequence[NodeNames]) -> str:
 
 
 def has_other_node(nodes: Sequence[Node], held: Collection[str], leaving: Collection[str]) -> bool:
-    """Return whether a usable node remains once raylite leaves the nodes `leaving`.
+    """Return whether raylite still has a usable node after the nodes in `leaving` are drained.
 
-    `held` are those with a follower.
+    `held` has the ids of the nodes that run a follower.
     """
     staying = [node for node in nodes if node.id not in leaving]
     labelled = any(node.storage for node in nodes)

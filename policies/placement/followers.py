@@ -30,13 +30,15 @@ def region_of(site: FollowerSite) -> tuple[str, ...]:
 
 
 FAILURE_DOMAINS: tuple[Callable[[FollowerSite], tuple[str, ...]], ...] = (node_of, zone_of, region_of)
-"""The failure domains, the one that fails most often first."""
+"""The functions that give a follower's node, zone and region. The domain that fails most often comes first."""
 
 
 def primary_region(
     hint: str | None, creator: str, with_nodes: Collection[str], regions: Regions
 ) -> str | None:
-    """Return the region for a primary: the hint, or else the creator's region, or the nearest one that has nodes.
+    """Choose the region for a new database's primary: the location hint, or else the creating client's region.
+
+    If that region has no nodes, the nearest region with nodes is chosen.
 
     The result is a preference, and None means any region. Raises `InvalidName` if the hint is not a known region.
     """
@@ -77,7 +79,7 @@ def choose_followers(
 def crowded(
     database_id: str, sites: Sequence[FollowerSite], members: Collection[str], near: str, regions: Regions
 ) -> tuple[str, ...]:
-    """Return the members that share a node, and that followers on less used nodes could replace.
+    """Return a database's followers that share a node, and that followers on less used nodes could replace.
 
     If they are replaced in this order with the choices of `choose_followers`, no node has two members more than
     another. `sites` holds all followers. If a member is not among them, nothing moves, because the missing member must
@@ -135,7 +137,7 @@ def tolerated_losses(
     domain: Callable[[FollowerSite], tuple[str, ...]] = node_of,
     members: int | None = None,
 ) -> int:
-    """Return how many arbitrary failure domains of one kind can be lost while a quorum remains.
+    """Return how many nodes, zones or regions, as selected by `domain`, a database can lose and still have a quorum.
 
     This assumes the worst case, in which the domains with the most followers are lost first. `members` is the size of
     the membership, if `sites` holds only the members that are left.
@@ -176,7 +178,7 @@ def _node_cost(node: Node, used: Sequence[Counter[tuple[str, ...]]]) -> tuple[bo
 
 
 def _domain_counts(site: FollowerSite, used: Sequence[Counter[tuple[str, ...]]]) -> tuple[int, int, int]:
-    """Return how many chosen followers share the site's node, its zone and its region."""
+    """Return how many of the followers chosen so far are on the same node, zone and region as the candidate `site`."""
     nodes, zones, in_region = (
         counts[domain(site)] for counts, domain in zip(used, FAILURE_DOMAINS, strict=True)
     )

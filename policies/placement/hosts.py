@@ -12,9 +12,12 @@ from raylite.policies.config import Config
 from raylite.policies.hosting import PlacementMode
 
 GUESTS_BEFORE_NEW_HOST: Final = 64
-"""Another host starts once each host of a region runs this many primaries and replicas. Fewer justify no process."""
+"""Number of primaries and replicas that every shared host of a region must run before another host starts.
+
+A smaller number would not be worth another process.
+"""
 _HEADROOM_DIVISOR: Final = 8
-"""One part in this many of a host's capacity is kept free, so that a wake rarely waits for an eviction."""
+"""A shared host keeps its capacity divided by this number free, so a waking database rarely waits for an eviction."""
 
 
 class HostLoad(msgspec.Struct, frozen=True):
@@ -27,17 +30,20 @@ class HostLoad(msgspec.Struct, frozen=True):
 
 
 def effective_placement_mode(placement: str, config: Config) -> PlacementMode:
-    """Return a database's own placement if it has one, and otherwise the system's."""
+    """Return the placement mode that applies to a database: its own setting, or the system's if its own is `auto`."""
     return PlacementMode(config.placement if placement == PlacementMode.AUTO else placement)
 
 
 def dedicated_slots(config: Config, nodes: int) -> int:
-    """Return the number of awake databases that automatic placement runs in their own actors."""
+    """Return how many databases automatic placement may run in their own Ray actors, instead of in shared hosts."""
     return config.dedicated_per_node * max(1, nodes)
 
 
 def choose_host(hosts: Sequence[HostLoad], node: str = "") -> str:
-    """Return the least loaded host that is not full, or "". A host on `node` comes first, since the files are there."""
+    """Return the least loaded host that is not full, or "".
+
+    A host on `node`, which has the database's files, is preferred.
+    """
     with_free_slot = [host for host in hosts if host.guests < host.capacity]
     best = min(
         with_free_slot,
@@ -61,7 +67,7 @@ def choose_host_for_wake(hosts: Sequence[HostLoad], node: str) -> str:
 
 
 def needs_host(hosts: Sequence[HostLoad], *, for_primary: bool) -> bool:
-    """Return whether a region should start another host. A replica justifies one only if every host is full."""
+    """Return whether a region should start another host. For a replica, it should only if every host is full."""
     if not for_primary:
         return all(host.guests >= host.capacity > 0 for host in hosts)
     return all(
@@ -74,7 +80,8 @@ def node_for_host(
 ) -> str | None:
     """Return the node for a region's next host, "" for any node, or None if the region has its maximum.
 
-    The node `head` gets a host only when the others have their share. Nothing restarts while the head is down.
+    Ray's head node `head` gets a host only when all other nodes have `hosts_per_node` hosts, because no actor can
+    restart while the head is down.
     """
     if len(hosts) >= hosts_per_node * max(1, len(nodes)):
         return None

@@ -1,4 +1,4 @@
-"""Explains which Ray nodes raylite holds, and why."""
+"""Reports which Ray nodes raylite uses, and why. The autoscaler does not remove these nodes."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def describe_nodes(
     *,
     can_grow: bool = True,
 ) -> NodeReport:
-    """Return a report of the nodes that raylite holds, with the reasons, warnings and hints.
+    """Return a report of the Ray nodes that raylite uses, with the reason for each node, warnings and hints.
 
     Args:
         nodes: All live nodes.

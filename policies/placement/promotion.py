@@ -12,13 +12,16 @@ from raylite.policies.system import database_of
 BUSY_QUERIES_PER_SECOND: Final = 20.0
 """The query rate from which a hosted database counts as busy. Below it, a dedicated process gains nothing."""
 BUSY_SECONDS_BEFORE_PROMOTION: Final = 30.0
-"""Time that a database must stay busy before it is promoted. A burst does not justify starting processes."""
+"""Time that a database must stay busy before it moves from a shared host to its own actors.
+
+A burst does not justify starting processes.
+"""
 MAX_BUSY_GAP_SECONDS: Final = 5.0
 """The longest drop in load that does not end a database's busy period."""
 MINIMUM_STAY_SECONDS: Final = 300.0
-"""Time after a move during which load does not move the database again."""
+"""Minimum time before a change in load moves a database between a shared host and its own actors again."""
 DISPLACEMENT_RATIO: Final = 4.0
-"""How many times busier a database must be than the one whose dedicated actors it displaces."""
+"""How many times busier a database in a shared host must be than a database with its own actors to replace it."""
 
 
 class _BusyPeriod(msgspec.Struct):
@@ -28,7 +31,10 @@ class _BusyPeriod(msgspec.Struct):
 
 
 class BusyDatabases:
-    """Tracks the hosted databases that stay busy. Its size is bounded by the lengths of the hosts' reports."""
+    """Tracks which databases in shared hosts stay busy, and so may deserve their own Ray actors.
+
+    Its memory use is bounded by the lengths of the hosts' reports.
+    """
 
     def __init__(self) -> None:
         self._periods: dict[str, _BusyPeriod] = {}
@@ -44,7 +50,10 @@ class BusyDatabases:
                 period.seen, period.rate = now, 0.9 * period.rate + 0.1 * rate
 
     def candidates(self, now: float) -> list[tuple[str, float]]:
-        """Return the databases that have been busy long enough with their smoothed rates, busiest first."""
+        """Return the databases that have been busy long enough to get their own actors, busiest first.
+
+        Each comes with its smoothed number of queries per second.
+        """
         found = [
             (name, one.rate)
             for name, one in self._periods.items()
@@ -55,6 +64,9 @@ class BusyDatabases:
 
 
 def database_to_demote(rates: Mapping[str, float], candidate_rate: float) -> str:
-    """Return the dedicated database that should make way for a hosted one with this rate, or ""."""
+    """Return the database that should give up its own actors for a database with `candidate_rate` queries per second.
+
+    The result is "" if no database in `rates` is quiet enough.
+    """
     name = min(rates, key=lambda one: (rates[one], one), default="")
     return name if name and rates[name] * DISPLACEMENT_RATIO <= candidate_rate else ""

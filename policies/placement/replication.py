@@ -30,7 +30,10 @@ class Replication(msgspec.Struct, frozen=True):
 
     @classmethod
     def static(cls, regions: Iterable[str]) -> Replication:
-        """Return the setting for a list of regions. Raises `InvalidName` for an invalid name or an empty list."""
+        """Return the setting that runs replicas in exactly these regions.
+
+        Raises `InvalidName` for an invalid name or an empty list.
+        """
         names = tuple(dict.fromkeys(map(checked_region_name, regions)))
         if not names:
             raise InvalidName(
@@ -60,5 +63,5 @@ class Replication(msgspec.Struct, frozen=True):
                 return ()
 
     def regions_without_nodes(self, with_nodes: Iterable[str]) -> tuple[str, ...]:
-        """Return the sorted regions of the list that get no replica, because they have no node."""
+        """Return, sorted, the configured replica regions that get no replica because they have no Ray node."""
         return tuple(sorted(set(self.regions).difference(with_nodes)))

@@ -1,4 +1,4 @@
-"""Decides which Ray nodes raylite takes, and which of them run its actors (docs/operations/nodes.md).
+"""Decides which Ray nodes run followers, and which of those run raylite's other actors (docs/operations/nodes.md).
 
 raylite *holds* the nodes that run a follower. Any actor keeps Ray's autoscaler from removing its node, so all other
 actors run on held nodes too.
@@ -17,11 +17,11 @@ from raylite.policies.quorum import majority
 from raylite.policies.system import NO_REGION, Node, NodeGoal, NodeSuitability
 
 _STANDBY_NODES: Final = FOLLOWERS - majority(FOLLOWERS)
-"""Nodes that raylite may take beyond its need, to replace followers that fail on live nodes."""
+"""The number of extra nodes that raylite may start followers on, to replace followers that fail on live nodes."""
 
 
 class NodeGrowth(msgspec.Struct, frozen=True):
-    """A reason to take more nodes than `NodeGoal` asks for.
+    """A request to start followers on more Ray nodes than the system's `NodeGoal` asks for.
 
     Attributes:
         full: The operator has asked for all the nodes that fault tolerance and the regions can use.
@@ -57,7 +57,7 @@ HELD_NODES_SCOPE: Final = SurveyScope()
 
 
 def usable_nodes(nodes: Sequence[Node], *, labelled: bool = False) -> list[Node]:
-    """Return those of the live nodes that raylite may take.
+    """Return the live Ray nodes on which raylite may start followers.
 
     If any node has the storage label `true`, or `labelled` is set, these are the labelled nodes. Otherwise they are the
     nodes of the best kind that the cluster has: ordinary, GPU or spot. Excluded and draining nodes are never usable.
@@ -75,7 +75,7 @@ def nodes_to_take(
     growth: NodeGrowth = NO_GROWTH,
     unavailable: Collection[str] = (),
 ) -> list[Node]:
-    """Return the nodes that get their first follower now.
+    """Return the Ray nodes without a follower on which raylite should start a follower now.
 
     raylite takes every labelled node. Without labels it takes nodes until it has `goal.count`, and one node in each
     region. An autoscaled worker may have come for a task, so its region alone is a reason only if `growth` says so.
@@ -114,7 +114,10 @@ def nodes_to_take(
 
 
 def next_goal(nodes: Sequence[Node], held: Collection[str], goal: NodeGoal = EMPTY_NODE_GOAL) -> NodeGoal:
-    """Return the goal after nodes were taken. It never shrinks, so raylite replaces a node that it has lost."""
+    """Return the number and kind of storage nodes to keep, after followers have started on new nodes.
+
+    The number never shrinks, so raylite replaces a node that it has lost.
+    """
     kept = _usable_held_nodes(nodes, held)
     count = max(goal.count, min(len(kept), _needed_node_count(kept)))
     return NodeGoal(count, goal.labelled or any(node.storage for node in nodes))
@@ -146,7 +149,9 @@ def ranked_node_groups(
     strictly: bool = False,
     off_head: bool = False,
 ) -> list[list[Node]]:
-    """Return groups of nodes for one actor, the best group first. Each group includes the earlier ones.
+    """Return ever larger groups of candidate nodes on which to start an actor, the most preferred group first.
+
+    Each group includes the nodes of the earlier groups.
 
     Args:
         serving: The result of `serving_nodes`.
@@ -183,7 +188,10 @@ def _adds_wanted_region(node: Node, growth: NodeGrowth) -> bool:
 
 
 def _best_node(candidates: Sequence[Node], have: Sequence[Node]) -> Node:
-    """Return the node to take next. Spread over zones and regions, then prefer free nodes: fixed workers, the head."""
+    """Return the node that should get the next follower, so that followers are spread over zones and regions.
+
+    Ties go to nodes that cost nothing to keep: first workers that are not autoscaled, then the head.
+    """
     zones, regions = Counter((one.region, one.zone) for one in have), Counter(one.region for one in have)
     return min(
         candidates,

@@ -1,4 +1,7 @@
-"""Hints that choose a path for a query. A wrong hint costs time, but cannot change a result."""
+"""Guesses whether a query only reads and whether it is fast, to choose where it runs.
+
+A wrong guess costs time, but cannot change a result.
+"""
 
 from __future__ import annotations
 

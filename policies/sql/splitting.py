@@ -42,14 +42,14 @@ _CLOSED_TOKENS: Final = re.compile(
 )
 """Matches up to a semicolon, or up to a quote or comment that the text does not close."""
 _LONG_STATEMENT_WORDS: Final = ("INSERT", "REPLACE")
-"""The first words of the statements that may exceed `SQL_BYTES`.
+"""The first keywords of the statements that may be longer than `SQL_BYTES` in an imported file.
 
 A longer schema statement would be unreadable for other connections.
 """
 
 
 class FileStatement(msgspec.Struct, frozen=True):
-    """One statement of a file.
+    """One statement of a SQL file, with its position in the file.
 
     Attributes:
         sql: The statement with the comments and white space before it.
@@ -120,7 +120,7 @@ def file_statements(file: BinaryIO, name: str) -> Iterator[FileStatement]:
 
 
 def _is_partial_export_start(sql: str) -> bool:
-    """Return whether a file ends within the first line of an export."""
+    """Return whether the text is only the beginning of the comment that starts a SQL export, as in a truncated file."""
     return sql.lstrip().startswith("/") and EXPORT_START_MARK.startswith(sql.lstrip())
 
 
@@ -132,7 +132,10 @@ def _truncated_export_error(name: str, line: int) -> StatementError:
 
 
 def _decode_blocks(file: BinaryIO) -> Iterator[str]:
-    """Decode the file. Invalid bytes become lone surrogates, to be reported with their line."""
+    """Yield the file's text in blocks, decoded as UTF-8.
+
+    Invalid bytes become lone surrogates, to be reported with their line.
+    """
     decoder = codecs.getincrementaldecoder("utf-8")("surrogateescape")
     while block := file.read(_READ_BYTES):
         yield decoder.decode(block)
@@ -140,7 +143,10 @@ def _decode_blocks(file: BinaryIO) -> Iterator[str]:
 
 
 def _split_blocks(blocks: Iterator[str]) -> Iterator[str]:
-    """Yield each statement. One that is too long is cut off after the limit, for the caller to reject."""
+    """Yield the SQL statements in these blocks of text.
+
+    A statement that is too long is cut off just after the size limit, so that the caller rejects it.
+    """
     pending = ""
     for block in blocks:
         pending += block
@@ -186,7 +192,7 @@ def _read_long_statement(text: str, blocks: Iterator[str]) -> tuple[str, str]:
 
 
 def _shorten_unclosed_token(unclosed: str) -> str:
-    """Shorten an unclosed token to the characters that decide where it ends."""
+    """Return just the characters of an unclosed quote or comment that are needed to find its end in the next block."""
     if not unclosed.startswith(("--", "/*")):
         return unclosed[:1]
     return unclosed[:2] + unclosed[2:][-1:]

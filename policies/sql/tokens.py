@@ -64,7 +64,7 @@ _KINDS_BY_GROUP: Final = dict(enumerate(_TOKEN_PATTERNS, 1))
 _TOKEN: Final = re.compile("|".join([_SPACE, *(f"({pattern})" for pattern in _TOKEN_PATTERNS.values())]))
 _BLANK: Final = rf"(?>(?:{_SPACE}|{_COMMENT})*)"
 BLANK_OR_SEMICOLONS_PATTERN: Final = rf"(?>(?:{_SPACE}|;|{_COMMENT})*)"
-"""A pattern for any run of white space, comments and semicolons."""
+"""A regular expression for any sequence of white space, comments and semicolons."""
 _BLANK_OR_SEMICOLONS: Final = re.compile(BLANK_OR_SEMICOLONS_PATTERN)
 _FIRST_WORD: Final = re.compile(rf"{BLANK_OR_SEMICOLONS_PATTERN}({_WORD})?")
 _CREATE_OR_EXPLAIN: Final = re.compile(rf"{_BLANK}(?ai:CREATE|EXPLAIN)")

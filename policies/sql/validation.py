@@ -65,7 +65,10 @@ def check(query: Query) -> None:
 
 
 def are_params_cacheable(params: Sequence[Value]) -> bool:
-    """Return whether a statement with these values may be cached. SQLite holds the values until its next run."""
+    """Return whether these parameters are small enough for the prepared statement to be cached.
+
+    SQLite keeps the bound values in memory until the statement runs again.
+    """
     for one in params:  # noqa: SIM110 - a generator would take twice as long
         if isinstance(one, _STRING_AND_BLOB_TYPES) and len(one) > _CACHED_VALUE_BYTES:
             return False
@@ -73,7 +76,7 @@ def are_params_cacheable(params: Sequence[Value]) -> bool:
 
 
 def _check_rows(rows: Sequence[tuple[Value, ...]], dialect: Dialect) -> None:
-    """Check all rows in bulk, and row by row only if the bulk check finds something unusual."""
+    """Validate the parameter rows of `run_many`: all at once, and then one by one only if some value is unusual."""
     if not rows:
         raise ParameterError("run_many() needs at least one row of parameters")
     if len(rows) > limits.MANY_ROWS:

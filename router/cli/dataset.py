@@ -27,7 +27,7 @@ CREATE TABLE cities (
 );
 CREATE INDEX cities_by_country ON cities (country, population);
 """
-"""The script that creates the two tables. It fails if they exist."""
+"""The SQL script that creates the demo's tables, `countries` and `cities`. It fails if they exist."""
 
 INSERT_COUNTRY = "INSERT INTO countries VALUES (?, ?, ?, ?, ?, ?)"
 INSERT_CITY = "INSERT INTO cities VALUES (?, ?, ?, ?, ?, ?, ?)"

@@ -148,7 +148,7 @@ async def _run(
 
 
 async def _create_demo_database() -> str:
-    """Create a database for this run and return its name.
+    """Create a new database for the demo and return its name.
 
     A reused data directory has the databases of earlier runs, so the name can be `demo-2` or higher.
     """
@@ -180,7 +180,7 @@ async def _await_replicas(database: AsyncDatabase, regions: set[str]) -> None:
 
 
 async def _run_clients(console: Console, databases: Sequence[AsyncDatabase], seconds: float) -> DemoCounts:
-    """Run all clients concurrently. Each client's writes are also read in the next region."""
+    """Run the demo's clients concurrently and return their counts. Each write is also read from another region."""
     tally = DemoCounts(tuple(one.region for one in databases))
     following = [*databases[1:], databases[0]]
     pairs = [pair for pair in zip(databases, following, strict=True) for _ in range(CLIENTS_PER_REGION)]
@@ -196,7 +196,9 @@ async def _run_clients(console: Console, databases: Sequence[AsyncDatabase], sec
 
 
 async def _check_database_files(actors: Sequence[str]) -> list[FileCheck]:
-    """Return the file checks of the primary and the replicas at one bookmark. An actor whose check fails is omitted.
+    """Check the integrity and digest of the primary's and replicas' files, once all are at the same bookmark.
+
+    An actor whose check raises an error is left out of the result.
 
     Writes have stopped, so every healthy replica catches up.
     """
@@ -239,7 +241,7 @@ def live(tally: DemoCounts) -> RenderableType:
 def report(
     console: Console, tally: DemoCounts, statuses: Sequence[ActorStatus], copies: Sequence[FileCheck]
 ) -> None:
-    """Print the results of the run, and then the checks of the primary and the replicas."""
+    """Print the demo's tables of stale reads, latencies, replication lag and database file checks."""
     console.print(
         _guarantees_table(tally), _latency_table(tally), _lag_table(statuses), _file_check_table(copies)
     )
@@ -330,7 +332,10 @@ def _file_check_table(copies: Sequence[FileCheck]) -> Table:
 
 
 class DemoCounts:
-    """The counts of one demo run. Latencies are in milliseconds by client region, and queries by region and server."""
+    """The statistics that the demo's clients collect: writes, stale reads, errors and latencies.
+
+    Latencies are in milliseconds, by client region. Queries are counted by client region and server.
+    """
 
     def __init__(self, regions: tuple[str, ...]) -> None:
         self.regions = regions

@@ -1,4 +1,4 @@
-"""File arguments of commands."""
+"""The Click parameter types for the input and output files of commands."""
 
 from __future__ import annotations
 

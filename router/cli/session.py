@@ -1,4 +1,4 @@
-"""The operations that commands run on a running system."""
+"""The administrative operations that CLI commands perform on a running raylite system."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ class SystemStatus(msgspec.Struct, frozen=True):
 
     @property
     def databases(self) -> int:
-        """The number of databases, awake or not."""
+        """The total number of databases, including those that are hibernating."""
         names = (*self.missing, *(one.actor for one in self.actors))
         return sum(name.startswith("primary:") for name in names) + self.hosted + self.asleep
 
@@ -128,14 +128,14 @@ class CliSession:
         return background.run(self._cancel_query(number))
 
     def create(self, name: str, location: str, replication: str, placement: str = "auto") -> DatabaseEntry:
-        """Check the replica regions, and create a database."""
+        """Create a database, after checking that the regions for its replicas exist."""
         for region in Replication.parse(replication).regions:
             background.run(check_region(api.settings(), region))
         work = api.create_database(name, location_hint=location, replication=replication, placement=placement)
         return background.run(work)
 
     def page(self, pattern: str, limit: int | None, after: str = "", *, awake: bool = False) -> DatabasePage:
-        """Return the databases that match, up to `limit` if there is one. See `Registry.page`."""
+        """Return the databases whose names match a GLOB pattern, at most `limit` if it is set. See `Registry.page`."""
         work = fetch_page(ray_calls.call, pattern, after=after, limit=limit, awake=awake)
         return background.run(work)
 
@@ -198,7 +198,7 @@ class CliSession:
             return made.info()
 
     def verify(self, name: str) -> Verified:
-        """Compare a live database with its restore from cold storage."""
+        """Compare a live database with a copy that is restored from cold storage."""
         database = api.connect(name)
         with steps(f"Verifying {name}"):
             return database.verify()
@@ -209,7 +209,7 @@ class CliSession:
             return replace_follower(follower, other, lambda done, of: step(f"{done} of {of} databases"))
 
     def rebalance(self) -> dict[str, str]:
-        """Move followers that share a node. Return the new followers, by database."""
+        """Replace a database's followers where several share a node. Return the new followers, by database."""
         with steps("Moving followers") as step:
             return rebalance(lambda done, of: step(f"{done} of {of} moves"))
 
@@ -227,7 +227,7 @@ class CliSession:
         return {"bookmark": bookmark, "oldest": span.oldest, "oldest_time": format_time_us(span.oldest_us)}
 
     def pending_migrations(self, name: str, folder: Path) -> list[migrations.Migration]:
-        """Return the migrations in a folder that a database has not applied."""
+        """Return the migration files in `folder` that have not been applied to the database."""
         return background.run(self._pending_migrations(name, folder))
 
     def apply_migrations(self, name: str, folder: Path) -> list[str]:

@@ -23,7 +23,7 @@ from raylite.router.features.feed.filter import NOW_CURSOR, TableFilter
 from raylite.router.features.feed.reader import Change
 
 _PIPE_CHECK_SECONDS: Final = 1.0
-"""How soon the command notices a closed pipe while no changes arrive."""
+"""The interval at which an idle `raylite tail` checks whether the reader of its output pipe has exited."""
 
 
 def print_changes(

@@ -25,7 +25,7 @@ T = TypeVar("T")
 
 
 def open_handle(runtime: Runtime, entry: DatabaseEntry, region: str) -> AsyncDatabase:
-    """Return a handle for a client in `region`. It sends its queries through the connections of `runtime`."""
+    """Return an `AsyncDatabase` for a client in `region`. It sends its queries through the connections of `runtime`."""
     settings = runtime.settings
     data_dir = "" if runtime.is_local else settings.data_dir
     system = SystemReference(settings.system_id, data_dir, settings.config, default_region(settings))
@@ -65,7 +65,7 @@ class DatabaseAdmin:
             await registry.set_placement(self._name, mode.value, self._database_id)
 
     async def moment(self, time_us: int) -> str:
-        """Return the bookmark for a point in time."""
+        """Ask the primary for the bookmark of the database's state at a Unix time in microseconds."""
         return await self._call_primary(lambda primary: primary.moment(self._database_id, time_us))
 
     async def restore(self, bookmark: str) -> Restored:
@@ -88,7 +88,10 @@ class DatabaseAdmin:
         return await self._call_primary(restore, seconds)
 
     async def fork(self, name: str, bookmark: str, mode: PlacementMode) -> AsyncDatabase:
-        """Fork the database. The name is registered last, and a fork that never gets one is removed later."""
+        """Create the database `name` as a copy of this database at `bookmark`.
+
+        The name is registered last. A copy whose name is never registered is removed later.
+        """
         database_name(name)
         registry = await self._registry()
         with contextlib.suppress(DatabaseNotFound):
@@ -106,7 +109,7 @@ class DatabaseAdmin:
         return await self._call_primary(lambda primary: primary.verify(self._database_id), seconds)
 
     async def span(self) -> TimeSpan:
-        """Return the period that time travel can reach."""
+        """Return the earliest and latest points to which the database can be restored."""
         return await self._call_primary(lambda primary: primary.span(self._database_id))
 
     async def _primary(self) -> Placement:

@@ -21,7 +21,7 @@ from raylite.router.execution.background import background
 
 T = TypeVar("T")
 PAGE_DATABASES: Final = 500
-"""The number of catalogue entries that one call fetches, and that a client holds."""
+"""The number of databases that a client fetches from the registry in one request, and keeps in memory at a time."""
 
 
 def list_databases(pattern: str = "*") -> list[str]:

@@ -95,6 +95,6 @@ async def connect_async(
 
 
 async def open_entry(entry: DatabaseEntry) -> AsyncDatabase:
-    """Return a handle for a catalogue entry, without a call to the registry."""
+    """Return an `AsyncDatabase` for a catalogue entry that was already fetched, without a call to the registry."""
     joined = await system_settings_async()
     return open_handle(await process.runtime(joined), entry, client_region(joined))

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from raylite.policies.query import Mode
 
 _CALLER_STACK_LEVEL = 3
-"""The stack level of the code that called `answer`."""
+"""The `stacklevel` that attributes a deprecation warning to the code that called `Session.answer`."""
 
 
 def translate_answer_arguments(

@@ -43,10 +43,10 @@ class SystemReference(msgspec.Struct, frozen=True):
 
 
 class HandleRouter(Router):
-    """A database handle's router, which can move between processes and event loops.
+    """The query router of a `Database` or `AsyncDatabase`. It can be pickled, and can move between event loops.
 
     After unpickling, and after its event loop has ended, it is detached: it has no connections. The next query
-    attaches it to those of the running loop.
+    attaches it to the connections of the running loop.
 
     Args:
         name: The database's name.
@@ -66,7 +66,7 @@ class HandleRouter(Router):
         return type(self), (self.name, self._system)
 
     def attach(self, runtime: Runtime) -> None:
-        """Send queries through the connections of an event loop."""
+        """Make the router send its queries through the connections of `runtime`, which belongs to one event loop."""
         self.region = self._given_region or node_region(self._system.default_region)
         self._runtime = runtime
         self._use(runtime.caller(self.region))
@@ -91,13 +91,15 @@ class HandleRouter(Router):
         return runtime
 
     def _use(self, ports: ClientTransport | _Detached) -> None:
-        """Replace the transport and the directory, also for the requests in progress."""
+        """Replace the object that sends the router's queries and looks up routes, also for requests in progress."""
         self._transport = self._target.transport = ports
         self._directory = self._target.directory = ports
 
 
 async def runtime_of(system: SystemReference) -> Runtime:
-    """Return this event loop's runtime for the system of a detached handle. Join that system, but never start one.
+    """Return this event loop's connections to the raylite system that a database handle belongs to.
+
+    Join that system if necessary, but never start a system.
 
     Raises:
         NotAllowed: This process was forked, uses another system, or does not run the handle's local system.
@@ -122,7 +124,10 @@ async def runtime_of(system: SystemReference) -> Runtime:
 
 
 class _Detached:
-    """The `Transport` and `Directory` of a detached router. A request for a route or an actor attaches the router."""
+    """A placeholder `Transport` and `Directory` for a router that has no connections, as after unpickling.
+
+    The first request for a route or to an actor attaches the router to the running event loop's connections.
+    """
 
     def __init__(self, router: HandleRouter) -> None:
         self._router = router
@@ -155,13 +160,13 @@ class _Detached:
         """Return None, because a detached router has no open connection."""
 
     def cancel(self, actors: Sequence[str], number: int) -> None:
-        """Do nothing. Without a connection, the query stops at its timeout."""
+        """Ignore the request to cancel a query, because there is no connection. The query stops at its timeout."""
 
     def responded(self, name: str) -> None:
-        """Do nothing, because a detached router has no lookup budget to refund."""
+        """Ignore that the database has responded, because a router without connections does not count route lookups."""
 
     def open_replica(self, name: str, route: Route) -> None:
-        """Do nothing. The next session read repeats the request for the replica."""
+        """Ignore the request to start an on-demand replica. The next read in a session repeats the request."""
 
     async def missed(self, name: str) -> None:
-        """Do nothing. The next query reports the silent primary."""
+        """Ignore that the primary did not respond. The next query reports the primary to the registry."""

@@ -153,7 +153,7 @@ def _connect_to_ray(address: str | None, path: Path, options: InitOptions) -> Ra
 
 
 def forget_lost_cluster() -> None:
-    """Release what is left of the connection if `ray.shutdown()` has ended it."""
+    """Clean up this process's raylite state if `ray.shutdown()` has ended its connection to the cluster."""
     if process.settings is not None and not process.is_connected:
         backends.ray().disown_connection()  # a newer connection to Ray belongs to the program
         shutdown()
@@ -174,12 +174,12 @@ def join_running(data_dir: str | os.PathLike[str] | None = None) -> None:
 
 
 def join_for_handle(data_dir: str) -> None:
-    """Join the running system of an unpickled handle. The Ray cluster that this process is in may be used for that."""
+    """Join the running system of an unpickled handle. A Ray connection that this process already has may be used."""
     _join_running_system(Path(data_dir), use_current=True)
 
 
 def check_not_in_function() -> None:
-    """Raise `NotAllowed` in a process that runs the functions of `call`."""
+    """Raise `NotAllowed` if this is a child process that runs users' functions for `Database.call`."""
     if FUNCTION_PROCESS_VARIABLE in os.environ:
         raise NotAllowed(*CONNECT_IN_FUNCTION_ERROR_ARGS)
 

@@ -22,7 +22,7 @@ from raylite.router.client.runtime import Runtime
 
 @dataclass(frozen=True)
 class InitOptions:
-    """The arguments of `init`."""
+    """The arguments that were passed to `raylite.init`."""
 
     address: str | None = None
     data_dir: Path | None = None
@@ -68,17 +68,20 @@ class Process:
 
     @property
     def is_connected(self) -> bool:
-        """Whether the process has joined a system, and has neither left its Ray cluster nor changed to another."""
+        """Whether the process has joined a raylite system, and is still connected to that system's Ray cluster."""
         backend = self.backend
         return self.settings is not None and backend is not None and backend.is_connected
 
     @property
     def peers(self) -> Peers:
-        """The interface for calling the system's actors. Until the process has joined one, it uses the Ray cluster."""
+        """The interface for calling the system's actors.
+
+        Until the process has joined a system, the calls go through Ray.
+        """
         return (self.backend or backends.ray()).peers
 
     async def runtime(self, joined: Settings) -> Runtime:
-        """Return the running event loop's runtime, and create it on first use."""
+        """Return the running event loop's `Runtime`, with its routes and connections. Create it on first use."""
         loop, runtimes = asyncio.get_running_loop(), self.runtimes
         if (runtime := runtimes.get(loop)) is not None:
             return runtime

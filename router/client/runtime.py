@@ -16,7 +16,7 @@ from raylite.router.transport.routing_table import RoutingTableWatcher
 
 
 class DetachableRouter(Protocol):
-    """A handle's router, which outlives the event loop whose connections it uses."""
+    """The query router of a database handle, which can outlive the event loop whose connections it uses."""
 
     def detach(self) -> None:
         """Stop using the connections of an event loop that is ending."""
@@ -67,7 +67,7 @@ class Runtime:
             await caller.close()
 
     def close_soon(self) -> None:
-        """Start `close` from a callback on the event loop."""
+        """Start a task that runs `close`, without waiting for it. The caller must be on the runtime's event loop."""
         self._is_closed = True
         self._closing = asyncio.create_task(self.close())
 

@@ -69,7 +69,10 @@ class ExecuteCommand(msgspec.Struct, frozen=True):
         self.printer.finish()
 
     def run_file(self, path: Path) -> None:
-        """Run a file in one transaction. A short file of queries is streamed instead, because it writes nothing."""
+        """Run a SQL file in one transaction.
+
+        A short file that only reads runs without one, and its rows are streamed.
+        """
         sql = _read_small_sql_file(path)
         statements = list(split(sql))
         if _are_queries(statements):
@@ -106,7 +109,7 @@ class ExecuteCommand(msgspec.Struct, frozen=True):
         self.printer.add(result)
 
     def _connect(self, statements: Sequence[str]) -> Database:
-        """Connect to the database, and create it if that is allowed and the first statement is not certain to fail."""
+        """Connect to the database. Create it if allowed, unless the first statement would fail in an empty database."""
         reason = _failure_in_empty_database(statements) if self.create else ""
         try:
             return self.session.connect(self.name, create=self.create and not reason, region=self.region)
@@ -134,7 +137,7 @@ def _read_small_sql_file(path: Path) -> str:
 
 
 def _failure_in_empty_database(statements: Sequence[str]) -> str:
-    """Compile the first statement without running it, and return why it needs an existing database, or "".
+    """Return the error that the first statement would raise in an empty database, or "". It is compiled, not run.
 
     Creating the database and deleting it after a failure could delete the writes of another client.
     """

@@ -45,7 +45,10 @@ class ResultPrinter:
             render(result.columns, result.rows, console.file, self.mode, headers=self._shows_headers)
 
     def finish(self, bookmark: str = "") -> None:
-        """Print the JSON document or the summary. A session's bookmark is part of either."""
+        """Print the collected JSON results, or else a summary line.
+
+        Either includes the session's bookmark, if given.
+        """
         if self.mode is None:
             output.print_json([one | ({"bookmark": bookmark} if bookmark else {}) for one in self._documents])
             return

@@ -35,7 +35,10 @@ from raylite.router.execution.background import background
 from raylite.router.features.files.transfer.common import Step
 
 _UPLOAD_SECONDS = 5 * limits.COLD_FLUSH_SECONDS
-"""The total time that a backup waits for all awake databases to upload. Otherwise their timeouts could add up."""
+"""The total time that a backup waits for all running databases to upload their writes to cold storage.
+
+Without a total limit, the timeouts of the databases could add up.
+"""
 
 
 class BackupResult(msgspec.Struct, frozen=True):
@@ -55,7 +58,7 @@ class BackupResult(msgspec.Struct, frozen=True):
 
 
 def back_up(place: str, data_dir: Path | None) -> list[BackupResult]:
-    """Update the backup of cold storage at `place`, then verify it by restoring each database from it alone."""
+    """Copy cold storage to the backup at `place`, then verify the backup by restoring each database from it alone."""
     settings = api.settings()
     if not settings.cold:
         raise NotAllowed(
@@ -100,7 +103,10 @@ def _open_backup_store(place: str, cold: str) -> Store:
 
 
 async def upload(call: ActorCall, entries: Sequence[DatabaseEntry], registry_id: str) -> dict[str, str]:
-    """Upload the committed writes of the awake databases and the catalogue. Return the problems, by database id."""
+    """Upload the committed writes of the running databases and the catalogue to cold storage.
+
+    Return a message for each upload that failed, by database id.
+    """
     seconds = 2 * limits.COLD_FLUSH_SECONDS
     awake = [one for one in entries if not one.asleep]
     failures = {one.database_id: f"no response within {_UPLOAD_SECONDS:g} s" for one in awake}

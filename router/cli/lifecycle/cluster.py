@@ -92,7 +92,7 @@ class _StartOptions(msgspec.Struct, frozen=True):
     overrides: Mapping[str, float | str] | None
 
     def check(self, running: Settings) -> None:
-        """Raise `NotAllowed` if a given option differs from the running system, which would ignore the option."""
+        """Raise `NotAllowed` if an option of `raylite up` differs from the running system, which would ignore it."""
         check_running_config(self.overrides, running.config)
         differs = {
             "--regions": self.regions and parse(self.regions)[0] != running.virtual,
@@ -276,7 +276,7 @@ def down(data_dir: Path | None) -> dict[str, object]:
 
 
 def _upload_before_stop(recorded: ClusterFile | None) -> UploadReport:
-    """Upload the latest writes to cold storage before a shutdown, and return the outcome.
+    """Upload the latest writes to cold storage before a shutdown, and return a report of whether that succeeded.
 
     The cluster is the head node that `up` started, or else RAY_ADDRESS, or else the cluster that `up` joined.
     """
@@ -293,7 +293,7 @@ def _upload_before_stop(recorded: ClusterFile | None) -> UploadReport:
 
 
 def running(path: Path) -> system.ClusterFile | None:
-    """Create the data directory if necessary, and return its recorded cluster if that cluster is running."""
+    """Return the running Ray cluster that the data directory records, or None. Create the directory if necessary."""
     DataDirectory(path).make()
     recorded = system.read_cluster_file(path)
     return recorded if recorded is not None and recorded.is_joinable else None
@@ -335,7 +335,7 @@ def _start_cluster(path: Path, regions: str, what: str, start: Start[T]) -> tupl
 
 @contextmanager
 def _print_warnings_after() -> Iterator[None]:
-    """Print the warnings of the block at its end, without Python's source locations."""
+    """Collect the Python warnings of a `with` block, and print them at its end without source locations."""
     with warnings.catch_warnings(record=True) as caught:
         try:
             yield
@@ -345,7 +345,7 @@ def _print_warnings_after() -> Iterator[None]:
 
 
 def _stop_leftover_processes(path: Path) -> None:
-    """Stop what remains of an interrupted start or of a head node that died. Refuse if the head node runs."""
+    """Stop the Ray processes left by an interrupted `raylite up` or a dead head node. Raise if the head still runs."""
     recorded = system.read_cluster_file(path)
     if recorded is None:
         return
@@ -462,9 +462,10 @@ def remove_unused_temp_dir(temp_dir: str, seconds: float = 0.0) -> None:
 
 
 def free_ports(count: int, host: str = ray_node.LOOPBACK) -> list[int]:
-    """Return different ports that are free on both `host` and loopback.
+    """Return `count` distinct ports that are free on both `host` and loopback.
 
-    Ray binds some of them only seconds later. A port that the kernel had chosen could be assigned again meanwhile.
+    Ray binds some of the ports only seconds later. They are therefore not ephemeral ports, which the kernel could
+    assign to another socket in the meantime.
     """
     candidates = random.SystemRandom().sample(_PORTS, _PORT_PROBES)
     ports = list(islice((port for port in candidates if _is_port_free(host, port)), count))

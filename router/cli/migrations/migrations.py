@@ -68,7 +68,7 @@ _READ_CHECKSUMS: Final = OwnSql(
 The join leaves out a migration whose row was deleted, even if wrangler has applied the migration again.
 """
 _BOOKKEEPING_STATEMENT_COUNT: Final = 4
-"""The number of statements that `_write_staged_file` puts before a migration."""
+"""The number of statements that `_write_staged_file` puts before a migration's SQL, to record it as applied."""
 _BATCH_BYTES: Final = 64 << 10
 """The size of the largest migration that is kept in memory and sent as a batch."""
 _BATCH_SECONDS: Final = 5.0
@@ -76,7 +76,7 @@ _BATCH_SECONDS: Final = 5.0
 
 
 class Migration(NamedTuple):
-    """A SQL file. The database records its name, which is its path relative to the migrations folder.
+    """One migration file. The database records its name, which is its path relative to the migrations folder.
 
     Attributes:
         batch: The statements of a staged migration that needs no import.
@@ -225,7 +225,9 @@ def stage(found: Sequence[Migration], folder: Path) -> list[Migration]:
 
 
 def _batch_statements(path: Path, name: str) -> tuple[str, ...]:
-    """Check a staged file's text. Return its statements if a batch runs them exactly as an import would, or else ().
+    """Validate a migration file, and return its statements if they can be sent as one batch, or else ().
+
+    They can if the file is small and a batch would run them exactly as a file import does.
 
     An import has its own rules for foreign keys, PRAGMAs and transactions. They do not affect CREATE and ALTER.
     """
@@ -241,7 +243,7 @@ def _batch_statements(path: Path, name: str) -> tuple[str, ...]:
 async def apply_staged(
     database: AsyncDatabase, migration: Migration, progress: ProgressCallback | None = None
 ) -> bool:
-    """Apply a file that records itself in the migrations table. See `apply` for the result and errors.
+    """Apply a migration file that already includes the SQL to record it. See `apply` for the result and errors.
 
     A batch takes one round trip, and an import takes four. If the batch fails, the import follows, because it has a
     longer timeout and reports the line of an error. The table's unique index keeps both from taking effect.
@@ -316,7 +318,7 @@ def _sort_key(name: str) -> tuple[str, str]:
 
 
 def _stem(name: str) -> str:
-    """Return `1_a` for each of `1_a.sql`, `1_a.SQL` and `1_a/migration.sql`."""
+    """Return a migration's name without its suffix: `1_a` for `1_a.sql`, `1_a.SQL` and `1_a/migration.sql`."""
     folder, _, file = name.rpartition("/")
     return folder if folder and file.lower() == _NESTED_FILE_NAME else name[: -len(SUFFIX)]
 
@@ -326,7 +328,7 @@ def _is_top_level_sql_file(name: str) -> bool:
 
 
 def _reason_to_skip(name: str, known: frozenset[str], newest: str | None) -> str | None:
-    """Return why an unrecorded SQL file must not be applied, or None.
+    """Return why a SQL file that the migrations table does not list must still not be applied, or None.
 
     raylite 0.1, like wrangler by default, sees only plain `NAME.sql` files. A user may therefore have applied any other
     file as a copy, or by hand.

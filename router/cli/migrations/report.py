@@ -1,4 +1,4 @@
-"""Runs a rollout of migrations for the command line, and prints its progress and result."""
+"""Applies migrations to many databases for the command line, and prints the progress and the result."""
 
 from __future__ import annotations
 
@@ -42,7 +42,10 @@ def run(pattern: str, folder: Path, parallel: int, *, apply: bool, as_json: bool
 def _collect_outcomes(
     results: Iterable[MigrationOutcome], total: int, *, apply: bool
 ) -> list[MigrationOutcome]:
-    """Wait for all outcomes. Standard error shows a bar on a terminal, and otherwise a line for each database."""
+    """Collect the migration result of each database, and show the progress on standard error.
+
+    A terminal gets a progress bar. Any other stream gets a line for each database.
+    """
     outcomes: list[MigrationOutcome] = []
     warned: set[str] = set()
     failed, is_terminal = 0, problems.is_terminal
@@ -73,7 +76,7 @@ def _collect_outcomes(
 
 
 def _warn_of_changes(outcomes: Sequence[MigrationOutcome]) -> None:
-    """Print one warning for each changed file, however many databases it concerns."""
+    """Print one warning for each migration file that changed after it was applied, however many databases have it."""
     databases_of: dict[str, list[str]] = {}
     for outcome in outcomes:
         for name in outcome.changed:

@@ -44,7 +44,10 @@ class MigrationOutcome:
 def roll_out(
     pattern: str, staged: Sequence[Migration], parallel: int, *, apply: bool
 ) -> AsyncGenerator[MigrationOutcome]:
-    """Yield the outcome for each matching database. Without `apply`, only find the pending migrations."""
+    """Apply the pending migrations to each database that matches `pattern`, and yield each database's result.
+
+    Without `apply`, only find the pending migrations.
+    """
     return map_databases(matching_databases(pattern), partial(_migrate, staged=staged, apply=apply), parallel)
 
 

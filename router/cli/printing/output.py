@@ -38,7 +38,7 @@ def problem(error: Error) -> None:
 
 
 def note(text: str) -> None:
-    """Print a remark on standard error."""
+    """Print an informational message on standard error."""
     problems.print(text, soft_wrap=True)
 
 
@@ -86,7 +86,7 @@ def names(what: str, found: Sequence[str], *, as_json: bool) -> None:
 
 
 def table(rows: Sequence[Mapping[str, object]], *, as_json: bool, empty: str = "") -> None:
-    """Print rows that all have the same columns. Without rows, people see the sentence `empty` instead of a table."""
+    """Print rows with the same keys as a table or as JSON. A table without rows is replaced by the text `empty`."""
     if as_json:
         print_json(rows)
     elif rows:

@@ -104,7 +104,7 @@ def render(
 
 
 def display_value(value: Value) -> str:
-    """Return a value for reading, on one line. The text "NULL" is quoted to distinguish it from NULL."""
+    """Format a SQLite value as one line of text for display. The text "NULL" is quoted to distinguish it from NULL."""
     if isinstance(value, str):
         return f"'{_NULL}'" if value == _NULL else escape(value)
     if value is None:
@@ -304,4 +304,4 @@ OUTPUT_MODES: Final = {
     "json": "A JSON array of objects. Blobs are in base64, and repeated column names are numbered (id, id_2).",
     "jsonl": "Like json, with one object on each line and no array.",
 }
-"""The description of each mode, by name."""
+"""The help text of each output format for query results, by the format's name."""

@@ -14,9 +14,9 @@ ACTOR_COLUMN_HELP: Final = {
     "WAL (MB)": "The size of SQLite's write-ahead log on a primary or replica.",
     "followers up/needed": "The number of followers that respond to a primary, and the number that a commit needs.",
 }
-"""The columns of the table of actors that `--help` explains."""
+"""The `--help` text for the columns of the status table of actors, by column name."""
 INSIGHT_MEASURES: Final = ("ms", "runs", "slowest_ms", "rows_read", "rows_written", "returned")
-"""The measures by which insights can be ranked."""
+"""The statistics by which `raylite insights` can rank queries."""
 _MAX_LISTED_ACTORS: Final = 10
 
 
@@ -37,7 +37,10 @@ def runs_in(host: str, *, asleep: bool) -> str:
 
 
 def describe_missing_actor(actor: str, starting: Collection[str] = ()) -> str:
-    """Return the line for an actor that did not report its status. `starting` has the actors without a process yet."""
+    """Return the message for an actor that did not report its status.
+
+    `starting` has the actors without a process yet.
+    """
     return f"{actor} is starting" if actor in starting else f"{actor} does not respond"
 
 

@@ -106,7 +106,10 @@ class ShellCompleter(Completer):
                 yield from _complete_keywords(sorted(apsw.keywords), word)
 
     def _query_names(self, sql: str, *parameters: str) -> list[str]:
-        """Return the names that a query finds. A failure must not disturb typing, so it gives no names."""
+        """Run a query for table or column names and return them.
+
+        An error gives no names, so typing is not disturbed.
+        """
         try:
             statement = self._database().prepare(OwnSql(f"{sql} LIMIT {MAX_LOOKUP_NAMES}")).bind(*parameters)
             return [str(name) for (name,) in statement.raw(timeout=LOOKUP_SECONDS)]
@@ -115,7 +118,7 @@ class ShellCompleter(Completer):
 
 
 def _statement_at(sql: str, offset: int) -> list[Token]:
-    """Return the tokens between the semicolons around the offset."""
+    """Return the tokens of the SQL statement that contains the character at `offset`."""
     found: list[Token] = []
     for token in tokens(sql):
         if token.text != ";":

@@ -119,13 +119,16 @@ class ShellConnection:
             self._track_transaction()
 
     def rows(self, sql: str, *parameters: Value) -> list[tuple[Value, ...]]:
-        """Return all rows of one of the shell's own queries."""
+        """Run a query that the shell itself needs, such as the one for `.tables`, and return all its rows."""
         with self.execute(OwnSql(sql), parameters) as cursor:
             return cursor.fetchall()
 
     @contextmanager
     def record_on_interrupt(self, outcome: InterruptOutcome) -> Generator[None]:
-        """If Ctrl-C interrupts the block, record `outcome` for `await_cancellation` to report."""
+        """If Ctrl-C interrupts the `with` block, remember `outcome` as what happened to the interrupted statement.
+
+        `await_cancellation` reports it later.
+        """
         self._asker.abandoned = None
         try:
             yield

@@ -44,7 +44,7 @@ _USER_OBJECT_CONDITION: Final = f"name NOT LIKE 'sqlite~_%' ESCAPE '~' AND {NOT_
 
 
 class ShellState(Protocol):
-    """The state of the shell that commands read and change. `ShellInterpreter` describes the attributes."""
+    """The shell's state, which dot commands read and change. `ShellInterpreter` describes the attributes."""
 
     connection: ShellConnection
     output: printer.Printer
@@ -60,7 +60,7 @@ class ShellState(Protocol):
 
 
 class ArgumentKind(enum.Enum):
-    """A kind of argument that Tab completes."""
+    """The kind of a dot command's argument, which decides what Tab offers as completions."""
 
     FILE = enum.auto()
     TABLE = enum.auto()
@@ -86,7 +86,7 @@ class DotCommand:
 
     @property
     def summary(self) -> str:
-        """The first line of the description."""
+        """The first line of the dot command's help text."""
         return self.description.partition("\n")[0]
 
 

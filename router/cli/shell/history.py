@@ -29,7 +29,9 @@ def history_path() -> Path | None:
 
 
 class PrivateHistory(History):
-    """A history that several shells can append to. An entry that starts with a space is not saved.
+    """The shell's input history, in a file that several shells can append to.
+
+    An entry that starts with a space is not saved.
 
     If the file cannot be used, `warn` gets one message and the history lasts until the shell exits.
     """
@@ -45,11 +47,11 @@ class PrivateHistory(History):
                 self._stop_saving(error)
 
     def load_history_strings(self) -> Iterable[str]:
-        """Return the entries of earlier shells, newest first."""
+        """Return the input history of earlier shell sessions, newest first."""
         return reversed(self._loaded_entries)
 
     def store_string(self, string: str) -> None:
-        """Append an entry to the file."""
+        """Append the user's input to the history file."""
         if self._path is None or string.startswith(" ") or len(string) > MAX_ENTRY_CHARACTERS:
             return
         try:
@@ -77,7 +79,10 @@ def _open_private(path: str | Path, flags: int) -> int:
 
 
 def _load_history(path: Path) -> list[str]:
-    """Return the last `KEPT_ENTRIES` entries, oldest first. Trim the file to them once it has twice as many."""
+    """Return the last `KEPT_ENTRIES` entries of the history file, oldest first.
+
+    Once the file has twice as many entries, the older ones are removed from it.
+    """
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     with open(path, "a+b", opener=_open_private) as file:
         file.seek(0)

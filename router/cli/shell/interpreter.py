@@ -38,7 +38,7 @@ class ShellInterpreter:
     Attributes:
         status: The exit status. A script's first error sets it.
         has_quit: Whether the shell must run no further input.
-        bail: Whether an error stops the running scripts.
+        stops_on_error: Whether an error stops the running scripts.
         shows_counts: Whether the number of returned or changed rows follows each statement.
         shows_time: Whether the run time follows each statement.
     """
@@ -167,7 +167,7 @@ class ShellInterpreter:
 
 
 def _format_error_position(sql: str, offset: int) -> str:
-    """Return two more lines for an error message, which point to a byte offset in the SQL. -1 gives no lines."""
+    """Return an excerpt of the SQL and a line with a caret below the byte `offset`, or "" if the offset is negative."""
     if offset < 0:
         return ""
     before = sql.encode(errors="replace")[:offset].decode(errors="ignore")

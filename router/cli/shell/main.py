@@ -1,4 +1,4 @@
-"""Starts the shell on its arguments, a terminal or piped input."""
+"""Starts the SQL shell, which takes its input from the command's arguments, a terminal or a pipe."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from raylite.router.client.sync import Database
 
 
 def run(database: Database, stdout: IO[str], commands: Sequence[str], mode: str) -> int:
-    """Run the commands, or standard input if there are none, and return the exit status."""
+    """Run the SQL shell on `commands`, or on standard input if there are none, and return the exit status."""
     is_interactive = not commands and sys.stdin is not None and sys.stdin.isatty()
     shell = ShellInterpreter(ShellConnection(database), Printer(stdout, mode), is_interactive=is_interactive)
     try:

@@ -17,7 +17,7 @@ from raylite.router.cli.printing.rendering import Row, render
 
 
 class Printer:
-    """Prints results with the settings of the dot commands.
+    """Prints the shell's query results in the format that dot commands such as `.mode` have set.
 
     Attributes:
         mode: A key of `rendering.OUTPUT_MODES`.
@@ -78,12 +78,12 @@ class Printer:
 
 
 def note(text: str) -> None:
-    """Print a remark, such as the number of rows."""
+    """Print an informational message, such as a row count, on standard error."""
     click.secho(_wrap_message(text), err=True, dim=True)
 
 
 def warn(text: str) -> None:
-    """Print a message that the user should not miss."""
+    """Print a highlighted warning on standard error."""
     click.secho(_wrap_message(text), err=True, fg="yellow")
 
 

@@ -17,7 +17,7 @@ _USE_IMPORT_ADVICE: Final = "`raylite import` reads large files, SQLite files, g
 
 
 class ScriptEntry(NamedTuple):
-    """A statement or a dot command.
+    """One SQL statement or dot command of the shell's input.
 
     Attributes:
         text: The text, from its first token on.
@@ -100,7 +100,7 @@ def split_at_line_feeds(text: str) -> list[str]:
 
 
 def _complete_statements(sql: str, line: int) -> Generator[ScriptEntry, None, tuple[str, int]]:
-    """Yield the complete statements of `sql`, which starts at `line`. Return the rest and its line."""
+    """Yield the complete statements of `sql`, which starts at `line`. Return the remaining text and its line number."""
     start = 0
     while (end := statement_end(sql, start)) is not None:
         if not is_empty_sql(statement := sql[start:end]):

@@ -49,7 +49,7 @@ class _RecordingTable:
         self._recorder, self._name, self._columns = module, name, columns
 
     def BestIndexObject(self, index_info: apsw.IndexInfo) -> bool:
-        """Record the candidate indexes for a search that SQLite is planning."""
+        """Record as candidate indexes the columns by which SQLite's planner wants to search or sort this table."""
         usable = [
             (index_info.get_aConstraint_iColumn(one), index_info.get_aConstraint_op(one))
             for one in range(index_info.nConstraint)

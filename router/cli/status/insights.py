@@ -74,7 +74,10 @@ def merge_statistics(
 
 
 def with_query_plans(found: Iterable[QueryInsight], database: Database) -> list[QueryInsight]:
-    """Return the insights with their table scans and suggested indexes. A query that SQLite cannot plan gets none."""
+    """Return the query statistics with each query's full table scans and a suggested index added.
+
+    Nothing is added for a query that SQLite cannot plan.
+    """
     plans = [msgspec.structs.replace(one, scans=_find_table_scans(one.text, database)) for one in found]
     scanning = [one for one in plans if one.scans]
     if scanning:

@@ -1,4 +1,4 @@
-"""The part of `raylite status` that lists the nodes that raylite holds."""
+"""The part of `raylite status` that lists the Ray nodes that raylite uses."""
 
 from __future__ import annotations
 
@@ -9,7 +9,10 @@ from raylite.router.cli.printing.wording import counted, printable_line
 
 
 def node_lines(report: NodeReport) -> list[Text]:
-    """Return the held nodes with their warnings, and then the hints. A one-node cluster needs no list."""
+    """Return the lines of `raylite status` that list the Ray nodes that raylite uses, with warnings and hints.
+
+    A cluster of one node is listed only if the node has a warning.
+    """
     lines: list[Text] = []
     if report.unused or len(report.held) > 1 or any(node.warning for node in report.held):
         total = counted(len(report.held) + report.unused, "node")

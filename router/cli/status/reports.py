@@ -1,4 +1,4 @@
-"""Print databases, actors, queries and recoveries."""
+"""Prints the command line's reports on databases, actors, running queries and recoveries."""
 
 from __future__ import annotations
 
@@ -147,7 +147,7 @@ def queries(found: Sequence[QueryInFlight], *, as_json: bool) -> None:
 
 
 def _format_statement(sql: str) -> str:
-    """Return a statement on one line. Only a terminal gets a shortened one."""
+    """Return a SQL statement on one line. A long statement is shortened only if the output is a terminal."""
     line = printable_line(sql)
     return (
         f"{line[:_MAX_SQL_CHARACTERS]}..."
@@ -193,7 +193,7 @@ def system(found: SystemStatus, *, as_json: bool) -> None:
 
 
 def replaced(found: Mapping[str, str], *, as_json: bool) -> None:
-    """Print the replacement follower of each database."""
+    """Print the new follower of each database in which a follower was replaced."""
     rows = [{"database": name, "follower": one} for name, one in found.items()]
     table(rows, as_json=as_json, empty="No followers needed to be moved.")
 

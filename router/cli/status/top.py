@@ -34,9 +34,9 @@ if TYPE_CHECKING:
     from raylite.router.cli.session import SystemStatus
 
 _FIXED_LINES = 7
-"""The number of screen lines that show neither a database nor a problem."""
+"""The number of lines that `raylite top` reserves for headings and notes, and cannot use for databases or problems."""
 _NOTE_WIDTH = 80
-"""The width to which notes are wrapped. It is fixed, so that their number of lines is the same in any terminal."""
+"""The width to which `raylite top` wraps its fault tolerance note. It is fixed, so the line count never varies."""
 LOAD_COLUMN_HELP: Final = {
     "database": "The name of the database. "
     "A row such as `host:enam:0` is the total of all primaries and replicas in that host.",
@@ -50,7 +50,7 @@ LOAD_COLUMN_HELP: Final = {
     "failed per s": "The queries per second that failed or were rejected.",
     "max lag (ms)": "The replication lag of the slowest replica. 0 if all replicas have caught up.",
 }
-"""The columns of the table, as `--help` explains them."""
+"""The `--help` text for the columns of `raylite top`, by column name."""
 _HEADERS: Final = (
     "queries\nper s", "% from\nreplicas", "latency\n(ms)", "rows\nread/s", "rows\nwritten/s", "failed\nper s",
     "max lag\n(ms)",
@@ -58,7 +58,7 @@ _HEADERS: Final = (
 
 
 class ActorRates(msgspec.Struct, frozen=True):
-    """The work per second of one primary, replica or host.
+    """The queries, rows and failures per second of one primary, replica or shared host.
 
     Attributes:
         database: The database's name, or the host's name in the rate of a host.
@@ -79,7 +79,7 @@ class ActorRates(msgspec.Struct, frozen=True):
 
 
 class DatabaseLoad(msgspec.Struct):
-    """The work per second of one database, summed over its primary and replicas.
+    """The queries, rows and failures per second of one database, summed over its primary and replicas.
 
     Attributes:
         replica_share: The fraction of the queries that replicas served.
@@ -103,7 +103,10 @@ class DatabaseLoad(msgspec.Struct):
 def actor_rates(
     before: Iterable[ActorStatus], now: Iterable[ActorStatus], elapsed: float, host: str = ""
 ) -> list[ActorRates]:
-    """Return the rates of all primaries, replicas and hosts. A process that is missing from `before` starts at zero."""
+    """Return the load per second of each primary, replica and host, from two samples of their query counters.
+
+    A process that is missing from `before` gets rates of zero.
+    """
     earlier = {(one.actor, one.pid): one.work for one in before}
     found: list[ActorRates] = []
     for one in now:
@@ -126,7 +129,10 @@ def actor_rates(
 
 
 def system_rates(before: SystemStatus, now: SystemStatus, elapsed: float) -> list[ActorRates]:
-    """Return the rates of the dedicated actors, the hosts, and the sampled primaries and replicas in hosts."""
+    """Return the load per second between two status samples, for each primary, replica and shared host.
+
+    Of the primaries and replicas that run in hosts, only the sampled ones are included.
+    """
     everything = chain(now.actors, *now.guests.values())  # a replica's primary may run in another host
     current = {(one.actor, one.pid): one for one in with_current_lag(everything)}
     found = actor_rates(before.actors, (current[one.actor, one.pid] for one in now.actors), elapsed)
@@ -143,7 +149,7 @@ def total_queries(found: Iterable[ActorRates]) -> float:
 
 
 def database_loads(found: Iterable[ActorRates]) -> list[DatabaseLoad]:
-    """Sum the rates of each database, and return the busiest database first."""
+    """Return the load of each database, summed over its primary and replicas, busiest database first."""
     by_database: dict[str, DatabaseLoad] = {}
     for one in found:
         load = by_database.setdefault(one.database, DatabaseLoad(one.database))
@@ -166,7 +172,10 @@ def database_loads(found: Iterable[ActorRates]) -> list[DatabaseLoad]:
 def render_top(
     system: SystemStatus, busiest: list[DatabaseLoad], height: int, total: float = 0.0, pattern: str = ""
 ) -> RenderableType:
-    """Render the problems, the hosts and as many matching databases as fit. `total` is in queries per second."""
+    """Render one screen of `raylite top`: the problems, the hosts and as many matching databases as fit.
+
+    `total` is the whole system's number of queries per second.
+    """
     trouble = [describe_missing_actor(one, system.starting) for one in system.missing]
     trouble += [
         f"{one.actor}: {printable_line(problem)}" for one in system.actors for problem in one.problems
@@ -201,7 +210,7 @@ def _unwrapped_line(text: str, style: str = "") -> Text:
 
 
 def watch(fetch_status: Callable[[], SystemStatus], seconds: float, pattern: str = "") -> None:
-    """Redraw the view until the user presses `q` or Ctrl-C. If the output is not a terminal, print it once."""
+    """Redraw `raylite top` until the user presses `q` or Ctrl-C. If the output is not a terminal, print one screen."""
     before, began = fetch_status(), time.monotonic()
     with (
         suppress(KeyboardInterrupt),

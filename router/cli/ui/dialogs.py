@@ -34,7 +34,10 @@ async def ask_for_text(label: str, verb: str) -> str:
 
 
 async def ask_for_row(table: Table, insert: Callable[[dict[str, Value]], int]) -> int | None:
-    """Return the result of `insert`, or None if the user cancels. After an error the dialog keeps its values."""
+    """Ask the user for the values of a new row, and pass them to `insert`. Return its result, or None on cancel.
+
+    After an error, the dialog stays open with its values.
+    """
 
     async def submit() -> None:
         if not button.enabled:  # a double click

@@ -23,7 +23,7 @@ from raylite.router.features.files.tables.writers import CsvWriter, JsonWriter, 
 DOWNLOAD_ROUTE: Final = "/download/{token}"
 SPREADSHEET_FORMAT: Final = "CSV for spreadsheets"
 FORMATS: Final = {"CSV": "csv", SPREADSHEET_FORMAT: "csv", "JSON": "json", "JSON Lines": "jsonl"}
-"""The formats for rows, with their file suffixes."""
+"""The file suffix of each format in which rows can be downloaded, by the format's name in the menu."""
 MAX_WAITING_FILES: Final = 8
 """The maximum number of files that wait for the browser to fetch them. A further file replaces the oldest."""
 _CHUNK_BYTES: Final = 1 << 20
@@ -36,7 +36,10 @@ class Downloads:
         self._files: dict[str, BinaryIO] = {}
 
     async def offer(self, filename: str, write: Callable[[Path], object]) -> None:
-        """Write a file on another thread, and make the browser download it. Show an error on the page."""
+        """Write a file on another thread, and make the browser download it.
+
+        If writing fails, show the error instead.
+        """
         file = await run_or_notify(partial(_write_temporary, filename.rpartition(".")[2], write))
         if file is None:
             return
@@ -47,7 +50,7 @@ class Downloads:
         ui.download.from_url(DOWNLOAD_ROUTE.format(token=token), filename)
 
     async def send(self, token: str) -> Response:
-        """Handle the request for a file."""
+        """Respond to the browser's HTTP request for a prepared file, or with 404 if the download has expired."""
         file = self._files.pop(token, None)
         if file is None:
             return PlainTextResponse("This download has expired. Start it again from the page.\n", 404)
@@ -82,7 +85,7 @@ def write_rows(path: Path, form: str, columns: Sequence[str], batches: Iterable[
 
 
 def _number_repeated_names(columns: Sequence[str]) -> list[str]:
-    """Number repeated names, because a JSON object would keep only one of their values."""
+    """Add a number to repeated column names, because a JSON object keeps only one value for each key."""
     names: list[str] = []
     for name in columns:
         numbered = (f"{name}_{number}" for number in count(2))

@@ -38,7 +38,7 @@ class FilterBar:
             self._chips = ui.row().classes("gap-0")
 
     def reset(self, columns: Sequence[Column]) -> None:
-        """Offer different columns, and remove all filters without a call of `on_change`."""
+        """Set the columns that can be filtered, and remove all filters without calling `on_change`."""
         self._columns = {one.name: one for one in columns}
         self._column_select.set_options([*self._columns], value=next(iter(self._columns), None))
         self._set_filters(())

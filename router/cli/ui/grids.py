@@ -79,7 +79,7 @@ class Grid:
         self.element.on("gridReady", self._send_rows, [])
 
     def set_rows(self, rows: Sequence[Mapping[str, object]]) -> None:
-        """Replace the rows."""
+        """Replace the grid's rows, and send them to the browser."""
         self._rows = rows
         self._send_rows()
 
@@ -88,7 +88,7 @@ class Grid:
 
 
 class DataGrid(Grid):
-    """A grid of SQLite values. It shows rows in the order in which it gets them, and only reports a request to sort."""
+    """A grid of SQLite values that never sorts its rows itself. A click on a column header calls `on_sort` instead."""
 
     def __init__(self, on_sort: Callable[[SortOrder | None], Awaitable[None]]) -> None:
         super().__init__(
@@ -118,7 +118,7 @@ class DataGrid(Grid):
     def reset(
         self, columns: Sequence[Column], rows: Mapping[str, Sequence[Value]], *, editable: bool = False
     ) -> None:
-        """Show different columns, with widths that suit these rows. The rows are keyed by their ids."""
+        """Replace the grid's columns and rows, and fit the column widths to the rows. `rows` is keyed by row id."""
         self._columns, self._is_editable = columns, editable
         self._rows = self._encode_rows(rows)  # the browser builds a new grid, which asks for them
         self.element.options["columnDefs"] = [
@@ -131,11 +131,11 @@ class DataGrid(Grid):
         self.element.update()
 
     def show(self, rows: Mapping[str, Sequence[Value]]) -> None:
-        """Show different rows of the same columns."""
+        """Replace the grid's rows, and keep its columns."""
         self.set_rows(self._encode_rows(rows))
 
     def scroll_to_top(self) -> None:
-        """Show the first row."""
+        """Scroll the grid to its first row."""
         if self._rows:
             self.element.run_grid_method("ensureIndexVisible", 0)
 
@@ -151,7 +151,10 @@ class DataGrid(Grid):
 
 
 def _data_column(index: int, column: Column, values: Sequence[Value]) -> dict[str, object]:
-    """Define a column that fits these values. Columns share the spare width, because later pages can need more."""
+    """Return the AG Grid definition of a column that is wide enough for these values.
+
+    The columns also share any spare width, because later pages can have longer values.
+    """
     longest = max(len(column.name) + 3, max((len(display_value(value)) for value in values), default=0))
     width = min(max(8 * longest + 36, 100), 520)
     is_numeric = {kind_of(value) for value in values} - {"null"} == {"number"}
@@ -191,7 +194,7 @@ class Pager:
         return ui.button(icon=icon, on_click=go).props(f'flat dense aria-label="{title}" title="{title}"')
 
     def show(self, rows: int, total: int | None, *, has_more: bool) -> None:
-        """Describe the current page. `total` is None while the number of all rows is unknown."""
+        """Update the label and buttons for the current page. `total` is None while the total row count is unknown."""
         self._last_offset = max(0, (total or 0) - 1) // PAGE_ROWS * PAGE_ROWS
         self._first_button.enabled = self._previous_button.enabled = self.offset > 0
         self._next.enabled, self._last.enabled = has_more, has_more and total is not None
@@ -201,7 +204,7 @@ class Pager:
         )
 
     def clear(self) -> None:
-        """Return to the first page, and describe no rows."""
+        """Return to the first page, disable the buttons and empty the label."""
         self.offset = 0
         self.show(0, None, has_more=False)
         self._label.text = ""

@@ -1,4 +1,4 @@
-"""Sample a system for the web pages: its current status, and the load of its databases in the last minutes."""
+"""Polls a system for the web UI, and keeps its current status and the load of its databases in the last minutes."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from raylite.router.cli.session import SystemStatus
 from raylite.router.cli.status.top import ActorRates, DatabaseLoad, database_loads, system_rates
 
 KEPT_SAMPLES: Final = 300
-"""The number of load samples that are kept."""
+"""The number of recent samples of the system's load that the web UI keeps for its charts."""
 DATABASES_PER_PAGE: Final = 200
 """The number of databases that a page lists at once. A search or the next page finds the others."""
 _MAX_RECENT_DATABASES: Final = 32
@@ -30,7 +30,7 @@ _MAX_RECENT_DATABASES: Final = 32
 
 
 class LoadSample(msgspec.Struct, frozen=True):
-    """The rates of all sampled actors at one time. `at` is a Unix timestamp."""
+    """The load per second of all sampled primaries, replicas and hosts at one time. `at` is a Unix timestamp."""
 
     at: float
     rates: Sequence[ActorRates]

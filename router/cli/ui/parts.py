@@ -20,7 +20,7 @@ FIELD_PROPS: Final = "dense outlined options-dense"
 
 
 def add_page_frame(name: str) -> ui.header:
-    """Add the header and return it. The rest of the page is a column that fills the window."""
+    """Add the header of a web UI page and return it. The rest of the page is a column that fills the window."""
     ui.dark_mode(None)
     ui.query(".q-page").classes("flex flex-col")
     ui.query(".nicegui-content").classes("flex-1 gap-2 p-3")
@@ -31,7 +31,7 @@ def add_page_frame(name: str) -> ui.header:
 
 
 def toolbar() -> ui.row:
-    """Add a row for controls."""
+    """Add a toolbar to the page: a horizontal row for buttons and input fields."""
     return ui.row().classes("w-full items-center gap-2")
 
 
@@ -41,7 +41,7 @@ def action(title: str, icon: str, on_click: Callable[[], object]) -> ui.button:
 
 
 def table_select() -> ui.select:
-    """Add a searchable list of tables, without options yet."""
+    """Add a searchable drop-down list for choosing a table. The caller fills in the table names."""
     return ui.select([], label="Table", with_input=True).props(FIELD_PROPS).classes("w-64")
 
 
@@ -53,7 +53,7 @@ def add_headline_number(value: str, title: str) -> None:
 
 
 def show_problems(place: ui.column, problems: Sequence[str]) -> None:
-    """Replace the contents of a column with the first ten problems."""
+    """Replace the contents of a page element with the first ten of these error messages."""
     place.clear()
     with place:
         for one in problems[:10]:

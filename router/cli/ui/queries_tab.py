@@ -26,7 +26,7 @@ _COLUMNS: Final = (
 
 
 class QueriesTab:
-    """Shows what `raylite insights` prints."""
+    """The web UI tab that lists a database's most expensive queries, as `raylite insights` does."""
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -35,7 +35,7 @@ class QueriesTab:
         self._grid = Grid(_COLUMNS)
 
     async def refresh(self) -> None:
-        """Fetch the statistics again."""
+        """Fetch the database's query statistics again, and show them in the grid."""
         self._grid.set_rows(
             [
                 {

@@ -19,7 +19,10 @@ from raylite.router.cli.ui.values import sort_key
 
 
 class ResultView:
-    """A read-only grid. Sorting and downloads cover all rows, not only the current page."""
+    """A read-only grid that shows a query result one page at a time.
+
+    Sorting and downloads cover all rows, not only the current page.
+    """
 
     def __init__(self, downloads: Downloads, filename: str) -> None:
         self._downloads, self._filename = downloads, filename
@@ -34,7 +37,7 @@ class ResultView:
         self.show((), ())
 
     def show(self, columns: Sequence[str], rows: Sequence[Sequence[Value]]) -> None:
-        """Replace the result. Columns may share a name."""
+        """Show a new query result in the grid. Several columns may have the same name."""
         self._columns, self._unsorted_rows, self._rows = columns, rows, rows
         self._pager.clear()
         self._download_button.enabled = bool(columns)

@@ -27,7 +27,7 @@ _EXPORT_CHOICES: Final = {
     "Database as SQL": (".sql", True),
     "Database as SQLite file": (".sqlite", True),
 }
-"""For each download, the end of the file name and whether the file has rows."""
+"""For each entry of the download menu, the suffix of the file name and whether the export includes the rows."""
 
 
 @dataclass(frozen=True)

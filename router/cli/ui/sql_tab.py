@@ -85,7 +85,7 @@ class SqlTab:
             self._run_button.enabled = True
 
     def _set_results(self, results: list[Result], bookmark: str) -> None:
-        """Show the last result that has columns, and offer the others."""
+        """Show the last statement result that has columns, and list the other such results in a drop-down menu."""
         self._results, self._summary.text = results, _summarize_results(results, bookmark) if results else ""
         options = {
             index: f"Statement {index + 1}: {counted(len(one.rows), 'row')}"

@@ -15,7 +15,7 @@ from raylite.router.client.sync import Database, Past
 
 QuerySource = Database | Past
 PageRow = Sequence[Value]
-"""A row as `Table.page` selects it: the key, and then the shown values."""
+"""A row of the table browser's page query: the values of the key columns, and then the values to display."""
 
 UI_QUERY_PREFIX: Final = "/* raylite ui */ "
 """The SQL comment that marks the web UI's own queries, so that the Queries tab can leave them out."""
@@ -34,7 +34,10 @@ FILTER_OPERATORS: Final = {
 _TEXT_SEARCH_OPERATORS: Final = ("contains", "starts with")
 _ROWID_NAMES: Final = ("rowid", "_rowid_", "oid")
 _HIDDEN_COLUMN_CODE: Final = 1
-"""The `hidden` value of a virtual table's hidden column. Generated columns have higher values."""
+"""The value of `hidden` in `PRAGMA table_xinfo` for a virtual table's hidden column.
+
+Generated columns have higher values.
+"""
 _TABLES_SQL: Final = f"""SELECT name, type FROM pragma_table_list
 WHERE schema = 'main' AND type != 'shadow' AND name NOT GLOB 'sqlite_*' AND {NOT_VECTOR_OBJECT_SQL}
 ORDER BY name COLLATE NOCASE"""
@@ -87,7 +90,7 @@ class RowFilter:
 
     @property
     def params(self) -> tuple[Value, ...]:
-        """The parameters of the condition."""
+        """The values to bind to the filter's SQL condition."""
         if "?" not in FILTER_OPERATORS[self.operator]:
             return ()
         return (
@@ -106,7 +109,10 @@ class Table:
     key: tuple[str, ...]
 
     def page(self, filters: Sequence[RowFilter], sort: SortOrder | None, limit: int, offset: int) -> BoundSql:
-        """Build the query for a page of rows: the key, then the values, cut just beyond what a cell shows."""
+        """Build the SELECT for one page of the table browser: the key columns, and then all values.
+
+        Long values are truncated to just above the length that a grid cell shows.
+        """
         text, params = self._select_sql(
             [*map(_qualify_column, self.key), *map(_cell_expression, self.columns)], filters, sort
         )
@@ -163,7 +169,7 @@ class Table:
         return BoundSql(f"FROM {quoted(self.name)} AS t{where and f' WHERE {where}'}", params)
 
     def _row_condition(self, row: PageRow) -> BoundSql:
-        """Return a condition that matches the row only while its rowid still belongs to it.
+        """Return a WHERE condition that matches this row, but not another row that has since been given its rowid.
 
         SQLite reuses the rowid of a deleted row, and VACUUM renumbers rows. So the primary key must match too, or
         all values if the table has no primary key.

@@ -44,7 +44,7 @@ from raylite.router.cli.ui.values import INPUT_HINT, editable_text, parse
 from raylite.router.client.sync import Database, Past
 
 COUNT_TIMEOUT_SECONDS: Final = 5.0
-"""Time for counting the matching rows. After that the page omits the total."""
+"""The timeout for counting the rows that match the table browser's filters. After it, the page shows no total."""
 
 
 class TablesTab:
@@ -109,7 +109,10 @@ class TablesTab:
             await self.refresh()
 
     def _open(self, table: Table | None, source: QuerySource) -> None:
-        """Switch to a table and a state of the database. Keep the filters, sorting and page where possible."""
+        """Show a table from the current or an earlier database state.
+
+        Keep the filters, sorting and page if possible.
+        """
         was_editable, is_same = self._is_editable, table is not None and table == self._table
         self._table, self._source, self._total = table, source, None
         if not is_same:
@@ -261,5 +264,8 @@ def _write_table(source: QuerySource, table: Table, sql: BoundSql, form: str, pa
 
 
 def _row_id(table: str, key: object) -> str:
-    """Return a row's id for the browser, as a hash. The key stays on the server, where no conversion can change it."""
+    """Return a hash of a row's key, which identifies the row in the browser's grid.
+
+    The key itself stays on the server, where no conversion to JavaScript can change it.
+    """
     return hashlib.blake2b(ascii((table, key)).encode(), digest_size=12).hexdigest()

@@ -21,7 +21,10 @@ _UNEDITABLE_CHARACTERS: Final = re.compile("[\0\r\ud800-\udfff]")
 
 
 def parse(text: str, *, is_text: bool) -> Value:
-    """Return the value that a user means by `text`. In a column with TEXT affinity, digits stay text."""
+    """Convert the text that a user typed in the web UI to a SQLite value.
+
+    In a column with TEXT affinity, digits stay text.
+    """
     if text == "NULL" or not (text or is_text):
         return None
     if blob := _BLOB_LITERAL.fullmatch(text):
@@ -34,7 +37,10 @@ def parse(text: str, *, is_text: bool) -> Value:
 
 
 def display_value(value: Value) -> str:
-    """Return the text of a cell. Numbers travel as text too, because JavaScript rounds integers beyond 2^53."""
+    """Return the text that a grid cell shows for a SQLite value.
+
+    Numbers are sent to the browser as text too, because JavaScript rounds integers beyond 2^53.
+    """
     if value is None:
         return "NULL"
     if isinstance(value, bytes):
